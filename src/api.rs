@@ -165,6 +165,7 @@ impl Settings {
             keyfile_password: rest.keyfile_password.clone(),
             cafile: rest.cafile.as_deref().map(peers::path_text),
             ciphers: rest.ciphers.clone(),
+            allow_plain: rest.allow_plain,
             verify_client: match rest.verify_client {
                 config::VerifyClient::None => VerifyClient::None,
                 config::VerifyClient::Optional => VerifyClient::Optional,
@@ -220,6 +221,8 @@ pub struct TlsSettings {
     pub ciphers: Option<String>,
     /// Whether clients must show a certificate.
     pub verify_client: VerifyClient,
+    /// Whether requests that change nothing are also answered without TLS.
+    pub allow_plain: bool,
 }
 
 impl TlsSettings {
@@ -599,6 +602,9 @@ impl Api {
             *request.method(),
             Method::GET | Method::HEAD | Method::OPTIONS
         );
+        if !safe && caller.avoids_tls {
+            return self.text(403, "Changes need HTTPS");
+        }
         if safe && matches!(segment, "liveness" | "readiness") {
             let query = Query::parse(request.uri().query());
             let probed = self.probe(segment, &query, now);

@@ -6,6 +6,7 @@
 
 pub mod address;
 pub mod backup;
+pub mod cluster_secret;
 pub mod dynamic;
 pub mod env;
 pub mod ignored;
@@ -15,6 +16,7 @@ mod names;
 mod official;
 mod other_images;
 pub mod pooler;
+pub mod production;
 mod reader;
 pub mod restore;
 pub mod root_secrets;
@@ -46,6 +48,7 @@ pub use dynamic::Dynamic;
 pub use env::{Environment, FakeEnvironment, ProcessEnvironment};
 pub use official::Access;
 pub use pooler::Pooler;
+pub use production::Production;
 pub use sections::{
     Application, Authentication, BasicAuth, Bootstrap, Callbacks, Citus, Credentials, Ctl, Guard,
     LocalPostgres, Log, LogFormat, LogLevel, OtherHosts, RestApi, Router, ServerTokens,
@@ -201,6 +204,8 @@ pub struct Config {
     /// Whether the data need not survive a crash of the machine.
     pub is_throwaway: bool,
     pub dcs: DcsSection,
+    /// The list of members and the secret, if the settings follow from them.
+    pub production: Option<Production>,
     /// The merged settings from files and the environment, without defaults.
     pub local: Raw,
 }
@@ -223,6 +228,9 @@ pub(crate) struct Source {
     official: official::OfficialImageSettings,
     host: Host,
     purpose: Purpose,
+    /// The production mode, and the settings from which it was read at the start.
+    production: Option<Production>,
+    production_keys: Vec<Option<Value>>,
 }
 
 /// Who reads the configuration.
@@ -282,7 +290,7 @@ impl Loaded {
     /// # Errors
     /// Returns all faults if the configuration is invalid. The caller keeps its old configuration.
     pub fn reload(&self) -> Result<Loaded, Faults> {
-        let mut loaded = build(self.source.clone(), Vec::new())?;
+        let mut loaded = build(self.source.clone(), Vec::new(), None)?;
         // A cluster keeps the superuser that it was made with.
         if loaded.config.bootstrap.superuser.is_some() {
             let (new, old) = (&mut loaded.config, &self.config);
@@ -468,8 +476,11 @@ impl Config {
                 official,
                 host,
                 purpose,
+                production: None,
+                production_keys: Vec::new(),
             },
             faults,
+            Some(environment),
         )
     }
 
@@ -590,15 +601,43 @@ fn official(
     official
 }
 
-fn build(source: Source, mut faults: Vec<Fault>) -> Result<Loaded, Faults> {
+/// `first_load` is the environment at the start. A reload has none.
+fn build(
+    mut source: Source,
+    mut faults: Vec<Fault>,
+    first_load: Option<&dyn Environment>,
+) -> Result<Loaded, Faults> {
     let environment = &source.sources.environment;
     let before = faults.len();
-    let layers = layers::merge(&source.sources, &mut faults);
+    let mut layers = layers::merge(&source.sources, &mut faults);
     // Stop if a source cannot be read, because its settings would wrongly be reported as missing.
     if faults.len() > before || environment.broken.contains("") {
         return Err(Faults(faults));
     }
     let mut reader = Reader::new(&layers, &environment.broken);
+    let production_keys = Vec::from(production::KEYS.map(|key| layers.local.get(key).cloned()));
+    if let Some(host) = first_load {
+        source.production = Production::read(&mut reader, host, source.purpose);
+        source.production_keys = production_keys;
+    } else if production_keys != source.production_keys {
+        let warning = "members, secret, tls: another value takes effect when the agent is started again, not by a reload";
+        reader.warnings.push(warning.to_owned());
+    }
+    // Stop here too, because everything that the mode would have filled in would be reported as missing.
+    if !reader.faults.is_empty()
+        || environment.broken.contains("members")
+        || environment.broken.contains("secret")
+    {
+        faults.append(&mut reader.faults);
+        return Err(Faults(faults));
+    }
+    let early_warnings = reader.warnings;
+    if let Some(production) = &source.production {
+        production.complete(&mut layers.local, layers.from_file);
+        layers.defaults = layers::defaults(&layers.local);
+    }
+    let mut reader = Reader::new(&layers, &environment.broken);
+    reader.warnings = early_warnings;
     let config = sections::config(&mut reader, &source);
     faults.append(&mut reader.faults);
     let ignored = &environment.ignored;

@@ -4,6 +4,7 @@
 
 mod actions;
 mod backups;
+mod certificate;
 mod commands;
 mod dynamic;
 mod explain;
@@ -124,6 +125,8 @@ enum Command {
     Query(query::Query),
     /// Print a connection string of a member.
     Dsn(query::Dsn),
+    /// Print the cluster's certificate authority and a connection string that verifies it.
+    Certificate,
     /// Remove a cluster from the store.
     Remove(commands::Remove),
     /// Reload members' configuration.
@@ -515,6 +518,7 @@ fn usage(error: &clap::Error, screen: &mut Screen) -> u8 {
 impl Session<'_> {
     async fn dispatch(&mut self, command: Command) -> Done {
         match command {
+            Command::Certificate => self.certificate(),
             Command::List(list) => {
                 let options = members::Options {
                     format: list.format,

@@ -63,6 +63,7 @@ Other programs in this binary:
   howdah raft-controller [CONFIG]    a voter of the embedded store without PostgreSQL (also as patroni_raft_controller)
   howdah router [CONFIG]             routes connections to the primary, on a machine without a member
   howdah cluster [COMMAND]           a whole cluster on this machine, with fault injection, for tests
+  howdah secret                      prints a new secret for PATRONI_SECRET_FILE
   howdah healthcheck [ENDPOINT]      queries the local REST API, by default /liveness
 
 Exit status: 0 success, 1 fatal error (see the log) or the validated configuration has errors, 2 usage error,

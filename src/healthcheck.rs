@@ -119,7 +119,7 @@ fn ask(stream: TcpStream, settings: &Settings, endpoint: &str) -> std::io::Resul
     stream.set_read_timeout(Some(IO_TIMEOUT))?;
     stream.set_write_timeout(Some(IO_TIMEOUT))?;
     let request = format!("GET /{endpoint} HTTP/1.0\r\nConnection: close\r\n\r\n");
-    if settings.tls.is_none() {
+    if settings.tls.as_ref().is_none_or(|tls| tls.allow_plain) {
         return exchange(stream, &request);
     }
     // Our own certificate need not name the loopback address.

@@ -6,6 +6,7 @@
 //! - `howdah raft-controller`, `patroni_raft_controller`: a witness.
 //! - `howdah router`: routes connections on a machine without a member.
 //! - `howdah cluster`: a whole cluster on one machine, for tests.
+//! - `howdah secret`: prints a new secret for a cluster.
 //! - `howdah aws`, `patroni_aws` and similar: the programs of `helpers`.
 
 use std::ffi::OsString;
@@ -17,6 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use howdah::config::cluster_secret::ClusterSecret;
 use howdah::config::{
     self, Config, EXIT_BAD_CONFIGURATION, Environment as _, Faults, Guard as GuardMode,
     IN_CONTAINER, Loaded, ProcessEnvironment, Purpose,
@@ -39,6 +41,7 @@ enum Program {
     TestCluster(Vec<OsString>),
     Helper(Helper, Vec<OsString>),
     Entrypoint(Vec<OsString>),
+    Secret,
 }
 
 /// Picks the program by the name of the link it was called through, or else by the first argument.
@@ -69,6 +72,9 @@ fn program(mut arguments: impl Iterator<Item = OsString>) -> Program {
         Some("cluster") if name == "howdah" && !is_configuration(&rest) => {
             Program::TestCluster(after())
         }
+        Some("secret") if name == "howdah" && rest.len() == 1 && !is_yaml_configuration(&rest) => {
+            Program::Secret
+        }
         Some("healthcheck") => Program::Healthcheck(after()),
         Some("run") => Program::Daemon(name, after()),
         Some(word) => match Helper::named(word) {
@@ -92,6 +98,12 @@ fn is_configuration(arguments: &[OsString]) -> bool {
     Path::new(path).is_file() || std::fs::read_dir(path).is_ok_and(|it| it.flatten().any(is_yaml))
 }
 
+/// Whether the only argument names a configuration rather than a file of that name that holds a secret, or that the shell has just created for one.
+fn is_yaml_configuration(arguments: &[OsString]) -> bool {
+    let has_keys = |path| std::fs::read(path).map_or(true, |text| text.contains(&b':'));
+    is_configuration(arguments) && arguments.iter().all(has_keys)
+}
+
 fn main() -> ExitCode {
     match program(std::env::args_os()) {
         Program::Daemon(name, arguments) => match daemon::parse(name, &arguments) {
@@ -110,6 +122,10 @@ fn main() -> ExitCode {
                 .map_or_else(|error| conclude(Err(error)), ExitCode::from)
         }
         Program::Entrypoint(words) => enter(&words),
+        Program::Secret => {
+            let written = writeln!(std::io::stdout(), "{}", ClusterSecret::generate());
+            conclude(written.context("print the secret"))
+        }
         Program::Helper(helper, arguments) => {
             let arguments: Vec<String> = arguments
                 .iter()

@@ -36,6 +36,7 @@ use crate::config::{self, Config, Environment, Fault, Faults, HostPort, Loaded, 
 use crate::dcs::{self, Identity};
 use crate::peers::{Client, ClientSettings};
 use crate::pooler::{Pooler, Primary};
+use crate::tls::issued;
 use crate::{causes, clock, listen, telemetry};
 
 use counters::LiveCounters;
@@ -167,6 +168,10 @@ fn run(
     loaded: Loaded,
 ) -> anyhow::Result<()> {
     let _log = telemetry::install(&telemetry::Settings::from_config(&config.log))?;
+    let certificates = match config.production.clone() {
+        Some(production) => Some((issued::provide(&production)?, production)),
+        None => None,
+    };
     let mut listeners = Vec::new();
     for (port, address) in [
         (Port::Primary, &settings.listen),
@@ -250,6 +255,9 @@ fn run(
         let mut interrupt = signal(SignalKind::interrupt())?;
         // Without a handler, SIGHUP would end the process and every session with it.
         let hangups = signal(SignalKind::hangup())?;
+        if let Some((edition, production)) = certificates {
+            tokio::spawn(issued::keep(production, edition));
+        }
         let pooler = server.map(|server| Pooler {
             loaded,
             server,

@@ -14,6 +14,7 @@ mod following;
 pub(super) mod host_addresses;
 pub(super) mod lineage;
 pub(super) mod logins;
+mod member_access;
 mod own_slot;
 pub(super) mod plan;
 pub(super) mod programs;

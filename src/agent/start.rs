@@ -26,6 +26,7 @@ use crate::postgres::directory::lock::DirectoryLock;
 use crate::postgres::directory::{self, DirectoryError};
 use crate::postgres::{Settings, upgrade};
 use crate::router;
+use crate::tls::issued;
 use crate::types::{Role, WallTime};
 
 use super::instance::Instance;
@@ -59,6 +60,10 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
 
     // One listener lasts until the agent exits, so that no signal is lost between two listeners.
     let mut signals = super::Signals::new().context("listen for signals")?;
+    if let Some(production) = loaded.config.production.clone() {
+        let edition = issued::provide(&production)?;
+        tokio::spawn(issued::keep(production, edition));
+    }
     let now = clock::now();
     let mut view = NodeView::starting(loaded.config.name.clone(), &loaded.config.scope, now);
     view.group = loaded.config.citus.as_ref().map(|citus| citus.group);

@@ -104,6 +104,8 @@ pub(crate) struct Caller {
     pub(crate) has_certificate: bool,
     /// The connection comes from this host: from a loopback address, or from the address at which it arrived.
     pub(crate) is_local: bool,
+    /// The connection is plain although the port has TLS.
+    pub(crate) avoids_tls: bool,
 }
 
 /// The rules in force.
@@ -346,6 +348,7 @@ mod tests {
             address: peer.parse().unwrap(),
             has_certificate: false,
             is_local: false,
+            avoids_tls: false,
         };
         rules
             .check(
@@ -373,6 +376,7 @@ mod tests {
             keyfile_password: None,
             cafile: None,
             ciphers: None,
+            allow_plain: false,
             verify_client: VerifyClient::Required,
         });
         let closed = Rules::new(&settings).await;
@@ -400,6 +404,7 @@ mod tests {
                 address: peer.parse().unwrap(),
                 has_certificate: false,
                 is_local: false,
+                avoids_tls: false,
             };
             let headers = HeaderMap::new();
             rules

@@ -206,6 +206,7 @@ mod tests {
             keyfile_password: None,
             cafile: None,
             ciphers: None,
+            allow_plain: false,
             verify_client: VerifyClient::None,
         };
         outlives_the_agent(Some(tls)).await;

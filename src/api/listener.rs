@@ -119,6 +119,8 @@ impl Listener {
             tracing::warn!("{cap} requests in progress: connection of {peer} closed");
             return;
         }
+        let acceptor = self.tls.acceptor.clone();
+        let avoids_tls = acceptor.is_some() && self.tls.allows_plain && is_plain(&stream);
         let stream = match into_async_stream(stream) {
             Ok(stream) => stream,
             Err(error) => {
@@ -133,6 +135,7 @@ impl Listener {
             Caller {
                 address: peer,
                 has_certificate: false,
+                avoids_tls,
                 is_local: from.is_loopback() || own.is_ok_and(|own| own == from),
             },
         );
@@ -141,7 +144,7 @@ impl Listener {
                 tracing::debug!("connection of {peer}: {error}; a disconnect will not be detected");
             }
         };
-        match self.tls.acceptor.clone() {
+        match acceptor.filter(|_| !avoids_tls) {
             None => self.connections.run(|mark| {
                 watch(&stream, &mark);
                 exchanges(api, stream, caller, mark)
@@ -152,6 +155,16 @@ impl Listener {
             }),
         };
     }
+}
+
+/// Whether the first byte that has arrived is not that of a TLS handshake.
+fn is_plain(stream: &std::net::TcpStream) -> bool {
+    const HANDSHAKE_RECORD: u8 = 22;
+    let mut first = [HANDSHAKE_RECORD];
+    let peeked = stream
+        .set_nonblocking(true)
+        .and_then(|()| stream.peek(&mut first));
+    peeked.is_ok() && first != [HANDSHAKE_RECORD]
 }
 
 fn into_async_stream(stream: std::net::TcpStream) -> io::Result<TcpStream> {

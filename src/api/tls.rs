@@ -17,6 +17,7 @@ use super::{TlsSettings, VerifyClient, ciphers};
 pub(super) struct Tls {
     tried: Option<(TlsSettings, Fingerprint)>,
     pub(super) acceptor: Option<TlsAcceptor>,
+    pub(super) allows_plain: bool,
 }
 
 fn look_at(settings: Option<&TlsSettings>) -> Option<(TlsSettings, Fingerprint)> {
@@ -33,11 +34,13 @@ impl Tls {
         Ok(Tls {
             tried: look_at(settings),
             acceptor: acceptor(settings)?,
+            allows_plain: settings.is_some_and(|it| it.allow_plain),
         })
     }
 
     /// Reloads the certificates if the files or the settings have changed. If loading fails, the previous acceptor stays in use.
     pub(super) fn follow(&mut self, settings: Option<&TlsSettings>) {
+        self.allows_plain = settings.is_some_and(|it| it.allow_plain);
         let now = look_at(settings);
         if self.tried == now {
             return;

@@ -38,6 +38,12 @@ pub trait Environment {
     fn may_write(&self, _directory: &Path) -> bool {
         true
     }
+    /// Whether this host name or address belongs to one of this host's interfaces.
+    fn has_address_of(&self, host: &str) -> bool {
+        host.parse()
+            .ok()
+            .is_some_and(|address| Some(address) == self.host_address())
+    }
     fn host_name(&self) -> Option<String>;
     /// An address of this host that others can reach, IPv4 preferred.
     fn host_address(&self) -> Option<IpAddr>;
@@ -103,6 +109,14 @@ impl Environment for ProcessEnvironment {
     fn may_write(&self, directory: &Path) -> bool {
         let access = rustix::fs::Access::WRITE_OK | rustix::fs::Access::EXEC_OK;
         rustix::fs::access(directory, access).is_ok()
+    }
+
+    fn has_address_of(&self, host: &str) -> bool {
+        let addresses = (host, 0).to_socket_addrs();
+        addresses
+            .into_iter()
+            .flatten()
+            .any(|address| UdpSocket::bind(address).is_ok())
     }
 
     fn host_name(&self) -> Option<String> {

@@ -258,7 +258,7 @@ fn in_order(value: Value, given: &[&Value]) -> Value {
 }
 
 /// The defaults from the table of variables. A store's defaults are included only if its section is in use.
-fn defaults(local: &Map<String, Value>) -> Map<String, Value> {
+pub(super) fn defaults(local: &Map<String, Value>) -> Map<String, Value> {
     let mut defaults = Map::new();
     for row in variables::table() {
         let section = row.key.split('.').next().unwrap_or_default();

@@ -143,6 +143,8 @@ pub struct RestApi {
     pub cafile: Option<PathBuf>,
     /// OpenSSL cipher list.
     pub ciphers: Option<String>,
+    /// Whether requests that change nothing are also answered without TLS.
+    pub allow_plain: bool,
     pub verify_client: VerifyClient,
     /// The hosts and networks that may send unsafe requests. If empty, all may.
     pub allowlist: Vec<String>,
@@ -618,6 +620,7 @@ pub(crate) fn config(reader: &mut Reader<'_>, source: &Source) -> Option<Config>
         citus,
         is_throwaway,
         dcs: store?,
+        production: source.production.clone(),
         local: Raw(local),
     };
     // Such a member stands in for the image `postgres`, which has no port that works without a password.
@@ -978,6 +981,7 @@ fn rest_api(reader: &mut Reader<'_>, host: &super::Host) -> Option<RestApi> {
         keyfile_password: reader.secret("restapi.keyfile_password"),
         cafile: reader.path("restapi.cafile"),
         ciphers: reader.text("restapi.ciphers"),
+        allow_plain: reader.boolean("restapi.allow_plain").unwrap_or(false),
         verify_client: reader
             .word("restapi.verify_client", &verify)
             .unwrap_or(VerifyClient::None),
@@ -1005,6 +1009,9 @@ fn rest_api(reader: &mut Reader<'_>, host: &super::Host) -> Option<RestApi> {
             )
             .unwrap_or(false),
     };
+    if api.allow_plain && api.verify_client == VerifyClient::Required {
+        reader.fault("restapi.allow_plain", "would answer clients that restapi.verify_client: required keeps out; remove one of them");
+    }
     if api.keyfile.is_some() && api.certfile.is_none() {
         reader.fault("restapi.keyfile", "is given without restapi.certfile");
     }
@@ -1274,7 +1281,9 @@ fn bootstrap(
         let user = postgresql
             .and_then(|p| p.authentication.replication.username.clone())
             .unwrap_or_else(|| "all".to_owned());
-        if configured_by_file {
+        if source.production.is_some() {
+            vec!["hostssl all all all scram-sha-256".to_owned()]
+        } else if configured_by_file {
             Vec::new()
         } else {
             vec![
@@ -1329,7 +1338,7 @@ fn official_access(reader: &mut Reader<'_>, official: &OfficialImageSettings) ->
         return None;
     }
     let method = official.host_auth_method.clone();
-    for key in ["postgresql.pg_hba", "bootstrap.pg_hba"] {
+    for key in ["members", "postgresql.pg_hba", "bootstrap.pg_hba"] {
         let is_open = match &method {
             Some(_) => reader.is_unset_or_warn("POSTGRES_HOST_AUTH_METHOD", key),
             None => !reader.is_given(key),

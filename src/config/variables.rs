@@ -4,6 +4,7 @@
 //! A key below `bootstrap.dcs` is dynamic configuration: it counts only when this node bootstraps a new cluster.
 
 mod stores;
+mod tasks;
 
 use std::sync::LazyLock;
 
@@ -207,6 +208,14 @@ impl Rows {
 
 fn build() -> Vec<Variable> {
     let mut rows = Rows(Vec::new());
+    rows.add("MEMBERS", "members", List, NONE, "Host names or addresses of all members. Together with the secret, this turns on the [production mode](production.md), which has [defaults of its own](reference/production.md#defaults).");
+    rows.add("SECRET", "secret", Text, NONE, "The cluster's secret, from `howdah secret`. During a rotation there are two, on separate lines.").secret = true;
+    rows.section("tls", &[
+("names", List, NONE, "Further names for the members' certificates in the production mode, such as a load balancer's."),
+("certfile", Text, Computed("issued from the secret"), "Your own certificate for PostgreSQL and the pooler in the production mode. It must name every member."),
+("keyfile", Text, Computed("`tls.certfile`"), "Key of your own certificate."),
+("cafile", Text, NONE, "Authorities of your own certificates."),
+]);
     rows.add(
         "SCOPE",
         "scope",
@@ -355,6 +364,7 @@ fn build() -> Vec<Variable> {
                 "Password of the server key.",
             ),
             ("cafile", Text, NONE, "CA file for verifying client certificates."),
+            ("allow_plain", Boolean, Is("false"), "With HTTPS on, also answer plain HTTP requests that change nothing, such as health checks and `/metrics`."),
             (
                 "ciphers",
                 Text,
@@ -1379,13 +1389,25 @@ fn build() -> Vec<Variable> {
     rows.0
 }
 
-/// The reference in docs/settings.md: one Markdown table, generated.
+/// The reference in docs/settings.md: one Markdown table for each task, generated.
 #[must_use]
 pub fn reference() -> String {
-    let mut text = String::from(
-        "| Variable | Key | Type | Default | Meaning |\n| --- | --- | --- | --- | --- |\n",
-    );
-    for row in table() {
+    let mut text = String::new();
+    for task in tasks::titles() {
+        text.push_str(&format!("### {task}\n\n| Variable | Key | Type | Default | Meaning |\n| --- | --- | --- | --- | --- |\n"));
+        text.push_str(&reference_of(task));
+        text.push('\n');
+    }
+    text.push_str("¹ Dynamic configuration: applies only when this member creates the cluster. Afterwards, use `howdah ctl edit-config` or `PATCH /config`. The member logs a warning if the variable differs from the cluster's value.\n");
+    text
+}
+
+fn reference_of(task: &str) -> String {
+    let mut text = String::new();
+    for row in table()
+        .iter()
+        .filter(|row| tasks::title_of(&row.key) == task)
+    {
         let preset = match row.preset {
             DefaultValue::None => String::new(),
             DefaultValue::Is(value) => format!("`{value}`"),
@@ -1412,10 +1434,11 @@ pub fn reference() -> String {
             row.kind.describe()
         ));
     }
-    text.push_str(&format!(
+    if task == tasks::title_of("bootstrap.dcs.postgresql.parameters") {
+        text.push_str(&format!(
         "| `{PARAMETER_PREFIX}<NAME>` | `bootstrap.dcs.postgresql.parameters.<name>` | text | | Sets one PostgreSQL parameter. `<NAME>` can be upper or lower case. Write `__` for a dot. ¹ |\n"
     ));
-    text.push_str("\n¹ Dynamic configuration: applies only when this member creates the cluster. Afterwards, use `howdah ctl edit-config` or `PATCH /config`. The member logs a warning if the variable differs from the cluster's value.\n");
+    }
     text
 }
 

@@ -9,6 +9,7 @@ use tokio_postgres::SimpleQueryMessage;
 use tokio_postgres::types::Type;
 
 use crate::cluster::Member;
+use crate::config::production::{Production, TlsFile};
 use crate::config::{Secret, text};
 use crate::postgres::files::conninfo::Upstream;
 use crate::postgres::sql::Target;
@@ -153,7 +154,11 @@ impl Session<'_> {
             })
             .or_else(|| user.clone())
             .unwrap_or_else(|| "postgres".to_owned());
-        let credentials = credentials(&variables, user, password.map(Secret::from));
+        let mut credentials = credentials(&variables, user, password.map(Secret::from));
+        let config = super::settings::load(&self.arguments, None, self.environment)?;
+        if let Some(production) = &config.production {
+            present_member_certificate(&mut credentials, production);
+        }
         let mut connection: Option<postgres::sql::Session> = None;
         loop {
             let view = target.load().await?;
@@ -255,6 +260,21 @@ fn credentials(
         sslcrldir: variable("PGSSLCRLDIR"),
         sslnegotiation: variable("PGSSLNEGOTIATION"),
         ..Credentials::default()
+    }
+}
+
+/// Verifies the server and logs in as a member does, except where libpq's variables say otherwise.
+fn present_member_certificate(credentials: &mut Credentials, production: &Production) {
+    let path = |file| production.path(file).to_string_lossy().into_owned();
+    credentials
+        .sslmode
+        .get_or_insert_with(|| "verify-full".to_owned());
+    credentials
+        .sslrootcert
+        .get_or_insert_with(|| path(TlsFile::ServerAuthorities));
+    if credentials.sslcert.is_none() {
+        credentials.sslcert = Some(path(TlsFile::Member));
+        credentials.sslkey = Some(path(TlsFile::Member));
     }
 }
 

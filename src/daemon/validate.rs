@@ -158,6 +158,9 @@ impl Validator<'_> {
     fn files(&mut self, dynamic: &Dynamic) {
         let config = self.config;
         self.note(telemetry::Settings::from_config(&config.log).check());
+        if let Some(production) = &config.production {
+            self.note(crate::tls::issued::provide(production).map(drop));
+        }
         self.note(api::check_certificates(&api::Settings::from_config(config)));
         let identity = Identity {
             name: None,

@@ -45,6 +45,7 @@ mod pgbench;
 mod pooler;
 mod pools;
 mod port;
+mod production;
 mod read_only;
 mod reasons;
 mod rejoining;

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use serde_json::{Map, Value, json};
 
+use super::member_access;
 use crate::backup::options::Address;
 use crate::config::dynamic::LOCAL_ONLY;
 use crate::config::{Callbacks, Config, Credentials, Dynamic, Raw, env, value, variables};
@@ -372,11 +373,16 @@ fn typed(config: &Config, section: Map<String, Value>, warnings: &mut Vec<String
         krbsrvname: read.text("krbsrvname"),
         pg_ctl_timeout: read.pg_ctl_timeout(),
     };
+    let (mut pg_hba, mut pg_ident) = (read.lines("pg_hba"), read.lines("pg_ident"));
+    if let Some(production) = &config.production {
+        pg_hba = Some(member_access::hba(config, pg_hba));
+        pg_ident = Some(member_access::ident(config, production, pg_ident));
+    }
     Effective {
         settings,
         parameters,
-        pg_hba: read.lines("pg_hba"),
-        pg_ident: read.lines("pg_ident"),
+        pg_hba,
+        pg_ident,
         recovery_conf,
         custom_conf: read
             .section

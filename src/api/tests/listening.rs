@@ -65,6 +65,7 @@ async fn tls_with_client_certificates_and_reload() {
         keyfile_password: Some("secret".into()),
         cafile: Some(path("client.crt")),
         ciphers: None,
+        allow_plain: false,
         verify_client: VerifyClient::Optional,
     };
     // Encrypt the key files, as is good practice.
@@ -224,6 +225,7 @@ async fn one_self_signed_certificate_is_enough_for_servers_and_clients() {
             keyfile_password: None,
             cafile: Some(file.clone()),
             ciphers: None,
+            allow_plain: false,
             verify_client: VerifyClient::Required,
         }),
         ..Settings::default()

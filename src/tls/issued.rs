@@ -1,0 +1,351 @@
+//! Issues and renews the certificates of the production mode.
+//!
+//! The authority's key follows from the cluster's secret, so every member can issue its own certificates and none has to be distributed. Keys are on
+//! the curve P-256, which every driver accepts. With Ed25519, libpq could not bind a SCRAM login to the certificate.
+
+use std::fs::{self, DirBuilder};
+use std::io::{self, Write as _};
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use p256::pkcs8::EncodePrivateKey as _;
+use rcgen::{
+    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
+    Issuer, KeyPair, KeyUsagePurpose,
+};
+use rustix::process::{Signal, geteuid, getpid, kill_process};
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::sign::CertifiedKey;
+use sha2::{Digest as _, Sha256};
+
+use super::pem::Pem;
+use crate::config::Production;
+use crate::config::cluster_secret::{ClusterSecret, KeyUse, hexadecimal};
+use crate::config::production::{OwnCertificate, TlsFile};
+use crate::{causes, clock};
+
+/// The common names of the client certificates.
+pub(crate) const MEMBER_NAME: &str = "howdah-member";
+pub(crate) const POOLER_NAME: &str = "howdah-pooler";
+
+const DAY: Duration = Duration::from_secs(24 * 3600);
+/// Certificates are renewed at the start of each period of this length.
+const RENEWAL_PERIOD: Duration = DAY.saturating_mul(30);
+const VALIDITY: Duration = DAY.saturating_mul(90);
+/// How often the files are checked. The user's own certificate can be renewed at any time.
+const CHECK_INTERVAL: Duration = clock::BEAT.saturating_mul(8);
+
+/// The file that holds the [`Edition`] of the others. It is written last.
+const EDITION_FILE: &str = "edition";
+const FILES: [TlsFile; 6] = [
+    TlsFile::Authorities,
+    TlsFile::ServerAuthorities,
+    TlsFile::Server,
+    TlsFile::Api,
+    TlsFile::Member,
+    TlsFile::Pooler,
+];
+
+/// Identifies what the files were made from: the renewal period and the user's own files.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Edition(String);
+
+struct Authority {
+    certificate: String,
+    issuer: Issuer<'static, KeyPair>,
+}
+
+impl Authority {
+    /// The certificates that two calls make differ in their signatures. They have the same name and key, so either verifies what the other signs.
+    fn of(secret: &ClusterSecret) -> anyhow::Result<Authority> {
+        let key = p256::SecretKey::from_slice(&secret.key(KeyUse::Authority)).ok();
+        let key = key.and_then(|key| key.to_pkcs8_der().ok());
+        let key =
+            key.context("no key follows from this secret; make another with `howdah secret`")?;
+        let key = KeyPair::try_from(key.as_bytes())?;
+        // Verifiers look an authority up by its name, and there are two during a rotation.
+        let id = hexadecimal(&Sha256::digest(key.public_key_raw())[..4]);
+        let mut wanted = CertificateParams::default();
+        wanted.distinguished_name = named(&format!("Howdah cluster {id}"));
+        wanted.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+        wanted.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+        wanted.not_before = rcgen::date_time_ymd(2020, 1, 1);
+        wanted.not_after = rcgen::date_time_ymd(2120, 1, 1);
+        Ok(Authority {
+            certificate: wanted.self_signed(&key)?.pem(),
+            issuer: Issuer::new(wanted, key),
+        })
+    }
+
+    /// Returns a new certificate and its key. It is for a server if it has `hosts`, and otherwise for a client. `now` counts from 1970.
+    fn issue(&self, name: &str, hosts: Vec<String>, now: Duration) -> anyhow::Result<String> {
+        let purpose = match hosts.is_empty() {
+            true => ExtendedKeyUsagePurpose::ClientAuth,
+            false => ExtendedKeyUsagePurpose::ServerAuth,
+        };
+        let mut wanted = CertificateParams::new(hosts)?;
+        wanted.distinguished_name = named(name);
+        wanted.is_ca = IsCa::ExplicitNoCa;
+        wanted.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+        wanted.extended_key_usages = vec![purpose];
+        wanted.use_authority_key_identifier_extension = true;
+        let now = rcgen::date_time_ymd(1970, 1, 1) + now;
+        // Another host's clock may be behind.
+        (wanted.not_before, wanted.not_after) = (now - DAY, now + VALIDITY);
+        let key = KeyPair::generate()?;
+        Ok(wanted.signed_by(&key, &self.issuer)?.pem() + &key.serialize_pem())
+    }
+}
+
+fn named(common_name: &str) -> DistinguishedName {
+    let mut name = DistinguishedName::new();
+    name.push(DnType::CommonName, common_name);
+    name
+}
+
+/// The contents of the user's own files.
+struct OwnFiles {
+    /// The certificate and its key.
+    identity: String,
+    authorities: String,
+}
+
+impl OwnFiles {
+    /// Fails unless the key belongs to the certificate, so that a renewal that is only half written is not used.
+    fn read(own: &OwnCertificate) -> anyhow::Result<OwnFiles> {
+        let read = |path: &Path| {
+            fs::read_to_string(path).with_context(|| format!("read {}", path.display()))
+        };
+        let mut identity = read(&own.certfile)?;
+        if own.keyfile != own.certfile {
+            identity = format!("{identity}\n{}", read(&own.keyfile)?);
+        }
+        let check = || -> anyhow::Result<_> {
+            let chain =
+                CertificateDer::pem_slice_iter(identity.as_bytes()).collect::<Result<_, _>>()?;
+            let key = PrivateKeyDer::from_pem_slice(identity.as_bytes())?;
+            Ok(CertifiedKey::from_der(
+                chain,
+                key,
+                &rustls::crypto::ring::default_provider(),
+            )?)
+        };
+        check().with_context(|| {
+            let (certfile, keyfile) = (own.certfile.display(), own.keyfile.display());
+            format!("{certfile} and {keyfile} are not a certificate and its unencrypted key")
+        })?;
+        Pem::from(&own.cafile).certificates()?;
+        let authorities = read(&own.cafile)?;
+        Ok(OwnFiles {
+            identity,
+            authorities,
+        })
+    }
+}
+
+/// Writes the files that the configuration names, unless they are up to date.
+///
+/// # Errors
+/// Fails if the files cannot be written, or if the user's own certificate cannot be used. The files of an earlier call remain usable.
+pub(crate) fn provide(production: &Production) -> anyhow::Result<Edition> {
+    let now = Duration::from_millis(u64::try_from(clock::wall().0).unwrap_or_default());
+    provide_at(production, now).context("provide the cluster's certificates")
+}
+
+fn provide_at(production: &Production, now: Duration) -> anyhow::Result<Edition> {
+    let own = production.own_certificate.as_ref();
+    let own = own.map(OwnFiles::read).transpose()?;
+    let mut edition = (now.as_secs() / RENEWAL_PERIOD.as_secs()).to_string();
+    if let Some(own) = &own {
+        let digest = Sha256::new()
+            .chain_update(&own.identity)
+            .chain_update(&own.authorities);
+        edition = format!("{edition} {}", hexadecimal(&digest.finalize()));
+    }
+    let directory = &production.directory;
+    private_directory(directory).with_context(|| format!("create {}", directory.display()))?;
+    let edition_file = directory.join(EDITION_FILE);
+    let is_whole = FILES.iter().all(|file| production.path(*file).exists());
+    if is_whole && fs::read_to_string(&edition_file).is_ok_and(|found| found == edition) {
+        return Ok(Edition(edition));
+    }
+    let authority = Authority::of(&production.secret)?;
+    let mut authorities = authority.certificate.clone();
+    if let Some(other) = &production.other_secret {
+        authorities.push_str(&Authority::of(other)?.certificate);
+    }
+    let hosts = production.server_names.iter().cloned().collect();
+    let server = authority.issue("Howdah server", hosts, now)?;
+    for file in FILES {
+        let text = match (file, &own) {
+            (TlsFile::ServerAuthorities, Some(own)) => format!("{authorities}{}", own.authorities),
+            (TlsFile::Server, Some(own)) => own.identity.clone(),
+            (TlsFile::Authorities | TlsFile::ServerAuthorities, _) => authorities.clone(),
+            (TlsFile::Server | TlsFile::Api, _) => server.clone(),
+            (TlsFile::Member, _) => authority.issue(MEMBER_NAME, Vec::new(), now)?,
+            (TlsFile::Pooler, _) => authority.issue(POOLER_NAME, Vec::new(), now)?,
+        };
+        replace(directory, &production.path(file), &text)?;
+    }
+    replace(directory, &edition_file, &edition)?;
+    Ok(Edition(edition))
+}
+
+/// Keeps the files up to date. After each renewal this process gets a SIGHUP, which makes it reload PostgreSQL or the pooler. Never returns.
+pub(crate) async fn keep(production: Production, mut edition: Edition) {
+    let mut last_problem = None;
+    loop {
+        tokio::time::sleep_until(clock::beat(CHECK_INTERVAL)).await;
+        let production = production.clone();
+        let provided = tokio::task::spawn_blocking(move || provide(&production)).await;
+        match provided.unwrap_or_else(|error| Err(error.into())) {
+            Ok(provided) => {
+                last_problem = None;
+                if std::mem::replace(&mut edition, provided) != edition {
+                    tracing::info!("the certificates are renewed");
+                    if let Err(error) = kill_process(getpid(), Signal::HUP) {
+                        tracing::error!("the renewed certificates are not loaded: {error}");
+                    }
+                }
+            }
+            Err(error) => {
+                let problem = causes::line(&error);
+                if last_problem.replace(problem.clone()).as_ref() != Some(&problem) {
+                    tracing::error!("the certificates are not renewed: {problem}");
+                }
+            }
+        }
+    }
+}
+
+/// Creates a directory that only this user can access, or checks that an existing one is such a directory.
+pub(crate) fn private_directory(path: &Path) -> io::Result<()> {
+    match DirBuilder::new().mode(0o700).create(path) {
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
+        made => return made,
+    }
+    let found = fs::symlink_metadata(path)?;
+    if !found.is_dir() || found.uid() != geteuid().as_raw() || found.mode() & 0o077 != 0 {
+        return Err(io::Error::other(
+            "it already exists and is not private to this user",
+        ));
+    }
+    Ok(())
+}
+
+/// Replaces a file at once, even while another process does the same.
+fn replace(directory: &Path, path: &Path, text: &str) -> anyhow::Result<()> {
+    let written = || -> io::Result<_> {
+        let mut draft = tempfile::NamedTempFile::new_in(directory)?;
+        draft.write_all(text.as_bytes())?;
+        Ok(draft.persist(path)?)
+    };
+    written().with_context(|| format!("write {}", path.display()))?;
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use rustls::pki_types::{ServerName, UnixTime};
+
+    use super::*;
+    use crate::tls::self_signed::server_verifier;
+
+    const TODAY: Duration = DAY.saturating_mul(20_000);
+
+    fn secret() -> ClusterSecret {
+        ClusterSecret::generate().parse().unwrap()
+    }
+
+    fn member(place: &Path, secret: &ClusterSecret, other: Option<&ClusterSecret>) -> Production {
+        let production = Production {
+            members: vec!["db1".to_owned()],
+            own_host: None,
+            secret: secret.clone(),
+            other_secret: other.cloned(),
+            server_names: ["db1", "10.0.0.2"].map(str::to_owned).into(),
+            own_certificate: None,
+            directory: place.join(&ClusterSecret::generate()[..8]),
+            system_user: "postgres".to_owned(),
+        };
+        provide_at(&production, TODAY).unwrap();
+        production
+    }
+
+    fn trusts(client: &Production, server: &Production, host: &'static str, at: Duration) -> bool {
+        let roots = Pem::from(client.path(TlsFile::ServerAuthorities))
+            .roots()
+            .unwrap();
+        let verifier =
+            server_verifier(roots, Arc::new(rustls::crypto::ring::default_provider())).unwrap();
+        let shown = Pem::from(server.path(TlsFile::Server))
+            .certificates()
+            .unwrap();
+        let (name, at) = (
+            ServerName::try_from(host).unwrap(),
+            UnixTime::since_unix_epoch(at),
+        );
+        verifier
+            .verify_server_cert(&shown[0], &[], &name, &[], at)
+            .is_ok()
+    }
+
+    #[test]
+    fn members_trust_each_other_in_each_round_of_a_rotation() {
+        let (place, old, new) = (tempfile::tempdir().unwrap(), secret(), secret());
+        let rounds = [
+            (&old, None),
+            (&old, Some(&new)),
+            (&new, Some(&old)),
+            (&new, None),
+        ];
+        let rounds = rounds.map(|(secret, other)| member(place.path(), secret, other));
+        for pair in rounds.windows(2) {
+            assert!(trusts(&pair[0], &pair[1], "db1", TODAY));
+            assert!(trusts(&pair[1], &pair[0], "10.0.0.2", TODAY));
+        }
+        assert!(!trusts(&rounds[3], &rounds[0], "db1", TODAY));
+        assert!(!trusts(&rounds[0], &rounds[0], "db9", TODAY));
+    }
+
+    #[test]
+    fn a_certificate_is_renewed_long_before_it_expires() {
+        let place = tempfile::tempdir().unwrap();
+        let member = member(place.path(), &secret(), None);
+        let (first, expired) = (provide_at(&member, TODAY).unwrap(), TODAY + VALIDITY + DAY);
+        assert!(!trusts(&member, &member, "db1", expired));
+        assert_ne!(provide_at(&member, TODAY + RENEWAL_PERIOD).unwrap(), first);
+        assert!(trusts(&member, &member, "db1", expired));
+    }
+
+    #[test]
+    fn the_users_certificate_is_taken_only_with_its_key() {
+        let place = tempfile::tempdir().unwrap();
+        let mut member = member(place.path(), &secret(), None);
+        let [certfile, keyfile] = ["own.crt", "own.key"].map(|name| place.path().join(name));
+        let made = || rcgen::generate_simple_self_signed(["own".to_owned()]).unwrap();
+        let (first, second) = (made(), made());
+        fs::write(&certfile, first.cert.pem()).unwrap();
+        fs::write(&keyfile, first.signing_key.serialize_pem()).unwrap();
+        member.own_certificate = Some(OwnCertificate {
+            certfile: certfile.clone(),
+            keyfile: keyfile.clone(),
+            cafile: certfile.clone(),
+        });
+        let shown = || fs::read_to_string(member.path(TlsFile::Server)).unwrap();
+        let before = provide_at(&member, TODAY).unwrap();
+        fs::write(&certfile, second.cert.pem()).unwrap();
+        assert!(provide_at(&member, TODAY).is_err());
+        assert!(shown().contains(&first.cert.pem()));
+        fs::write(&keyfile, second.signing_key.serialize_pem()).unwrap();
+        assert_ne!(provide_at(&member, TODAY).unwrap(), before);
+        assert!(shown().contains(&second.cert.pem()));
+        let of_members = fs::read_to_string(member.path(TlsFile::Authorities)).unwrap();
+        assert!(!of_members.contains(&second.cert.pem()));
+    }
+}

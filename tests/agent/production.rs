@@ -1,0 +1,87 @@
+//! The production mode on a host, with the user's own certificates. `tests/e2e/production.rs` covers containers and the cluster's own.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+use howdah::config::cluster_secret::ClusterSecret;
+
+use crate::cluster::{PROGRAMS, TIMEOUT, wait_until};
+
+/// Whether the application can query this port while it trusts only this certificate.
+fn is_served(port: u16, trusted: &Path) -> bool {
+    let address = format!(
+        "host=127.0.0.1 port={port} user=app password=app sslmode=verify-full sslrootcert={} connect_timeout=5",
+        trusted.display()
+    );
+    let mut psql = Command::new(format!("{PROGRAMS}/psql"));
+    let output = psql.args(["-wAt", &address, "-c", "SELECT 1"]).output();
+    output.unwrap().stdout == b"1\n"
+}
+
+#[test]
+fn own_certificates_need_no_localhost_and_are_renewed_without_a_restart() {
+    let (mut cluster, poolers) = crate::pooler::prepare(2);
+    let place = cluster.nodes[0].dir.clone();
+    let [first, second] = ["first", "second"].map(|name| {
+        let mut wanted = rcgen::CertificateParams::new(["127.0.0.1".to_owned()]).unwrap();
+        wanted
+            .distinguished_name
+            .push(rcgen::DnType::CommonName, name);
+        let key = rcgen::KeyPair::generate().unwrap();
+        let certificate = wanted.self_signed(&key).unwrap().pem();
+        fs::write(place.join(name), &certificate).unwrap();
+        (certificate, key.serialize_pem())
+    });
+    fs::write(place.join("ca"), format!("{}{}", first.0, second.0)).unwrap();
+    let install = |(certificate, key): &(String, String)| {
+        fs::write(place.join("certificate"), certificate).unwrap();
+        fs::write(place.join("key"), key).unwrap();
+    };
+    install(&first);
+    let secret = ClusterSecret::generate();
+    for node in &mut cluster.nodes {
+        let file = |name: &str| place.join(name).display().to_string();
+        let variables = [
+            ("MEMBERS", "127.0.0.1"),
+            ("SECRET", &secret),
+            ("TLS_CERTFILE", &file("certificate")),
+            ("TLS_KEYFILE", &file("key")),
+            ("TLS_CAFILE", &file("ca")),
+            ("RAFT_BIND_ADDR", &format!("127.0.0.1:{}", node.raft)),
+            ("ROUTER_LISTEN", "off"),
+            ("ROUTER_REPLICA_LISTEN", "off"),
+            ("SUPERUSER_PASSWORD", ""),
+            ("REPLICATION_PASSWORD", ""),
+            ("APPLICATION_USERNAME", "app"),
+            ("APPLICATION_PASSWORD", "app"),
+        ];
+        let variables =
+            variables.map(|(name, value)| (format!("PATRONI_{name}"), value.to_owned()));
+        node.environment.extend(variables);
+        node.start();
+    }
+    wait_until("a standby streams with its certificate", TIMEOUT, || {
+        (cluster.nodes.iter()).any(|node| node.status_of("/quorum") == Some(200))
+    });
+    let servers = || {
+        cluster
+            .nodes
+            .iter()
+            .map(|node| node.postmaster())
+            .collect::<Vec<_>>()
+    };
+    let started = servers();
+    let ports = cluster.nodes.iter().map(|node| node.port).chain(poolers);
+    let ports: Vec<u16> = ports.collect();
+    let all_present = |name: &str| ports.iter().all(|port| is_served(*port, &place.join(name)));
+    wait_until("the first certificate is presented", TIMEOUT, || {
+        all_present("first")
+    });
+    assert!(!is_served(ports[0], &place.join("second")));
+    install(&second);
+    wait_until("the renewed one is presented", TIMEOUT, || {
+        all_present("second")
+    });
+    assert_eq!(servers(), started);
+}

@@ -145,7 +145,8 @@ packages() {
             missing /usr/sbin/haproxy haproxy
             missing vip-manager vip-manager
         fi
-        ! wanted agent interop || missing ip iproute2
+        ! wanted agent interop e2e || missing ip iproute2
+        ! wanted e2e || missing tcpdump tcpdump
         ! wanted agent interop e2e || /usr/bin/python3 -c 'import ensurepip' 2>/dev/null || echo python3-venv
         ! wanted page || missing chromium chromium
         # Checks the systemd units of the Debian package.

@@ -1,0 +1,258 @@
+//! Follows docs/production.md with its own commands, on hosts in separate networks, while a client writes.
+
+use std::time::Duration;
+
+use serde_json::Value;
+
+use crate::docker::{Lab, docker, wait_until};
+use crate::hosts::{Host, Switch, shell};
+
+const PATIENCE: Duration = Duration::from_secs(120);
+const PASSWORD: &str = "choose-a-password";
+/// The text of every row that the client writes.
+const ROW: &str = "a-row-that-nobody-may-read-on-the-wire";
+
+/// The blocks of commands below a heading of the page.
+fn step(heading: &str) -> Vec<String> {
+    let page = std::fs::read_to_string("docs/production.md").unwrap();
+    let section = page.split("\n## ").find(|it| it.starts_with(heading));
+    let blocks = section.unwrap().split("```\n").skip(1).step_by(2);
+    blocks.map(str::to_owned).collect()
+}
+
+fn copy_secret(from: &Host, to: &Host) {
+    let secret = std::fs::read(from.settings.join("secret")).unwrap();
+    std::fs::write(to.settings.join("secret"), secret).unwrap();
+}
+
+fn leader(host: &Host) -> String {
+    let list = host
+        .member
+        .exec(&["patronictl", "list", "-f", "json"])
+        .unwrap();
+    let list: Vec<Value> = serde_json::from_str(&list).unwrap();
+    let leader = list.iter().find(|it| it["Role"] == "Leader");
+    leader.unwrap()["Member"].as_str().unwrap().to_owned()
+}
+
+/// Restarts the members one by one, the leader last.
+fn restart(hosts: &[Host], client: &Client) {
+    let leader = leader(&hosts[0]);
+    let mut order: Vec<_> = hosts.iter().collect();
+    order.sort_by_key(|host| host.member.name == leader);
+    for host in order {
+        host.run(&step("Restart a member")[0]);
+        host.run(&step("Wait for a member")[0]);
+        client.goes_on(&format!("{} was restarted", host.member.name));
+    }
+}
+
+/// An application that writes through the page's connection string. Each transaction has a new connection and is never retried.
+struct Client<'a> {
+    switch: &'a Switch,
+    url: String,
+}
+
+impl Client<'_> {
+    fn psql(&self, url: &str, password: &str, sql: &str) -> Result<String, String> {
+        let password = format!("PGPASSWORD={password}");
+        (self.switch.machine).exec(&["env", &password, "psql", "-wAt", url, "-c", sql])
+    }
+
+    fn start(&self) {
+        self.psql(&self.url, PASSWORD, "CREATE TABLE rows (n int, body text)")
+            .unwrap();
+        let script = format!(
+            "n=0; touch errors written; until [ -e stop ]; do n=$((n + 1)); \
+             PGPASSWORD={PASSWORD} psql -wq -v ON_ERROR_STOP=1 '{}' -c BEGIN -c \"INSERT INTO rows VALUES ($n, '{ROW}')\" -c 'SELECT pg_sleep(0.3)' -c COMMIT \
+             >/dev/null 2>>errors && echo $n >>written; done; touch stopped",
+            self.url
+        );
+        docker(&["exec", "-d", &self.switch.machine.full, "sh", "-c", &script]);
+    }
+
+    fn file(&self, name: &str) -> Option<String> {
+        std::fs::read_to_string(self.switch.folder.path().join("client").join(name)).ok()
+    }
+
+    fn written(&self) -> usize {
+        self.file("written").unwrap_or_default().lines().count()
+    }
+
+    /// Waits for a commit that began after this call, and fails if the client has ever seen an error.
+    fn goes_on(&self, after: &str) {
+        let before = self.written();
+        wait_until(
+            &format!("the client writes after {after}"),
+            PATIENCE,
+            || {
+                let errors = self.file("errors").unwrap_or_default();
+                assert_eq!(errors, "", "after {after}");
+                self.written() > before + 1
+            },
+        );
+    }
+
+    /// Replaces `root.crt` in one step, as a deployment would.
+    fn trust(&self, host: &Host) -> String {
+        let command = step("Connect applications")[0].replace(">root.crt", ">next.crt");
+        host.run(&format!(
+            "{command}chmod 644 next.crt; mv next.crt root.crt\n"
+        ))
+    }
+}
+
+/// The response to a plain HTTP request from the switch.
+fn plain(switch: &Switch, request: &str) -> String {
+    let script = format!(
+        "exec 3<>/dev/tcp/db1.example.com/8008; printf '{request} HTTP/1.0\\r\\n\\r\\n' >&3; cat <&3"
+    );
+    switch.machine.exec(&["bash", "-c", &script]).unwrap()
+}
+
+fn nothing_is_open(client: &Client) {
+    let switch = client.switch;
+    for port in [5432, 5000, 5001, 6432] {
+        let url = |user: &str, mode: &str| {
+            format!(
+                "host=db1.example.com port={port} dbname=app user={user} sslmode={mode} sslrootcert=root.crt"
+            )
+        };
+        let login = |user, mode, password| client.psql(&url(user, mode), password, "SELECT 1");
+        wait_until(&format!("port {port} serves"), PATIENCE, || {
+            login("app", "verify-full", PASSWORD).is_ok()
+        });
+        for (user, mode, password) in [
+            ("app", "disable", PASSWORD),
+            ("app", "require", "wrong"),
+            ("postgres", "require", PASSWORD),
+            ("replicator", "require", ""),
+        ] {
+            let refused = login(user, mode, password);
+            assert!(
+                refused.is_err(),
+                "{user} got in at port {port} with sslmode={mode}"
+            );
+        }
+    }
+    assert!(plain(switch, "GET /health").contains(" 200 "));
+    assert!(plain(switch, "GET /metrics").contains("patroni_postgres_running"));
+    assert!(plain(switch, "POST /reload").contains(" 403 "));
+    let request = "printf 'POST /reload HTTP/1.0\\r\\n\\r\\n' | openssl s_client -quiet -verify_return_error -CAfile root.crt -connect db1.example.com:8008 || true";
+    let answer = switch.machine.shell(request).unwrap();
+    assert!(answer.contains("client certificate required"), "{answer}");
+}
+
+/// Whether `patronictl` on another machine can read the store with this secret.
+fn opens_the_store(switch: &Switch, secret: &str) -> bool {
+    let variables = format!(
+        "PATRONI_MEMBERS=db1.example.com,db2.example.com PATRONI_SECRET={}",
+        secret.trim()
+    );
+    switch
+        .machine
+        .shell(&format!("{variables} timeout 5 patronictl list"))
+        .is_ok()
+}
+
+#[test]
+fn the_page_leads_from_three_empty_hosts_to_production() {
+    let lab = Lab::new("production");
+    let switch = Switch::new(&lab);
+    let mut hosts: Vec<Host> = (1..=3).map(|number| switch.host(&lab, number)).collect();
+    hosts[0].run(&step("Make the secret")[0]);
+    for host in &hosts {
+        copy_secret(&hosts[0], host);
+        host.run(&step("Start the members")[0]);
+    }
+    for host in &hosts {
+        host.run(&step("Wait for a member")[0]);
+    }
+    let url = step("Connect applications")[1].trim().to_owned();
+    let client = Client {
+        switch: &switch,
+        url,
+    };
+    let printed = client.trust(&hosts[0]);
+    assert!(printed.contains(&client.url), "{printed}");
+    nothing_is_open(&client);
+    client.start();
+    client.goes_on("the start");
+
+    let check = hosts[0].try_run(&step("Check the cluster")[0]).unwrap_err();
+    assert!(check.contains("restore"), "{check}");
+    for finding in ["TLS", "asynchronous", "/dev/shm", "superuser"] {
+        assert!(!check.contains(finding), "{check}");
+    }
+
+    // The image is updated.
+    restart(&hosts, &client);
+
+    let secret = || std::fs::read_to_string(hosts[0].settings.join("secret")).unwrap();
+    let old = secret();
+    assert!(opens_the_store(&switch, &old));
+    for round in step("Rotate the secret") {
+        hosts[0].run(&round);
+        hosts.iter().for_each(|host| copy_secret(&hosts[0], host));
+        restart(&hosts, &client);
+        client.trust(&hosts[0]);
+    }
+    let new = secret();
+    assert!(opens_the_store(&switch, &new) && !opens_the_store(&switch, &old));
+
+    // The dead member is one that holds no connection of the client, because nothing can save those.
+    if leader(&hosts[0]) == "db3" {
+        let switchover = ["patronictl", "--strict-exit", "switchover", "--force"];
+        wait_until("db3 hands over", PATIENCE, || {
+            hosts[0].member.exec(&switchover).is_ok()
+        });
+    }
+    let dead = hosts.remove(2);
+    docker(&["rm", "-f", &dead.member.full, &dead.machine.full]);
+    client.goes_on("db3 died");
+    let replacement = step("Replace a dead member");
+    hosts[0].run(&replacement[0]);
+    let fourth = switch.host(&lab, 4);
+    copy_secret(&hosts[0], &fourth);
+    fourth.run(&step("Start the members")[0].replace("db3.", "db4."));
+    fourth.run(&step("Wait for a member")[0]);
+    for host in &hosts {
+        host.run(&replacement[1]);
+    }
+    restart(&hosts, &client);
+    let voters = fourth.member.exec(&["patronictl", "voters"]).unwrap();
+    assert!(
+        voters.contains("db4.") && !voters.contains("db3."),
+        "{voters}"
+    );
+
+    shell(&format!(
+        "touch {}/client/stop",
+        switch.folder.path().display()
+    ))
+    .unwrap();
+    wait_until("the client stops", PATIENCE, || {
+        client.file("stopped").is_some()
+    });
+    assert_eq!(client.file("errors").unwrap(), "");
+    let url = client.url.replace("db1.", "db4.");
+    let rows = client
+        .psql(&url, PASSWORD, "SELECT count(DISTINCT n) FROM rows")
+        .unwrap();
+    assert_eq!(rows, client.written().to_string());
+    // The first of these shows that the capture works.
+    assert!(switch.has_seen("patroni_postgres_running"));
+    for hidden in [
+        PASSWORD,
+        ROW,
+        old.trim(),
+        new.trim(),
+        "SCRAM-SHA-256$",
+        "conn_url",
+    ] {
+        assert!(
+            !switch.has_seen(hidden),
+            "{hidden} crossed the network in the clear"
+        );
+    }
+}

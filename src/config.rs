@@ -9,6 +9,7 @@ pub mod backup;
 pub mod cluster_secret;
 pub mod dynamic;
 pub mod env;
+pub mod extensions;
 pub mod ignored;
 pub mod import;
 mod layers;

@@ -9,6 +9,7 @@ pub(super) mod candidate;
 mod cut;
 pub(super) mod disk;
 pub(crate) mod effective;
+pub(super) mod extensions;
 pub(super) mod files;
 mod following;
 pub(super) mod host_addresses;

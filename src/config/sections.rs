@@ -1181,6 +1181,10 @@ fn postgres(reader: &mut Reader<'_>, host: &super::Host) -> Option<LocalPostgres
     reader.path("postgresql.bin_dir");
     reader.text_map("postgresql.bin_name");
     reader.text("postgresql.database");
+    let extensions = reader.texts("postgresql.extensions").unwrap_or_default();
+    for complaint in super::extensions::libraries(&extensions.into()).1 {
+        reader.fault("postgresql.extensions", complaint);
+    }
     for option in ["use_unix_socket", "use_unix_socket_repl", "use_pg_rewind"] {
         reader.boolean(&format!("postgresql.{option}"));
     }

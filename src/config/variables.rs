@@ -741,6 +741,7 @@ fn build() -> Vec<Variable> {
         "POSTGRESQL_BIN_IS_READY",
         "PATRONI_POSTGRESQL_BIN_PG_ISREADY",
     );
+    rows.add("EXTENSIONS", "postgresql.extensions", List, NONE, "Extensions to prepare the server for, such as `pg_cron,pg_stat_statements`. Their libraries are added to `shared_preload_libraries`. See [Add extensions](postgres-image.md#add-extensions).");
     rows.add("POSTGRESQL_LOCAL_PARAMETERS", "postgresql.parameters", Dict, NONE, "PostgreSQL parameters for this member only. Those that must match across the cluster are ignored.");
 
     for (user, preset, what) in [

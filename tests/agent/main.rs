@@ -14,6 +14,7 @@ mod availability;
 mod backups;
 mod bad_input;
 mod bucket;
+mod bundled;
 mod busy;
 mod citus;
 mod cluster;

@@ -17,6 +17,8 @@ use crate::postgres::files::params::{Parameters, is_controlled};
 use crate::postgres::files::version_rules;
 use crate::types::Role;
 
+use super::extensions::Extensions;
+
 /// Keys of `postgresql` that count only in the dynamic configuration.
 const DYNAMIC_ONLY: [&str; 1] = ["use_slots"];
 
@@ -27,6 +29,8 @@ pub(crate) struct Effective {
     pub(crate) settings: Settings,
     /// GUCs as configured, not yet checked against a version. Controlled ones come from the dynamic configuration only.
     pub(crate) parameters: Parameters,
+    /// What `postgresql.extensions` adds to `parameters`.
+    pub(crate) extensions: Extensions,
     /// Lines of pg_hba.conf; `None` = the file is left alone.
     pub(crate) pg_hba: Option<Vec<String>>,
     /// Lines of pg_ident.conf; `None` = the file is left alone.
@@ -242,6 +246,19 @@ impl SectionReader<'_> {
         parameters
     }
 
+    fn extensions(&mut self) -> Extensions {
+        let given = self.section.get("extensions").unwrap_or(&Value::Null);
+        let (libraries, complaints) = crate::config::extensions::libraries(given);
+        let complaints = complaints.iter();
+        self.warnings.extend(
+            complaints.map(|text| format!("a name in postgresql.extensions is ignored: {text}")),
+        );
+        Extensions {
+            libraries,
+            in_files: Vec::new(),
+        }
+    }
+
     fn replica_methods(&mut self) -> Vec<String> {
         let given = ["create_replica_methods", "create_replica_method"]
             .iter()
@@ -383,6 +400,7 @@ fn typed(config: &Config, section: Map<String, Value>, warnings: &mut Vec<String
         parameters,
         pg_hba,
         pg_ident,
+        extensions: read.extensions(),
         recovery_conf,
         custom_conf: read
             .section

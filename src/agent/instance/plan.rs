@@ -140,7 +140,9 @@ impl Plan {
             LocalHost::Socket(directory) => directory.display().to_string(),
             LocalHost::DefaultSocket => "localhost".to_owned(),
         };
-        let (configured, refused) = without_refused(&self.effective.parameters, &self.refused);
+        let (mut configured, mut refused) =
+            without_refused(&self.effective.parameters, &self.refused);
+        refused.extend(self.effective.extensions.apply(&mut configured));
         let mut server = params::server_settings(&ServerInputs {
             configured: &configured,
             listen_addresses: &listen,

@@ -16,6 +16,7 @@ use crate::postgres::files::write;
 
 use super::arguments::{self, Arguments};
 use super::effective::Effective;
+use super::extensions;
 use super::files::write_into_data;
 use super::plan::StartAs;
 
@@ -35,6 +36,7 @@ const AUTH_FILE_SETTINGS: [&str; 2] = ["hba_file", "ident_file"];
 #[derive(Debug, Default)]
 pub(in crate::agent) struct ServerFiles {
     statements: Vec<Statement>,
+    of_extensions: Vec<Statement>,
     logged: BTreeSet<String>,
     arguments: Arguments,
     /// What was logged about arguments that differ from the stored value.
@@ -48,6 +50,7 @@ impl ServerFiles {
         ServerFiles {
             statements: statements(settings, custom_conf),
             arguments: Arguments::read(settings),
+            of_extensions: extensions::read_files(settings, custom_conf),
             ..ServerFiles::default()
         }
     }
@@ -58,6 +61,10 @@ impl ServerFiles {
         effective: &mut Effective,
         bootstrap: &Bootstrap,
     ) {
+        effective
+            .extensions
+            .in_files
+            .clone_from(&self.of_extensions);
         let parameters = &mut effective.parameters;
         self.arguments
             .retain(|name| bootstrap.server_options.contains_key(name));
@@ -172,15 +179,23 @@ impl Agent {
         let (settings, custom) = (effective.settings.clone(), effective.custom_conf.clone());
         let reading = move || {
             let taken = write::take_over(&settings, custom.as_deref());
-            (taken, statements(&settings, custom.as_deref()))
+            let of_extensions = extensions::read_files(&settings, custom.as_deref());
+            (
+                taken,
+                statements(&settings, custom.as_deref()),
+                of_extensions,
+            )
         };
         let limit = self.budget(FILE_IO_TIMEOUT);
         match self.instance.blocking_worker.run(limit, reading).await {
-            Ok((taken, found)) => {
+            Ok((taken, found, of_extensions)) => {
                 if let Err(error) = taken {
                     tracing::warn!("{error}");
                 }
-                if found != self.server_files.statements {
+                if found != self.server_files.statements
+                    || of_extensions != self.server_files.of_extensions
+                {
+                    self.server_files.of_extensions = of_extensions;
                     self.server_files.statements = found;
                     self.apply_configuration();
                 }

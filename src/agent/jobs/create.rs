@@ -183,7 +183,7 @@ impl JobContext {
         limit: Duration,
     ) -> anyhow::Result<()> {
         let closed = provision::PrivateServer::prepare(self.settings())?;
-        let mut layout = self.plan.layout(self.version, &StartAs::Primary, None);
+        let mut layout = self.layout_for_this_data(&StartAs::Primary, None);
         layout.arguments.extend(closed.arguments.iter().cloned());
         layout.output = Output::StandardOutput;
         self.launch(&layout, limit).await?;
@@ -291,9 +291,7 @@ impl JobContext {
                 .as_ref()
                 .unwrap_or(&Parameters::new()),
         )?;
-        let mut layout = self
-            .plan
-            .layout(self.version, &StartAs::Restored(&restored), None);
+        let mut layout = self.layout_for_this_data(&StartAs::Restored(&restored), None);
         // The data includes the original's subscriptions and scheduled jobs, which a copy must not run a second time.
         let is_copy = matches!(origin, DataOrigin::Backup(it) if !it.restore.replaces);
         // A timeline that reached the cluster's own archive from an incomplete recovery would pass for the newest state.
@@ -345,7 +343,7 @@ impl JobContext {
             let limit = settings.pg_ctl_timeout.max(Duration::from_secs(60));
             self.start(&StartAs::Primary, limit).await?
         } else {
-            let layout = self.plan.layout(self.version, &StartAs::Primary, None);
+            let layout = self.layout_for_this_data(&StartAs::Primary, None);
             write::write(settings, &layout.wanted)?;
             process::reload(&postmaster)?;
             layout.raised

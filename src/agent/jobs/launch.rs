@@ -6,6 +6,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use anyhow::{Context as _, bail};
 
 use crate::agent::instance::callbacks::CallbackState;
+use crate::agent::instance::extensions;
 use crate::agent::instance::lineage::remote_timeline;
 use crate::agent::instance::plan::{Layout, StartAs};
 use crate::agent::job::{Ended, Reporter};
@@ -40,6 +41,21 @@ use super::{ARCHIVE_COMMAND_TIMEOUT, JobContext, STANDBY_START_TIMEOUT, SessionS
 const LAST_WORDS_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl JobContext {
+    /// The plan's layout, with the libraries that the data's own files preload. This job may have brought those files after the plan was made.
+    pub(super) fn layout_for_this_data(
+        &self,
+        way: &StartAs<'_>,
+        limits: Option<control::Limits>,
+    ) -> Layout {
+        let mut plan = (*self.plan).clone();
+        let effective = &mut plan.effective;
+        if !effective.extensions.libraries.is_empty() {
+            effective.extensions.in_files =
+                extensions::read_files(self.settings(), effective.custom_conf.as_deref());
+        }
+        plan.layout(self.version, way, limits)
+    }
+
     /// Writes the files and starts the server; returns when it accepts connections.
     pub(super) async fn start(
         &self,
@@ -51,7 +67,7 @@ impl JobContext {
             .await
             .ok()
             .map(|control| control.limits);
-        let layout = self.plan.layout(self.version, way, limits);
+        let layout = self.layout_for_this_data(way, limits);
         self.launch(&layout, limit).await?;
         Ok(layout.raised)
     }

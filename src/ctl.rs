@@ -20,6 +20,7 @@ mod settings;
 mod shell;
 mod table;
 mod upgrade;
+mod voters;
 mod yaml;
 
 use std::collections::BTreeMap;
@@ -151,6 +152,8 @@ enum Command {
     Upgrade(upgrade::Upgrade),
     /// Rebuild indexes that were built with a different collation version.
     Reindex(ClusterArgument),
+    /// List, add and remove the voters of the embedded store.
+    Voters(voters::Voters),
     /// Disable automatic failover.
     Pause(dynamic::Pause),
     /// Resume automatic failover.
@@ -550,6 +553,7 @@ impl Session<'_> {
             Command::Extract(extract) => self.extract(extract).await,
             Command::Upgrade(upgrade) => self.upgrade(upgrade).await,
             Command::Reindex(cluster) => self.reindex(cluster).await,
+            Command::Voters(voters) => self.voters(voters).await,
             Command::Query(query) => self.query(query).await,
             Command::Dsn(dsn) => self.dsn(dsn).await,
             Command::Remove(remove) => self.remove(remove).await,

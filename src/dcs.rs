@@ -52,6 +52,7 @@ pub mod raft;
     feature = "zookeeper"
 ))]
 mod tunnel;
+pub mod voters;
 pub mod wakeup;
 #[cfg(any(
     feature = "consul",
@@ -312,6 +313,16 @@ pub trait Dcs: Send + Sync {
     /// Called after the last write, before the process exits. A store that runs inside this process hands its duties to the other nodes. This takes
     /// at most three seconds and does not change any key.
     async fn leave(&self) {}
+
+    /// Lists the nodes of the embedded store, sorted by address. This works without a majority too. Other stores return an error.
+    async fn voters(&self) -> Result<Vec<voters::StoreNode>, String> {
+        Err(voters::not_embedded(self.store()))
+    }
+
+    /// Changes the voters of the embedded store, unless that would cost it its majority. Repeating a change does no harm.
+    async fn change_voters(&self, _change: voters::VoterChange) -> Result<(), String> {
+        Err(voters::not_embedded(self.store()))
+    }
 }
 
 /// The current timings of one connection.

@@ -200,6 +200,8 @@ pub struct Raft {
     pub data_dir: PathBuf,
     /// Shared password.
     pub password: Option<Secret>,
+    /// A second password, which is accepted too, and tried if the first is refused.
+    pub other_password: Option<Secret>,
     /// The node is not on the network, and `bind_addr` does not apply. Only processes that can read its directory reach it.
     pub is_private: bool,
     /// Shortest election timeout.
@@ -656,6 +658,7 @@ fn raft(reader: &mut Reader<'_>, source: &Source, parent_dir: Option<PathBuf>) -
         partner_addrs,
         data_dir: PathBuf::new(),
         password: None,
+        other_password: None,
         is_private: false,
         min_timeout: seconds("min_timeout", 0.4),
         max_timeout: seconds("max_timeout", 1.4),
@@ -665,6 +668,13 @@ fn raft(reader: &mut Reader<'_>, source: &Source, parent_dir: Option<PathBuf>) -
         leader_fallback_timeout: seconds("leader_fallback_timeout", 30.0),
     };
     raft.password = reader.secret("raft.password");
+    raft.other_password = reader.secret("raft.other_password");
+    if raft.other_password.is_some() && raft.password.is_none() {
+        reader.fault(
+            "raft.other_password",
+            "needs raft.password (PATRONI_RAFT_PASSWORD) too",
+        );
+    }
     // Keep the store in memory if the data is. A store that outlived the data would wait for ever for a member that has it.
     let in_memory = source.host.loses_data && raft.partner_addrs.is_empty();
     let parent_dir = match in_memory {

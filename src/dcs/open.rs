@@ -68,8 +68,10 @@ pub fn open_client(config: &Config, identity: &Identity) -> anyhow::Result<Store
             }
             let mut addresses = section.partner_addrs.clone();
             addresses.splice(0..0, section.self_addr.clone());
-            let password = section.password.clone();
-            Ok(super::raft::client(addresses, password, identity))
+            let (password, other) = (section.password.clone(), section.other_password.clone());
+            Ok(super::raft::client_with_passwords(
+                addresses, password, other, identity,
+            ))
         }
         #[cfg(not(feature = "all-stores"))]
         other => {

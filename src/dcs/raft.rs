@@ -32,10 +32,12 @@ use tokio::net::TcpStream;
 use tokio::sync::watch;
 
 use self::client::Client;
+use self::messages::{Reply, Request};
 use self::node::Running;
 use self::state::{Action, Change, Command, Guard, Outcome, Record};
 use self::transport::{Credentials, Introduction};
 use super::keys::{self, Keys};
+use super::voters::{StoreNode, VoterChange};
 use super::{
     Dcs, DcsError, Document, Expect, Freshness, Identity, Lease, LeaseToken, Refusal, Store, Write,
 };
@@ -52,6 +54,11 @@ const DEFAULT_TIMES: (Duration, Duration, Duration) = (
     Duration::from_millis(1400),
     Duration::from_millis(100),
 );
+
+/// How many nodes are asked for the voters if none of them has a leader.
+const LISTING_ATTEMPTS: usize = 3;
+/// The pause before a change of the voters that is not done yet is requested again.
+const VOTERS_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Translates an address before it is dialled. Tests use it to simulate faulty networks.
 #[doc(hidden)]
@@ -73,6 +80,8 @@ pub struct Settings {
     pub data_dir: PathBuf,
     /// The shared secret.
     pub password: Option<Secret>,
+    /// A second secret, which is accepted too, and tried if the first is refused.
+    pub other_password: Option<Secret>,
     /// The node is not on the network ([`private`]).
     pub is_private: bool,
     /// The shortest election timeout.
@@ -105,6 +114,7 @@ impl Settings {
             partner_addrs: Vec::new(),
             data_dir,
             password: None,
+            other_password: None,
             is_private: false,
             min_timeout: DEFAULT_TIMES.0,
             max_timeout: DEFAULT_TIMES.1,
@@ -129,6 +139,10 @@ impl Settings {
             bind_addr: Some(bind_addr.to_owned()),
             partner_addrs: section.partner_addrs.clone(),
             password,
+            other_password: section
+                .other_password
+                .clone()
+                .filter(|_| !section.is_private),
             is_private: section.is_private,
             min_timeout: section.min_timeout,
             max_timeout: section.max_timeout,
@@ -215,8 +229,19 @@ pub async fn open(settings: Settings, identity: &Identity) -> anyhow::Result<Sto
 /// Returns a store for a process that is not a Raft node (`ctl`). It connects at the first call, to whichever address answers.
 #[must_use]
 pub fn client(addresses: Vec<String>, password: Option<Secret>, identity: &Identity) -> Store {
+    client_with_passwords(addresses, password, None, identity)
+}
+
+/// Like [`client`], with a second password for nodes that refuse the first.
+#[must_use]
+pub fn client_with_passwords(
+    addresses: Vec<String>,
+    password: Option<Secret>,
+    other_password: Option<Secret>,
+    identity: &Identity,
+) -> Store {
     let name = format!("raft {}", addresses.join(","));
-    let client = Client::new(addresses, password, identity.base.clone());
+    let client = Client::new(addresses, password, other_password, identity.base.clone());
     Arc::new(RaftStore::new(Access::Client(client), identity, name))
 }
 
@@ -250,6 +275,7 @@ pub async fn check_witness(address: (&str, u16), password: Option<&Secret>) -> i
             ..Introduction::default()
         },
         secret: password.cloned(),
+        other_secret: None,
     };
     let stream = TcpStream::connect(address).await?;
     let peer = credentials.connect(stream, None).await?.peer;
@@ -267,6 +293,16 @@ enum Access {
 }
 
 impl Access {
+    /// Sends a request about the voters.
+    async fn ask(&self, request: impl Fn() -> Request, deadline: Moment) -> Result<Reply, String> {
+        match self {
+            Access::Member(running) => Ok(running.node.answer(request()).await),
+            Access::Client(client) => client.ask(request, deadline).await.map_err(|why| {
+                format!("{why} (a majority of the voters must be running, and be of a version that has `patronictl voters`)")
+            }),
+        }
+    }
+
     fn command(&self, action: Action) -> Command {
         match self {
             Access::Member(running) => running.node.command(action),
@@ -625,6 +661,47 @@ impl Dcs for RaftStore {
             running.node.depart().await;
         }
     }
+
+    async fn voters(&self) -> Result<Vec<StoreNode>, String> {
+        let deadline = self.deadline();
+        let mut listed = Err("unexpected answer".to_owned());
+        for _ in 0..LISTING_ATTEMPTS {
+            match self.access.ask(|| Request::Voters, deadline).await {
+                Ok(Reply::Voters(nodes)) if nodes.iter().any(|node| node.leads) => {
+                    return Ok(nodes);
+                }
+                Ok(Reply::Voters(nodes)) => listed = Ok(nodes),
+                Ok(Reply::Failed(why)) | Err(why) => return listed.or(Err(why)),
+                Ok(_) => {}
+            }
+            // The node may be cut off from the others, with an outdated list.
+            if let Access::Client(client) = &self.access {
+                client.pass_over();
+            }
+        }
+        listed
+    }
+
+    async fn change_voters(&self, change: VoterChange) -> Result<(), String> {
+        let deadline = self.deadline();
+        let request = || Request::ChangeVoters {
+            change: change.clone(),
+            forwarded: false,
+        };
+        loop {
+            let why = match self.access.ask(request, deadline).await? {
+                Reply::VotersChanged => return Ok(()),
+                Reply::Rejected(why) => return Err(why),
+                Reply::Pending(why) | Reply::Failed(why) => why,
+                _ => "unexpected answer".to_owned(),
+            };
+            // An attempt that the deadline cuts short would replace this reason with a timeout.
+            if crate::clock::now().until(deadline) < VOTERS_RETRY_DELAY * 5 {
+                return Err(why);
+            }
+            tokio::time::sleep(VOTERS_RETRY_DELAY).await;
+        }
+    }
 }
 
 /// A client that changes the store from outside the cluster, for the test suite that checks every store.
@@ -635,7 +712,7 @@ pub struct ExternalClient(Client);
 impl ExternalClient {
     #[must_use]
     pub fn new(addresses: Vec<String>, password: Option<Secret>) -> Self {
-        ExternalClient(Client::new(addresses, password, String::new()))
+        ExternalClient(Client::new(addresses, password, None, String::new()))
     }
 
     async fn act(&self, changes: Vec<Change>) -> Result<(), String> {

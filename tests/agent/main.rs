@@ -70,5 +70,6 @@ mod test_cluster;
 mod unconfirmed;
 mod versions;
 mod volumes;
+mod voters;
 mod watchdog;
 mod writer;

@@ -34,6 +34,12 @@ pub(super) fn add(rows: &mut Rows) {
             ),
             ("password", Text, NONE, "Shared password of the members."),
             (
+                "other_password",
+                Text,
+                NONE,
+                "A second password, which is accepted too, and tried if the first is refused. Use it to [rotate the password](operations.md#rotate-passwords).",
+            ),
+            (
                 "min_timeout",
                 Real,
                 Is("0.4"),

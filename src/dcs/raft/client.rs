@@ -53,7 +53,12 @@ struct NodePool {
 
 impl Client {
     /// Creates a client without connecting yet.
-    pub(crate) fn new(addresses: Vec<String>, password: Option<Secret>, cluster: String) -> Client {
+    pub(crate) fn new(
+        addresses: Vec<String>,
+        password: Option<Secret>,
+        other_password: Option<Secret>,
+        cluster: String,
+    ) -> Client {
         let credentials = Credentials {
             introduction: Introduction {
                 cluster,
@@ -61,6 +66,7 @@ impl Client {
                 ..Introduction::default()
             },
             secret: password,
+            other_secret: other_password,
         };
         let reach = NodePool {
             peers: addresses.iter().map(|_| OnceLock::new()).collect(),
@@ -126,6 +132,23 @@ impl Client {
             Reply::Records(records) => Ok(records),
             _ => Err("unexpected answer".to_owned()),
         }
+    }
+
+    /// Sends a request to the nodes in turn, and returns the first reply that is not a failure.
+    ///
+    /// # Errors
+    /// Fails if there is no such reply by `deadline`.
+    pub(crate) async fn ask(
+        &self,
+        request: impl Fn() -> Request,
+        deadline: Moment,
+    ) -> Result<Reply, String> {
+        self.reach.ask(|_| request(), deadline).await
+    }
+
+    /// Makes the next request begin with another node.
+    pub(crate) fn pass_over(&self) {
+        self.reach.current.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Subscribes to the changes that any reachable node reports. The first call starts the watch.

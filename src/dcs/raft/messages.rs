@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::disk::{NodeId, TypeConfig};
 use super::state::{Command, Outcome, Record};
+use crate::dcs::voters::{StoreNode, VoterChange};
 
 /// What one node asks another.
 #[derive(Debug, Serialize, Deserialize)]
@@ -51,6 +52,14 @@ pub(crate) enum Request {
         prefix: String,
         /// How long the caller waits, in milliseconds.
         budget: u64,
+    },
+    /// Asks for the nodes, and whether each answers. A node that is too old to know this request closes the connection.
+    Voters,
+    /// Asks to change the voters. A node that is too old to know this request closes the connection.
+    ChangeVoters {
+        change: VoterChange,
+        /// Whether another node has already forwarded this request.
+        forwarded: bool,
     },
 }
 
@@ -139,6 +148,10 @@ pub(crate) enum Reply {
     Changes(u64),
     /// Answers `Read`.
     Records(Vec<(String, Record)>),
+    /// Answers `Voters`.
+    Voters(Vec<StoreNode>),
+    /// Answers `ChangeVoters` once the change is committed. Until then the answer is `Pending`, or `Rejected` if asking again is useless.
+    VotersChanged,
     /// This node does not lead; the request was not carried out.
     NotLeader,
     /// The request failed, or its outcome is unknown.

@@ -5,7 +5,9 @@
 
 mod formation;
 mod network;
+mod removed;
 mod succession;
+mod voters;
 
 use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
 use std::io;
@@ -75,6 +77,7 @@ impl NodeInfo {
                 ..Introduction::default()
             },
             secret: self.settings.password.clone(),
+            other_secret: self.settings.other_password.clone(),
         }
     }
 }
@@ -100,7 +103,7 @@ pub(crate) struct Node {
     admission: tokio::sync::Mutex<()>,
     /// Held while this node stands for election to replace a leader that is gone.
     succession: tokio::sync::Mutex<()>,
-    /// Set by [`Node::depart`] and never cleared. The node then accepts no more requests as the leader.
+    /// Set by [`Node::depart`]. The node then accepts no more requests as the leader.
     departing: AtomicBool,
     origin: u64,
     requests: AtomicU64,
@@ -275,6 +278,7 @@ impl Node {
                         () = self.request_admission(&raft, &me) => false,
                         () = self.lead(&raft) => false,
                         () = self.retire(&raft) => false,
+                        () = self.forget_removed(&raft) => false,
                         () = self.election_timeout_outdated(&raft, time_limit) => true,
                         error = failure(&raft) => {
                             tracing::error!("raft: this node has stopped: {error}");
@@ -766,7 +770,7 @@ impl Node {
         })
     }
 
-    async fn answer(self: &Arc<Self>, request: Request) -> Reply {
+    pub(super) async fn answer(self: &Arc<Self>, request: Request) -> Reply {
         let Some(raft) = self.raft() else {
             return match request {
                 Request::Status if self.id().is_none() => Reply::Status(Status {
@@ -863,6 +867,10 @@ impl Node {
                 }
             }
             Request::ReadIndex => read_index(&raft).await,
+            Request::Voters => Reply::Voters(self.list_nodes(&raft).await),
+            Request::ChangeVoters { change, forwarded } => {
+                self.change_voters(change, forwarded).await
+            }
             Request::Stand { term } => {
                 let follows = {
                     let metrics = raft.server_metrics();

@@ -190,9 +190,22 @@ async fn run(settings: PeerSettings, mut queue: mpsc::Receiver<Call>) {
 }
 
 async fn connect(settings: &PeerSettings) -> io::Result<Connection> {
+    let credentials = (settings.credentials)();
+    match connect_with(settings, &credentials).await {
+        Err(error) => match credentials.fallback(&error) {
+            Some(other) => connect_with(settings, &other).await,
+            None => Err(error),
+        },
+        connected => connected,
+    }
+}
+
+async fn connect_with(
+    settings: &PeerSettings,
+    credentials: &Credentials,
+) -> io::Result<Connection> {
     let (host, port) = dial::parts(&settings.dialled)?;
     let stream = dial::dial(host, port, settings.timeout).await?;
-    let credentials = (settings.credentials)();
     tokio::time::timeout(
         settings.timeout,
         credentials.connect(stream, settings.wanted),

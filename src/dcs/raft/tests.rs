@@ -1,5 +1,8 @@
 //! Clusters of real nodes on loopback, in one process.
 
+mod rotation;
+mod voters;
+
 use std::collections::{HashMap, HashSet};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};

@@ -12,6 +12,11 @@
 //! proofs do not match and the connection fails. The attacker still learns the caller's proof and can use it to guess the secret, but could get the
 //! same in either protocol by impersonating the node. Only a secret that cannot be guessed protects against that.
 //!
+//! # Two secrets
+//!
+//! A callee with two secrets checks the caller's proof against both. A caller whose first secret is refused connects again with the other
+//! ([`Credentials::fallback`]). The messages are the same as with one secret, so the other side may be of any version.
+//!
 //! Nothing is trusted before the handshake is complete. All sizes and times are limited.
 
 mod frames;
@@ -84,6 +89,8 @@ pub(crate) struct Credentials {
     pub(crate) introduction: Introduction,
     /// The shared secret.
     pub(crate) secret: Option<Secret>,
+    /// A second secret, for the time of a rotation. It counts only beside `secret`.
+    pub(crate) other_secret: Option<Secret>,
 }
 
 /// The error for a peer that refuses this side, or that this side refuses.
@@ -108,6 +115,19 @@ pub(crate) struct Connection {
 }
 
 impl Credentials {
+    /// The credentials to try after [`Credentials::connect`] has failed with `error`, if the other secret could help.
+    pub(crate) fn fallback(&self, error: &io::Error) -> Option<Credentials> {
+        let secret = self.other_secret.clone()?;
+        error
+            .to_string()
+            .ends_with(SECRET_MISMATCH)
+            .then(|| Credentials {
+                introduction: self.introduction.clone(),
+                secret: Some(secret),
+                other_secret: None,
+            })
+    }
+
     fn introduction(&self) -> Introduction {
         let mut nonce = [0; 32];
         rand::rng().fill_bytes(&mut nonce);
@@ -227,11 +247,19 @@ impl Credentials {
             writer.greet(&Answer::Refused(why.clone())).await?;
             return Err(refused(format!("{:?}: {why}", printable(&peer.address))));
         }
-        let mut agreement = None;
+        let (mut agreement, mut other_agreement) = (None, None);
         if self.secret.is_some()
             && let Some(call) = &peer.agreement
         {
-            let (begun, message) = KeyAgreement::answer(&unhex(call)?)?;
+            let call = unhex(call)?;
+            let (begun, message) = match self.other_secret {
+                Some(_) => {
+                    let ([begun, other], message) = KeyAgreement::answer_twice(&call)?;
+                    other_agreement = Some(other);
+                    (begun, message)
+                }
+                None => KeyAgreement::answer(&call)?,
+            };
             mine.agreement = Some(hex(&message));
             agreement = Some(begun);
         }
@@ -245,7 +273,16 @@ impl Credentials {
                 second,
             };
             let (proof, _) = reader.greeting::<String>().await?;
-            let begun = match proof_input.examine(agreement, &proof) {
+            let examined = match (proof_input.examine(agreement, &proof), &self.other_secret) {
+                (Err(_), Some(secret)) => ProofInput {
+                    secret,
+                    first,
+                    second,
+                }
+                .examine(other_agreement, &proof),
+                (examined, _) => examined,
+            };
+            let begun = match examined {
                 Ok(begun) => begun,
                 Err(error) => {
                     let refusal = Answer::Refused(SECRET_MISMATCH.to_owned());

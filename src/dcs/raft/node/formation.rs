@@ -338,6 +338,11 @@ impl Node {
                     .await?;
                 return Ok(Some("its address has been noted".to_owned()));
             }
+            if self.is_removed(id) {
+                return Ok(Some(format!(
+                    "it was removed from the voters: stop it, or run `patronictl voters add {address}`"
+                )));
+            }
             let matched = metrics
                 .replication
                 .as_ref()

@@ -51,7 +51,25 @@ impl KeyAgreement {
 
     /// Reads the first message as the callee, and returns the second.
     pub(super) fn answer(first: &[u8]) -> io::Result<(KeyAgreement, Vec<u8>)> {
-        let mut agreement = KeyAgreement(builder()?.build_responder().map_err(invalid)?);
+        KeyAgreement::respond(builder()?, first)
+    }
+
+    /// Like [`KeyAgreement::answer`], with one agreement for each of two secrets. An agreement cannot be copied, and a wrong secret spoils it.
+    pub(super) fn answer_twice(first: &[u8]) -> io::Result<([KeyAgreement; 2], Vec<u8>)> {
+        // Both get the same new key, so they produce the same message. It is sent once, and the key serves no other connection.
+        let own = builder()?.generate_keypair().map_err(invalid)?;
+        let respond = || {
+            KeyAgreement::respond(
+                builder()?.fixed_ephemeral_key_for_testing_only(&own.private),
+                first,
+            )
+        };
+        let ((one, message), (other, _)) = (respond()?, respond()?);
+        Ok(([one, other], message))
+    }
+
+    fn respond(builder: Builder<'_>, first: &[u8]) -> io::Result<(KeyAgreement, Vec<u8>)> {
+        let mut agreement = KeyAgreement(builder.build_responder().map_err(invalid)?);
         agreement.read(first).map_err(invalid)?;
         let message = agreement.write()?;
         Ok((agreement, message))

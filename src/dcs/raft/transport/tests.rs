@@ -23,6 +23,7 @@ fn credentials(cluster: &str, secret: Option<&str>) -> Credentials {
             ..Introduction::default()
         },
         secret: secret.map(Into::into),
+        other_secret: None,
     }
 }
 
@@ -295,4 +296,36 @@ async fn an_offer_that_is_none_is_refused() {
             .await;
         assert_eq!(accepted.err().unwrap().kind(), io::ErrorKind::InvalidData);
     }
+}
+
+#[tokio::test]
+async fn two_secrets_work_with_a_released_node_that_has_either() {
+    let rotating = Credentials {
+        other_secret: Some("other".into()),
+        ..credentials("/a", Some("first"))
+    };
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let dial = || async {
+        TcpStream::connect(listener.local_addr().unwrap())
+            .await
+            .unwrap()
+    };
+    let incoming = || async { listener.accept().await.unwrap().0 };
+    for (secret, is_known) in [("first", true), ("other", true), ("third", false)] {
+        let (caller, callee) = tokio::join!(
+            async { Released::call(dial().await, secret).await },
+            async { rotating.accept(incoming().await).await }
+        );
+        assert_eq!((caller.is_ok(), callee.is_ok()), (is_known, is_known));
+        let (caller, callee) = meet(credentials("/a", Some(secret)), rotating.clone(), None).await;
+        assert_eq!((caller.is_ok(), callee.is_ok()), (is_known, is_known));
+    }
+    let call = async |credentials: &Credentials| {
+        let answer = async { Released::answer(incoming().await, "other").await };
+        let connect = async { credentials.connect(dial().await, None).await };
+        tokio::join!(connect, answer).0
+    };
+    let refusal = call(&rotating).await.err().unwrap();
+    assert!(call(&rotating.fallback(&refusal).unwrap()).await.is_ok());
+    assert!(rotating.fallback(&io::ErrorKind::TimedOut.into()).is_none());
 }

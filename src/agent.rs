@@ -22,6 +22,7 @@ mod log_dedup;
 mod measure;
 mod observe;
 mod peers;
+mod production;
 mod publish;
 mod run;
 mod settings;

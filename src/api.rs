@@ -31,6 +31,7 @@ mod metrics;
 mod pending;
 mod permits;
 mod prewarm;
+mod production;
 mod replication;
 mod routing;
 pub mod status;
@@ -471,6 +472,7 @@ fn routes(api: &Arc<Api>) -> Router {
         .route("/ui", post(dashboard::post))
         .route("/replication", delete(replication::delete))
         .route("/prewarm", post(prewarm::post))
+        .route("/check", post(production::post))
         .route("/lease", post(members_lease::post))
         .route("/lifeline", post(lifeline::post))
         .route("/router", post(routing::post).delete(routing::delete))

@@ -5,6 +5,7 @@
 mod actions;
 mod backups;
 mod certificate;
+mod check;
 mod commands;
 mod dynamic;
 mod explain;
@@ -122,6 +123,8 @@ enum Command {
     Topology(Topology),
     /// Explain why each member is or is not the leader, and what it is waiting for.
     Explain(explain::Explain),
+    /// List what stands between the cluster and production, with remedies.
+    Check(check::Check),
     /// Run SQL on a member.
     Query(query::Query),
     /// Print a connection string of a member.
@@ -548,6 +551,7 @@ impl Session<'_> {
                 .await
             }
             Command::Explain(explain) => self.explain(explain).await,
+            Command::Check(check) => self.check(check).await,
             Command::Backup(backup) => self.backup(backup).await,
             Command::Restore(restore) => self.restore(restore).await,
             Command::Extract(extract) => self.extract(extract).await,

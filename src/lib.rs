@@ -90,6 +90,8 @@ mod percent;
 #[cfg(feature = "node")]
 pub mod prewarm;
 #[cfg(feature = "node")]
+pub mod production;
+#[cfg(feature = "node")]
 pub mod restart;
 #[cfg(feature = "node")]
 pub mod timestamps;

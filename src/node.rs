@@ -523,6 +523,10 @@ pub enum Command {
         /// Receives one line for each setting that PostgreSQL would reject.
         reply: oneshot::Sender<Vec<String>>,
     },
+    /// Report what `patronictl check` judges.
+    Facts {
+        reply: oneshot::Sender<crate::production::Facts>,
+    },
     /// End the sessions of these clients if they are idle and not in a transaction.
     EndIdle {
         /// The clients' addresses as PostgreSQL sees them.

@@ -27,6 +27,7 @@ pub mod majors;
 pub mod observe;
 pub mod pooler;
 pub mod process;
+pub mod production;
 pub mod promote;
 pub mod provision;
 pub mod ready;

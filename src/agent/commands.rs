@@ -155,6 +155,11 @@ impl Agent {
                 tokio::task::spawn_local(async move { send(reply, objections.await) });
                 false
             }
+            Command::Facts { reply } => {
+                let facts = self.production_facts();
+                tokio::task::spawn_local(async move { send(reply, facts.await) });
+                false
+            }
             Command::EndIdle { clients, reply } => {
                 let settings = self.task_settings.postgres.borrow().clone();
                 tokio::task::spawn_local(async move {

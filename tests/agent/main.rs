@@ -16,6 +16,7 @@ mod bad_input;
 mod bucket;
 mod bundled;
 mod busy;
+mod check;
 mod citus;
 mod cluster;
 mod collations;

@@ -1,0 +1,50 @@
+//! Asks the local server for what `patronictl check` judges.
+
+use anyhow::Context as _;
+use serde::Deserialize;
+
+use super::Settings;
+use super::sql::Target;
+use crate::production::Server;
+use crate::production::access::{Exposure, Rule};
+
+/// `synchronous_commit` comes from the files, because the agent's own sessions may override it.
+const FACTS_SQL: &str = "
+    WITH RECURSIVE roles (superuser, role) AS (
+        SELECT rolname, oid FROM pg_roles WHERE rolsuper AND rolcanlogin
+        UNION SELECT superuser, roleid FROM roles JOIN pg_auth_members ON member = role),
+    superusers (names) AS (
+        SELECT array_agg('+' || pg_get_userbyid(role)) || superuser::text FROM roles GROUP BY superuser)
+    SELECT json_build_object(
+        'ssl', current_setting('ssl')::bool,
+        'rules', (SELECT coalesce(json_agg(r), '[]') FROM pg_hba_file_rules AS r WHERE error IS NULL),
+        'superusers', (SELECT coalesce(json_agg(names), '[]') FROM superusers),
+        'commits_wait', NOT EXISTS (SELECT FROM pg_file_settings
+            WHERE lower(name) = 'synchronous_commit' AND applied AND lower(setting) IN ('local', 'off', 'false', 'no', '0')),
+        'index_build_memory', (SELECT setting::int8 * 1024 FROM pg_settings WHERE name = 'maintenance_work_mem'))";
+
+#[derive(Deserialize)]
+struct Answer {
+    ssl: bool,
+    rules: Vec<Rule>,
+    superusers: Vec<Vec<String>>,
+    commits_wait: bool,
+    index_build_memory: u64,
+}
+
+/// Reads the facts from the running server.
+///
+/// # Errors
+/// The connection or the query failed. The query needs PostgreSQL 10.
+pub async fn facts(settings: &Settings) -> anyhow::Result<Server> {
+    let session = Target::local(settings).connect().await?;
+    let rows = session.simple(FACTS_SQL).await?;
+    let text = rows.into_iter().flatten().flatten().next();
+    let answer: Answer = serde_json::from_str(&text.context("the query returned no row")?)?;
+    Ok(Server {
+        ssl: answer.ssl,
+        access: Exposure::of(&answer.rules, &answer.superusers),
+        commits_wait: answer.commits_wait,
+        index_build_memory: answer.index_build_memory,
+    })
+}

@@ -1,0 +1,77 @@
+//! What stands between a cluster and production (`patronictl check`). Members report [`Facts`] about themselves, and [`findings`] judges them.
+//!
+//! This module does no I/O. Its facts carry no password and no line of pg_hba.conf, because the API that reports them may be open.
+
+pub mod access;
+pub mod findings;
+
+use serde::{Deserialize, Serialize};
+
+use crate::config::{Config, DcsSection};
+
+/// The answer to `POST /check`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Facts {
+    /// Which of this member's ports accept a change without a credential.
+    pub open_ports: Option<String>,
+    /// This member shows no credential to its external store, so the store asks for none.
+    pub store_is_open: bool,
+    /// This member reaches its external store without TLS.
+    pub store_is_plain: bool,
+    /// `synchronous_mode` is on, or does not apply because this is a standby cluster.
+    pub is_synchronous: bool,
+    /// The size of `/dev/shm` in bytes.
+    pub shared_memory: Option<u64>,
+    /// What PostgreSQL says, or why it could not be asked.
+    pub server: Result<Server, String>,
+}
+
+/// The facts that come from the running PostgreSQL.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Server {
+    pub ssl: bool,
+    pub access: access::Exposure,
+    /// `synchronous_commit` waits for standbys.
+    pub commits_wait: bool,
+    /// The bytes of `/dev/shm` that a parallel index build can take.
+    pub index_build_memory: u64,
+}
+
+impl Facts {
+    /// Adds what the local configuration says to what the member has measured.
+    #[must_use]
+    pub fn of(
+        config: &Config,
+        is_synchronous: bool,
+        shared_memory: Option<u64>,
+        server: Result<Server, String>,
+    ) -> Facts {
+        let zookeeper = |it: &crate::config::Zookeeper| {
+            (it.set_acls.is_empty() && it.tls.cert.is_none(), !it.use_ssl)
+        };
+        let is_plain = |url: &String| url.starts_with("http://");
+        let (store_is_open, store_is_plain) = match &config.dcs {
+            DcsSection::Consul(it) => (
+                it.token.is_none() && it.tls.cert.is_none(),
+                is_plain(&it.url),
+            ),
+            DcsSection::Etcd(it) | DcsSection::Etcd3(it) => (
+                it.username.is_none() && it.tls.cert.is_none(),
+                it.endpoints.iter().any(is_plain) || it.endpoints.is_empty() && !it.https,
+            ),
+            DcsSection::Exhibitor(it) => zookeeper(&it.zookeeper),
+            DcsSection::Zookeeper(it) => zookeeper(it),
+            // `open_ports` covers a member that is a node of the embedded store.
+            DcsSection::Raft(it) => (it.self_addr.is_none() && it.password.is_none(), false),
+            DcsSection::Kubernetes(_) => (false, false),
+        };
+        Facts {
+            open_ports: config.open_ports(),
+            store_is_open,
+            store_is_plain,
+            is_synchronous,
+            shared_memory,
+            server,
+        }
+    }
+}

@@ -1,0 +1,51 @@
+//! `patronictl check` against a real member.
+
+use crate::cluster::{Cluster, TIMEOUT, wait_until};
+use crate::restore::ctl;
+
+#[test]
+fn findings_are_listed_until_they_are_put_right() {
+    let cluster = Cluster::start_with(
+        1,
+        &[
+            ("PATRONI_RESTAPI_USERNAME", "admin"),
+            ("PATRONI_RESTAPI_PASSWORD", "secret"),
+        ],
+    );
+    let node = &cluster.nodes[0];
+    assert_eq!(node.ask("POST", "/check", "").unwrap().0, 401);
+    let checks = || {
+        let said = ctl(node, &["check", "-f", "tsv"]).unwrap_err();
+        let rows = said
+            .lines()
+            .skip(1)
+            .filter_map(|line| line.split_once('\t'));
+        // The size of /dev/shm depends on the machine.
+        let checks = rows.map(|row| row.0).filter(|it| *it != "shared-memory");
+        checks.collect::<Vec<_>>().join(" ")
+    };
+    assert_eq!(
+        checks(),
+        "api-tls asynchronous postgres-tls superuser members voters backup"
+    );
+    let said = ctl(node, &["check"]).unwrap_err();
+    println!("{said}");
+    assert!(said.contains("\n    Run `patronictl edit-config -s synchronous_mode=quorum`.\n"));
+
+    let rules = "postgresql.pg_hba=[local all all trust, host all all 127.0.0.1/32 md5, host replication all 127.0.0.1/32 md5, \
+                 host all postgres all reject, host all all 192.0.2.0/24 trust, host all all all md5]";
+    let edit = [
+        "edit-config",
+        "--force",
+        "-s",
+        "synchronous_mode=quorum",
+        "-s",
+        rules,
+        "-p",
+        "synchronous_commit=local",
+    ];
+    ctl(node, &edit).unwrap();
+    wait_until("the findings follow the settings", TIMEOUT, || {
+        checks() == "api-tls postgres-tls trust synchronous-commit members voters backup"
+    });
+}

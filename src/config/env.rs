@@ -578,9 +578,12 @@ fn is_setting(name: &str, text: &str) -> bool {
     name.starts_with("PATRONI_") && !text.is_empty() && !is_service_link(name, text)
 }
 
-/// Whether any of these variables is a `PATRONI_*` setting.
+/// Whether any of these variables is a `PATRONI_*` setting. `PATRONI_EXTENSIONS` does not count: a member without settings keeps its ports closed,
+/// and asking for an extension must not open them.
 pub(crate) fn has_settings(variables: &BTreeMap<String, String>) -> bool {
-    variables.iter().any(|(name, text)| is_setting(name, text))
+    variables
+        .iter()
+        .any(|(name, text)| is_setting(name, text) && name != "PATRONI_EXTENSIONS")
 }
 
 /// Removes the quoted value from a fault's reason, so that a secret is not shown.

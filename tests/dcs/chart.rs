@@ -391,9 +391,23 @@ async fn a_cluster_secret_is_the_whole_configuration() -> Outcome {
         ("PATRONI_SECRET_FILE", "/etc/cluster-secret/secret"),
     ]
     .map(|(name, value)| (name.to_owned(), value.to_owned()));
-    // The first variable is the image's.
     let variables = environment(pod, "10.1.2.3")?;
-    ensure!(variables[1..] == wanted, "{variables:?}");
+    ensure!(
+        wanted.iter().all(|it| variables.contains(it)),
+        "{variables:?}"
+    );
+    let is_derived = |name: &str| name.ends_with("PASSWORD") || name.ends_with("CONNECT_ADDRESS");
+    ensure!(
+        !variables.iter().any(|(name, _)| is_derived(name)),
+        "{variables:?}"
+    );
+    let names = variables
+        .iter()
+        .find(|(name, _)| name == "PATRONI_TLS_NAMES");
+    let names = &names.context("no names for the certificates")?.1;
+    for service in ["demo", "demo-replica.default", "demo-pooler.default.svc"] {
+        ensure!(names.split(',').any(|name| name == service), "{names}");
+    }
 
     let spec = &pod["spec"];
     let mount =

@@ -102,10 +102,27 @@ spec:
             # A member must have its pod's name, because the Kubernetes store keeps the member document in an annotation of that pod.
             - {name: PATRONI_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
             {{- if .Values.clusterSecret }}
-            # Every address, password and certificate follows from these two.
+            # The members' addresses, passwords and certificates follow from these two.
             - name: PATRONI_MEMBERS
               value: "{{ range $i := until (int .Values.replicas) }}{{ if $i }},{{ end }}{{ $name }}-{{ $i }}.{{ $domain }}{{ end }}"
             - {name: PATRONI_SECRET_FILE, value: /etc/cluster-secret/secret}
+            {{- if not (hasKey .Values.variables "PATRONI_TLS_NAMES") }}
+            {{- $names := list }}
+            {{- range list $name (print $name "-replica") (print $name "-pooler") }}
+            {{- $long := print . "." $.Release.Namespace }}
+            {{- $names = concat $names (list . $long (print $long ".svc") (print $long ".svc.cluster.local")) }}
+            {{- end }}
+            # Clients that connect through a Service can verify its name.
+            - {name: PATRONI_TLS_NAMES, value: {{ join "," $names | quote }}}
+            {{- end }}
+            # A pod may have only an IPv6 address, which the members' names do not show.
+            - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
+            - {name: PATRONI_RAFT_BIND_ADDR, value: "[$(POD_IP)]:2222"}
+            - {name: PATRONI_POSTGRESQL_LISTEN, value: "*:5432"}
+            - {name: PATRONI_RESTAPI_LISTEN, value: "*:8008"}
+            - {name: PATRONI_ROUTER_LISTEN, value: "*:5000"}
+            - {name: PATRONI_ROUTER_REPLICA_LISTEN, value: "*:5001"}
+            - {name: PATRONI_POOLER_LISTEN, value: "*:6432"}
             {{- else }}
             {{- if eq $store "kubernetes" }}
             - {name: PATRONI_KUBERNETES_NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}

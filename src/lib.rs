@@ -69,6 +69,8 @@ pub mod backup;
 #[cfg(feature = "node")]
 pub mod node;
 #[cfg(feature = "node")]
+pub mod readings;
+#[cfg(feature = "node")]
 pub mod resident;
 
 #[cfg(feature = "node")]

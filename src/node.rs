@@ -24,6 +24,7 @@ use crate::ha::observation::Received;
 use crate::histogram::Histogram;
 use crate::init::Lifelines;
 use crate::mutex::lock;
+use crate::readings;
 use crate::restart::{RestartConditions, ScheduledRestart};
 use crate::telemetry::Backlog;
 pub use crate::timestamps::PgTimestamp;
@@ -214,6 +215,8 @@ pub struct NodeView {
     pub counters: Counters,
     /// The running job, for `/metrics`.
     pub job: Option<RunningJob>,
+    /// The last readings of volumes, connections and certificates, for `/metrics`.
+    pub readings: readings::Cache,
     /// PostgreSQL is about to stop as planned, and its sessions are being ended between transactions.
     pub draining: bool,
     /// Set once routers are to end their sessions to this draining server. It has the client ports of the sessions that must stay until the end.
@@ -441,6 +444,7 @@ impl NodeView {
             explanation,
             counters: Counters::default(),
             job: None,
+            readings: readings::Cache::default(),
             draining: false,
             spared_ports: None,
             routers: RouterPresence::default(),

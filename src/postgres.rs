@@ -40,6 +40,7 @@ pub mod stop;
 pub mod subscriptions;
 pub mod tls;
 pub mod upgrade;
+pub mod usage;
 pub mod wal;
 pub mod wire;
 

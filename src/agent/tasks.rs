@@ -6,6 +6,7 @@ pub(super) mod inherited;
 pub(super) mod live;
 pub(super) mod pooler;
 pub(super) mod prewarm;
+pub(super) mod readings;
 pub(super) mod upgrade;
 
 use std::sync::Arc;

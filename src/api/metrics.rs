@@ -1,11 +1,14 @@
 //! `GET /metrics` in Prometheus' text format (spec/rest-api.md §11). Names are a contract; help texts are ours.
 
+mod readings;
+
 use std::fmt::{Display, Write};
 
 use crate::backup::report::Report;
 use crate::cluster::CONTRACT_VERSION;
 use crate::histogram::Histogram;
 use crate::node::{NodeView, PgTimestamp, Xlog};
+use crate::readings::ArchiveBacklog;
 use crate::router::counters::RouterCounters;
 use crate::types::{Lsn, Moment, PgState, ReplicationState, Role, WallTime};
 
@@ -278,8 +281,26 @@ pub(super) fn page(view: &NodeView, router: Option<&RouterCounters>, now: Moment
     if view.settings.standby_cluster {
         page.metric("howdah_source_upgraded", "gauge", "Value is 1 if the cluster whose archive this one follows has been upgraded, 0 otherwise.", u8::from(view.outdated.is_some()));
     }
+    let readings = view.readings.scrape();
+    readings::add(&mut page, &readings);
+    let mut backlog = readings.backlog;
     if let Some(backups) = &view.backups {
-        backup_metrics(&mut page, &backups.report.borrow());
+        let report = backups.report.borrow();
+        backup_metrics(&mut page, &report);
+        // With Howdah's own backups, the figures are those of `patronictl backup list`.
+        if let Some(archive) = report
+            .archive
+            .as_ref()
+            .filter(|_| !report.repository.is_empty())
+        {
+            backlog = Some(ArchiveBacklog {
+                segments: archive.waiting,
+                since: archive.since,
+            });
+        }
+    }
+    if let Some(backlog) = backlog {
+        backlog_metrics(&mut page, backlog);
     }
     if let Some(router_counters) = router {
         let labels = format!("{},", page.labels.trim_matches(['{', '}']));
@@ -344,20 +365,22 @@ fn backup_metrics(page: &mut Page, report: &Report) {
         "Backups that this node has begun in vain.",
         report.failures,
     );
-    if let Some(archive) = &report.archive {
-        page.metric(
-            "howdah_archive_waiting_segments",
-            "gauge",
-            "WAL segments that wait for the archive.",
-            archive.waiting,
-        );
-        page.metric(
-            "howdah_archive_waiting_since_seconds",
-            "gauge",
-            "Since when the first of them waits, 0 if none does.",
-            seconds(archive.since),
-        );
-    }
+}
+
+/// Adds the metrics of the WAL that waits for the archive.
+fn backlog_metrics(page: &mut Page, backlog: ArchiveBacklog) {
+    page.metric(
+        "howdah_archive_waiting_segments",
+        "gauge",
+        "WAL segments that wait for the archive.",
+        backlog.segments,
+    );
+    page.metric(
+        "howdah_archive_waiting_since_seconds",
+        "gauge",
+        "Since when the first of them waits, 0 if none does.",
+        backlog.since.map_or(0, |at| at.0 / 1000),
+    );
 }
 
 /// Adds the metrics that Patroni does not have.
@@ -491,6 +514,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
+    use crate::readings::{Readings, Room, Usage, Volume};
     use crate::types::MemberName;
 
     #[test]
@@ -568,6 +592,22 @@ mod tests {
             name: "clone",
             since: Moment(Duration::from_secs(48)),
             bytes: Some((10, 100)),
+        });
+        let room = Room { free: 1, total: 2 };
+        let volume = |name: &str, inodes| Volume {
+            name: name.to_owned(),
+            bytes: room,
+            inodes,
+        };
+        view.readings.replace(Readings {
+            volumes: vec![volume("data", None), volume("wal", Some(room))],
+            server: Some(Usage::default()),
+            backlog: Some(ArchiveBacklog {
+                segments: 0,
+                since: None,
+            }),
+            certificates: vec![("postgresql", WallTime(1)), ("restapi", WallTime(2))],
+            sources: vec![("volumes", false), ("certificates", true)],
         });
         let text = page(&view, None, now);
         let (mut types, mut helps, mut samples) =

@@ -49,6 +49,7 @@ mod pools;
 mod port;
 mod production;
 mod read_only;
+mod readings;
 mod reasons;
 mod rejoining;
 mod releases;

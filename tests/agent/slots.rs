@@ -3,6 +3,7 @@
 use rustix::process::Signal;
 
 use crate::cluster::{Cluster, Node, TIMEOUT, wait_until};
+use crate::readings;
 
 /// Logical decoding, and one permanent logical slot.
 const SETTINGS: &str = "{ttl: 5, loop_wait: 1, retry_timeout: 2, maximum_lag_on_failover: 1048576, \
@@ -218,13 +219,17 @@ fn a_logical_slot_is_not_put_in_place_ahead_of_the_replay() {
 
 #[test]
 fn slots_are_what_the_settings_say_and_others_are_left_alone() {
-    let cluster = Cluster::start_with(2, &[("PATRONI_BOOTSTRAP_DCS", SETTINGS)]);
+    let settings = SETTINGS.replace(
+        "wal_level: logical",
+        "wal_level: logical, archive_mode: 'on'",
+    );
+    let cluster = Cluster::start_with(2, &[("PATRONI_BOOTSTRAP_DCS", &settings)]);
     let leader = cluster.await_primary();
     let replica = cluster.others(leader)[0];
     await_slots(&cluster, replica, "events test_decoding");
 
     cluster.configure(
-        r#"{"ignore_slots": [{"name": "theirs", "type": "logical", "plugin": "pgoutput"}],
+        r#"{"ignore_slots": [{"name": "theirs", "type": "logical", "plugin": "pgoutput"}, {"name": "forgotten"}],
             "slots": {"backup": {"type": "physical"}}}"#,
     );
     for at in [leader, replica] {
@@ -259,6 +264,10 @@ fn slots_are_what_the_settings_say_and_others_are_left_alone() {
     cluster.configure(r#"{"pause": false}"#);
     await_slots(&cluster, leader, "theirs pgoutput");
     await_slots(&cluster, replica, "");
+
+    let (leader, replica) = (&cluster.nodes[leader], &cluster.nodes[replica]);
+    readings::metrics_show_what_the_primary_uses(leader);
+    readings::metrics_show_what_the_standby_uses(replica, leader);
 }
 
 /// Waits for three turns of the agent's loop, by which time it has seen any earlier change.

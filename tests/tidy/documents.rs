@@ -239,7 +239,11 @@ fn links_lead_somewhere() {
 #[test]
 fn every_metric_is_described() {
     let page = texts("docs/reference/metrics.md").remove(0).1;
-    for file in ["src/api/metrics.rs", "src/router/counters.rs"] {
+    for file in [
+        "src/api/metrics.rs",
+        "src/api/metrics/readings.rs",
+        "src/router/counters.rs",
+    ] {
         let source = texts(file).remove(0).1;
         let names: Vec<&str> = (source.split('"'))
             .filter(|it| it.strip_prefix("howdah_").is_some_and(is_metric_name))

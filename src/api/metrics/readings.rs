@@ -1,0 +1,117 @@
+//! The metrics of the member's [readings](crate::readings).
+
+use std::fmt::{Display, Write as _};
+
+use crate::readings::{Readings, Usage, Volume};
+
+use super::{Page, escape};
+
+impl Page {
+    /// A gauge with one sample for each value of `label`. Without samples it is left out.
+    fn family<'a, V: Display>(
+        &mut self,
+        name: &str,
+        help: &str,
+        label: &str,
+        samples: impl Iterator<Item = (&'a str, V)>,
+    ) {
+        for (at, (of, value)) in samples.enumerate() {
+            // Writing to a String cannot fail.
+            if at == 0 {
+                let _ = writeln!(self.text, "# HELP {name} {help}\n# TYPE {name} gauge");
+            }
+            let labels = self.labels_and(&format!("{label}=\"{}\"", escape(of)));
+            let _ = writeln!(self.text, "{name}{labels} {value}");
+        }
+    }
+}
+
+pub(super) fn add(page: &mut Page, readings: &Readings) {
+    volumes(page, &readings.volumes);
+    if let Some(server) = &readings.server {
+        usage(page, server);
+    }
+    page.family(
+        "howdah_certificate_expiry_timestamp_seconds",
+        "When the certificate expires, in seconds since the epoch.",
+        "certificate",
+        (readings.certificates.iter()).map(|(name, end)| (*name, end.0 / 1000)),
+    );
+    page.family(
+        "howdah_reading_failed",
+        "1 if metrics are missing because their source could not be read, 0 otherwise.",
+        "source",
+        (readings.sources.iter()).map(|(name, has_failed)| (*name, u8::from(*has_failed))),
+    );
+}
+
+fn volumes(page: &mut Page, volumes: &[Volume]) {
+    let mut add = |name, help, read: fn(&Volume) -> Option<u64>| {
+        let samples = (volumes.iter()).filter_map(|it| Some((it.name.as_str(), read(it)?)));
+        page.family(name, help, "volume", samples);
+    };
+    add(
+        "howdah_volume_free_bytes",
+        "Bytes that PostgreSQL can still write to the volume.",
+        |it| Some(it.bytes.free),
+    );
+    add("howdah_volume_size_bytes", "Size of the volume.", |it| {
+        Some(it.bytes.total)
+    });
+    add(
+        "howdah_volume_free_inodes",
+        "Files that can still be created on the volume.",
+        |it| Some(it.inodes?.free),
+    );
+    add("howdah_volume_inodes", "Inodes of the volume.", |it| {
+        Some(it.inodes?.total)
+    });
+}
+
+fn usage(page: &mut Page, server: &Usage) {
+    page.metric(
+        "howdah_postgres_connections",
+        "gauge",
+        "Client sessions in PostgreSQL, including the agent's.",
+        server.connections,
+    );
+    page.metric(
+        "howdah_postgres_connections_limit",
+        "gauge",
+        "Sessions at which ordinary users are refused: max_connections less the reserved ones.",
+        server.connection_limit,
+    );
+    page.metric(
+        "howdah_postgres_transaction_id_age",
+        "gauge",
+        "Age of the oldest unfrozen transaction ID in any database.",
+        server.transaction_id_age,
+    );
+    if let Some(age) = server.multixact_id_age {
+        page.metric(
+            "howdah_postgres_multixact_id_age",
+            "gauge",
+            "Age of the oldest multixact ID in any database.",
+            age,
+        );
+    }
+    let slots = || server.slots.iter();
+    page.family(
+        "howdah_slot_retained_bytes",
+        "WAL that the replication slot keeps on this member.",
+        "slot",
+        slots().map(|it| (it.name.as_str(), it.retained_bytes)),
+    );
+    page.family(
+        "howdah_slot_active",
+        "1 if a consumer is connected to the slot, 0 otherwise.",
+        "slot",
+        slots().map(|it| (it.name.as_str(), u8::from(it.is_active))),
+    );
+    page.family(
+        "howdah_slot_lost",
+        "1 if PostgreSQL has invalidated the slot, 0 otherwise.",
+        "slot",
+        slots().map(|it| (it.name.as_str(), u8::from(it.is_lost))),
+    );
+}

@@ -5,6 +5,7 @@
 mod circles;
 mod citations;
 mod documents;
+mod monitoring;
 mod secrets;
 mod sections;
 mod text;

@@ -2,12 +2,15 @@
 //!
 //! This module does not choose between rewinding and a new clone, and does not stop or start the server.
 
+pub mod own_wal;
+
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
 
 use serde_json::Value;
 use tokio::process::Command;
 
+use self::own_wal::OwnWal;
 use super::Settings;
 use super::client::secrets_for_tool;
 use super::clone::Progress;
@@ -140,8 +143,12 @@ pub async fn run_reporting(
     }
     let mut cancelled = std::pin::pin!(cancelled);
     check_free_space(request, cancelled.as_mut()).await?;
+    let own_wal = OwnWal::keep(settings, request.version).await;
     unusable::mark(&settings.data_dir, Damage::HalfRewound)?;
     let result = rewind(request, progress, cancelled).await;
+    if let (Ok(()), Some(own_wal)) = (&result, own_wal) {
+        own_wal.put_back(settings, request.version).await;
+    }
     let may_have_changed_files = match &result {
         Err(RewindError::Failed {
             may_have_changed_files,

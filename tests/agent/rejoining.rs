@@ -7,15 +7,16 @@ use std::os::unix::net::UnixListener;
 use crate::cluster::{Cluster, Node, TIMEOUT, give, wait_until};
 use crate::etcd::Etcd;
 
-/// Kills the leader of two members, lets the other take over, calls `mess` and waits until the old leader streams again. Returns its index.
-fn rejoin_after(cluster: &mut Cluster, mess: impl FnOnce(&Node)) -> usize {
+/// Kills the leader of two members, lets the other take over, calls `mess` with the old and the new leader, and waits until the old one streams
+/// again. Returns its index.
+fn rejoin_after(cluster: &mut Cluster, mess: impl FnOnce(&Node, &Node)) -> usize {
     let old = cluster.await_primary();
     // The standby misses the last commit, so the old leader has to be rewound.
     cluster.nodes[old].freeze("walsender");
     cluster.nodes[old].query("CREATE TABLE diverged ()");
     cluster.nodes[old].kill();
-    cluster.await_other(old, TIMEOUT);
-    mess(&cluster.nodes[old]);
+    let new = cluster.await_other(old, TIMEOUT);
+    mess(&cluster.nodes[old], &cluster.nodes[new]);
     cluster.nodes[old].start();
     cluster.await_healthy();
     old
@@ -25,7 +26,7 @@ fn rejoin_after(cluster: &mut Cluster, mess: impl FnOnce(&Node)) -> usize {
 fn empty_lock_files_do_not_keep_a_former_leader_down() {
     let etcd = Etcd::start();
     let (mut cluster, _wires) = Cluster::start_over(&etcd, 2, &[]);
-    rejoin_after(&mut cluster, |node| {
+    rejoin_after(&mut cluster, |node, _| {
         for path in [
             node.data().join("postmaster.pid"),
             node.dir.join(format!(".s.PGSQL.{}.lock", node.port)),
@@ -36,10 +37,40 @@ fn empty_lock_files_do_not_keep_a_former_leader_down() {
     });
 }
 
+/// Makes a checkpoint that ends several segments after its redo point, as on a busy server. Returns the segment of the redo point.
+fn spread_a_checkpoint(leader: &Node, standby: &Node) -> String {
+    leader.query("CREATE TABLE dirty AS SELECT generate_series(1, 200000)");
+    let session = leader.session();
+    let checkpoint =
+        std::thread::spawn(move || session.run("SELECT pg_backup_start('spread', false)"));
+    wait_until("the checkpoint has begun", TIMEOUT, || {
+        leader.query(
+            "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'CheckpointWriteDelay'",
+        ) == "1"
+    });
+    for _ in 0..3 {
+        leader.query("INSERT INTO dirty VALUES (0)");
+        leader.query("SELECT pg_switch_wal()");
+    }
+    leader.query("ALTER SYSTEM SET checkpoint_completion_target = 0");
+    leader.query("SELECT pg_reload_conf()");
+    checkpoint.join().unwrap().unwrap();
+    leader.query("CREATE TABLE common ()");
+    wait_until("the standby has the checkpoint", TIMEOUT, || {
+        standby.sql("TABLE common").is_ok()
+    });
+    leader.query("SELECT redo_wal_file FROM pg_control_checkpoint()")
+}
+
+/// The rewound member replays from the redo point of the last common checkpoint, whose segment the new leader has removed.
 #[test]
-fn a_rewind_keeps_the_members_own_log_and_tls_files() {
+fn a_rewind_keeps_the_members_own_wal_log_and_tls_files() {
     let etcd = Etcd::start();
-    let (mut cluster, _wires) = Cluster::start_over(&etcd, 2, &[]);
+    let settings = "{ttl: 5, loop_wait: 1, retry_timeout: 2, postgresql: {use_pg_rewind: true, use_slots: false, parameters: {wal_keep_size: 16MB}}}";
+    let (mut cluster, _wires) =
+        Cluster::start_over(&etcd, 2, &[("PATRONI_BOOTSTRAP_DCS", settings)]);
+    let leader = cluster.await_primary();
+    let redo = spread_a_checkpoint(&cluster.nodes[leader], &cluster.nodes[1 - leader]);
     let files = ["server.crt", "server.key", "log/server.log"];
     for node in &cluster.nodes {
         fs::create_dir(node.data().join("log")).unwrap();
@@ -50,7 +81,11 @@ fn a_rewind_keeps_the_members_own_log_and_tls_files() {
             give(&path);
         }
     }
-    let old = rejoin_after(&mut cluster, |node| {
+    let old = rejoin_after(&mut cluster, |node, new| {
+        wait_until("the new leader has removed the segment", TIMEOUT, || {
+            new.query("CHECKPOINT");
+            !new.data().join("pg_wal").join(&redo).exists()
+        });
         let socket = node.data().join(".s.PGSQL.1");
         UnixListener::bind(&socket).unwrap();
         give(&socket);
@@ -61,6 +96,10 @@ fn a_rewind_keeps_the_members_own_log_and_tls_files() {
         "{}",
         node.log()
     );
+    for left in ["data.unrewindable", "data.own-wal"] {
+        assert!(!node.dir.join(left).exists(), "{left}: {}", node.log());
+    }
+    assert!(node.sql("TABLE common").is_ok() && node.sql("TABLE diverged").is_err());
     for name in files {
         assert_eq!(
             fs::read_to_string(node.data().join(name)).unwrap(),

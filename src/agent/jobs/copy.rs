@@ -215,6 +215,7 @@ impl JobContext {
         if directory::incomplete(data_dir).is_none() {
             directory::own_files::take_out(self.settings()).await;
         }
+        crate::postgres::rewind::own_wal::discard(data_dir);
         self.copy_from(from, Some(because), reporter).await
     }
 }

@@ -165,6 +165,7 @@ impl JobContext {
         }
         directory::restrict_permissions(&settings.data_dir)?;
         own_files::put_back(&settings.data_dir)?;
+        crate::postgres::rewind::own_wal::discard(&settings.data_dir);
         directory::ensure_support(
             settings,
             layout.wanted.parameters.get("stats_temp_directory"),

@@ -40,6 +40,8 @@ pub enum Removal {
     SlotsOfRewindSource,
     /// This is the source's log or TLS file in the place of the member's own, or a spare copy of that ([`super::own_files`]).
     CopyOfOwnFile,
+    /// These hard links kept the member's WAL through a rewind, which has ended.
+    LinksToOwnWal,
 }
 
 /// Deletes `path`, which may be missing. Only `OwnUnfinished`, `Reinitialise` and `Configured` follow the links to the WAL directory and the
@@ -62,7 +64,8 @@ pub fn remove(path: &Path, why: Removal) -> Result<(), FileError> {
         Removal::CloneStaging
         | Removal::OrphanedAndReinitialised
         | Removal::OlderRemains
-        | Removal::CopyOfOwnFile => remove_file_or_directory(path),
+        | Removal::CopyOfOwnFile
+        | Removal::LinksToOwnWal => remove_file_or_directory(path),
         Removal::SlotsOfRewindSource => empty_directory(path),
     }
 }

@@ -104,6 +104,15 @@ impl LocalWal {
         }
     }
 
+    /// The same history, with its files in another directory.
+    #[must_use]
+    pub fn moved_to(&self, directory: PathBuf) -> LocalWal {
+        LocalWal {
+            directory,
+            ..self.clone()
+        }
+    }
+
     #[must_use]
     pub fn directory(&self) -> &std::path::Path {
         &self.directory

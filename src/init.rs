@@ -60,6 +60,9 @@ use router_supervisor::RouterSupervisor;
 /// Of orphans that fail in the same way less than this apart, only the first is logged. A killed postmaster leaves one for each of its sessions.
 const ORPHAN_BURST: Duration = Duration::from_secs(1);
 
+/// How long init waits for a draining router. The router keeps a shorter limit itself, so this is for one that hangs.
+const ROUTER_STOP_TIMEOUT: Duration = Duration::from_secs(60);
+
 /// The exit status of an agent that ended normally, but whose log queue was full because nothing read it (spec/packaging.md §1.1).
 pub const EXIT_LOG_QUEUE_FULL: u8 = 5;
 /// The container's exit status if the guard had to stop PostgreSQL and no agent took charge of it afterwards.
@@ -209,6 +212,8 @@ struct Init {
     recent_orphans: Vec<(Ended, Moment)>,
     /// SIGTERM, SIGINT or SIGQUIT has arrived, so a child that dies is not started again.
     told_to_stop: bool,
+    /// SIGQUIT has arrived, so the router's clients get no time to finish.
+    told_to_quit: bool,
     end: Option<PendingExit>,
 }
 
@@ -253,6 +258,7 @@ impl Init {
             fenced: false,
             recent_orphans: Vec::new(),
             told_to_stop: false,
+            told_to_quit: false,
             end: None,
         })
     }
@@ -318,7 +324,7 @@ impl Init {
             .as_ref()
             .and_then(|end| end.stop.as_ref())
             .map(|stop| stop.next_check_at(now));
-        let router = self.router.due();
+        let router = self.router.awaited_until(now).or(self.router.due());
         let freeze = self.freezer.next_check_at(now);
         [restart, router, fence, freeze, end]
             .into_iter()
@@ -385,6 +391,10 @@ impl Init {
         {
             let stops = matches!(*signal, Signal::TERM | Signal::INT | Signal::QUIT);
             self.told_to_stop |= stops;
+            if *signal == Signal::QUIT {
+                self.told_to_quit = true;
+                self.router.abandon();
+            }
             match self.agent {
                 Agent::Running(pid) => {
                     say(
@@ -551,6 +561,11 @@ impl Init {
             );
             Stop::begin(postmaster, Signal::INT, now + self.options.limits.fast_stop)
         });
+        // The router drains after the agent, so that its clients have followed a leader's switchover first. After a failure nothing may delay the
+        // exit, because standbys act on the end of the container.
+        if self.told_to_stop && !self.told_to_quit && !has_failed && stop.is_none() {
+            self.router.drain(now + ROUTER_STOP_TIMEOUT);
+        }
         self.end = Some(PendingExit { status, stop });
     }
 
@@ -579,7 +594,7 @@ impl Init {
         } else {
             end.status
         };
-        if !stopped {
+        if !stopped || self.router.awaited_until(now).is_some() {
             return None;
         }
         self.disarm_watchdog();

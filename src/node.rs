@@ -538,6 +538,15 @@ pub enum Command {
         /// Receives the number of sessions that were signalled.
         reply: oneshot::Sender<usize>,
     },
+    /// Sort out the sessions that a draining router holds still (`postgres::drain::sort_held`).
+    SortHeld {
+        /// Sessions of the router's own clients, by the addresses that PostgreSQL may see.
+        direct: Vec<SocketAddr>,
+        /// Sessions of its pooler.
+        pooled: Vec<SocketAddr>,
+        /// Receives the ports of the pooler's sessions that have just answered a health check.
+        reply: oneshot::Sender<Vec<u16>>,
+    },
     /// End the connection on which WAL is sent to a standby.
     EndSender {
         /// The standby's `application_name`.

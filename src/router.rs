@@ -16,6 +16,7 @@ pub mod report;
 mod routing;
 mod session;
 mod status;
+mod stopping;
 mod table;
 mod tcp_health;
 
@@ -35,8 +36,8 @@ use tokio::sync::{mpsc, oneshot, watch};
 use crate::config::{self, Config, Environment, Fault, Faults, HostPort, Loaded, Purpose};
 use crate::dcs::{self, Identity};
 use crate::peers::{Client, ClientSettings};
-use crate::pooler::{Pooler, Primary};
 use crate::tls::issued;
+use crate::pooler::{Pooler, Primary, Surroundings};
 use crate::{causes, clock, listen, telemetry};
 
 use counters::LiveCounters;
@@ -92,12 +93,13 @@ pub fn fingerprint(config: &Config) -> Option<String> {
     Some(format!("{} {}", hash(own), hash((pooler, password))))
 }
 
-/// Runs the router of a member until SIGTERM or SIGINT, or until init is gone.
+/// Runs the router of a member until it is told to stop, or until init is gone. After SIGTERM, its clients get time to finish.
 ///
 /// # Errors
 /// Fails with [`config::Faults`] if the configuration is invalid, and with another error if a port cannot be bound.
 pub fn beside_agent(path: Option<&Path>, environment: &dyn Environment) -> anyhow::Result<()> {
-    set_parent_process_death_signal(Some(Signal::TERM))?;
+    // Without init, the router must free its ports at once for the next one.
+    set_parent_process_death_signal(Some(Signal::INT))?;
     if let Err(error) = std::fs::write("/proc/self/oom_score_adj", OOM_SCORE_ADJ) {
         tracing::debug!("/proc/self/oom_score_adj: {error}");
     }
@@ -110,7 +112,7 @@ pub fn beside_agent(path: Option<&Path>, environment: &dyn Environment) -> anyho
     run(&config, &config.router, seeds, Some(agent), loaded)
 }
 
-/// `howdah router`: runs a router without a member until SIGTERM or SIGINT. It finds the cluster as `patronictl` does, or through the REST API of the
+/// `howdah router`: runs a router without a member until it is told to stop. It finds the cluster as `patronictl` does, or through the REST API of the
 /// configured members.
 ///
 /// # Errors
@@ -226,6 +228,7 @@ fn run(
     let client = Client::new(&ClientSettings::for_daemon(config))?;
     let (known, knows) = watch::channel(RoutingSummary::default());
     let (primary, of_primary) = watch::channel(Primary::default());
+    let (drain_timeout, cluster_drain_timeout) = watch::channel(None);
     let status = Status {
         scope: config.scope.clone(),
         client: client.clone(),
@@ -246,30 +249,43 @@ fn run(
             maximum_lag: settings.maximum_lag,
             read_from_primary: settings.read_from_primary,
         },
-        route_sender,
+        route_sender: route_sender.clone(),
         known,
         primary,
+        drain_timeout,
     };
     let outcome = runtime.block_on(async {
         let mut terminate = signal(SignalKind::terminate())?;
         let mut interrupt = signal(SignalKind::interrupt())?;
+        let mut quit = signal(SignalKind::quit())?;
         // Without a handler, SIGHUP would end the process and every session with it.
         let hangups = signal(SignalKind::hangup())?;
         if let Some((edition, production)) = certificates {
             tokio::spawn(issued::keep(production, edition));
         }
-        let pooler = server.map(|server| Pooler {
-            loaded,
-            server,
-            primary: of_primary,
-            hangups,
+        let mut pooler = server.map(|server| {
+            let surroundings = Surroundings {
+                server,
+                primary: of_primary.clone(),
+                counters: figures.pooler.clone(),
+                is_member: agent.is_some(),
+            };
+            Pooler::new(loaded, surroundings, hangups)
         });
+        let serving = async {
+            tokio::select! {
+                _ = terminate.recv() => {}
+                () = show(&figures, &client, agent.as_deref()) => {}
+                () = serve(status, page) => {}
+                () = pool(pooler.as_mut()) => {}
+            }
+            let limit = *cluster_drain_timeout.borrow();
+            stopping::drain(&route_sender, pooler.as_mut(), of_primary, limit).await;
+        };
         tokio::select! {
-            _ = terminate.recv() => Ok(()),
+            () = serving => Ok(()),
             _ = interrupt.recv() => Ok(()),
-            () = show(&figures, &client, agent.as_deref()) => Ok(()),
-            () = serve(status, page) => Ok(()),
-            () = pool(pooler) => Ok(()),
+            _ = quit.recv() => Ok(()),
             () = follower.run(requests) => anyhow::bail!("updates from the cluster have stopped"),
             ended = ended => match ended {
                 Ok(outcome) => Ok(outcome?),
@@ -297,7 +313,7 @@ fn open_page(settings: &config::Router) -> anyhow::Result<Option<TcpListener>> {
 }
 
 /// Runs the pooler, if one is configured. Never returns.
-async fn pool(pooler: Option<Pooler>) {
+async fn pool(pooler: Option<&mut Pooler>) {
     match pooler {
         Some(pooler) => pooler.run().await,
         None => std::future::pending().await,

@@ -170,6 +170,20 @@ impl Agent {
                 });
                 false
             }
+            Command::SortHeld {
+                direct,
+                pooled,
+                reply,
+            } => {
+                let settings = self.task_settings.postgres.borrow().clone();
+                tokio::task::spawn_local(async move {
+                    match crate::postgres::drain::sort_held(&settings, &direct, &pooled).await {
+                        Ok(checks) => send(reply, checks),
+                        Err(error) => tracing::debug!("cannot end a router's sessions: {error}"),
+                    }
+                });
+                false
+            }
             Command::EndSender { standby, reply } => {
                 let settings = self.task_settings.postgres.borrow().clone();
                 tokio::task::spawn_local(async move {

@@ -299,6 +299,7 @@ impl Agent {
             sparse_wal: self.instance.plan().sparse_wal,
             host_addresses: self.instance.plan().host_addresses.clone(),
             citus: super::instance::plan::Citus::of(&self.loaded.config),
+            pooler_password: super::tasks::pooler::lookup_password(&self.loaded.config),
             backup: self.loaded.config.backup.clone(),
         };
         self.instance.set_plan(plan);

@@ -214,6 +214,7 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
         sparse_wal: false,
         host_addresses: std::collections::BTreeMap::new(),
         citus: instance::plan::Citus::of(&config),
+        pooler_password: tasks::pooler::lookup_password(&config),
         backup: config.backup.clone(),
     };
     let instance = tokio::select! {

@@ -2,8 +2,9 @@
 //!
 //! - `GET /router` streams what a router needs to know about this member and the cluster, whenever it changes.
 //! - `POST /router` delivers the counters of this member's router.
-//! - `DELETE /router` ends idle sessions of readers that a router wants to move to a replica.
+//! - `DELETE /router` ends idle sessions of readers that a router wants to move to a replica, and the sessions that a draining router holds.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,12 +17,12 @@ use crate::clock;
 use crate::mutex::lock;
 use crate::node::{Command, NodeView};
 use crate::router::counters::RouterCounters;
-use crate::router::report::{self, Availability, ClusterSnapshot, Report};
+use crate::router::report::{self, Availability, ClusterSnapshot, HeldSessions, Report};
 use crate::types::Moment;
 
 use super::actions::{Answer, ask};
 use super::health::{self, Query};
-use super::{Api, BodyRequirement, feed, read_object};
+use super::{Api, BodyRequirement, Context, feed, read_object};
 
 /// Routers that may listen at once: one beside each member, and some elsewhere.
 pub(super) const MAX_ROUTER_STREAMS: usize = 128;
@@ -57,7 +58,26 @@ pub(super) async fn post(State(api): State<Arc<Api>>, request: Request) -> Answe
 
 /// Ends those of a router's sessions that are idle. The router cannot see that itself if they are encrypted.
 pub(super) async fn delete(State(api): State<Arc<Api>>, request: Request) -> Answer {
+    let caller = request.extensions().get::<Context>();
+    let caller = caller.map(|context| context.caller.address);
     let body = read_object(request, BodyRequirement::Body).await?;
+    if let Some(held) = HeldSessions::parse(&body) {
+        // Behind NAT, the server sees the address from which this request came, and usually the same port.
+        let as_seen = |own: Vec<SocketAddr>| {
+            let translated = own
+                .iter()
+                .filter_map(|it| Some(SocketAddr::new(caller?, it.port())));
+            translated.chain(own.iter().copied()).collect()
+        };
+        let (direct, pooled) = (as_seen(held.direct), as_seen(held.pooled));
+        let command = |reply| Command::SortHeld {
+            direct,
+            pooled,
+            reply,
+        };
+        let checks = ask(&api, Some(TERMINATE_TIMEOUT), command).await?;
+        return Ok(api.text(200, &Value::from(checks).to_string()));
+    }
     let Some(clients) = report::readers(&body) else {
         return Err(api.text(400, "These are no sessions"));
     };

@@ -1,6 +1,7 @@
 //! The section `pooler`: PgBouncer beside a router. `crate::pooler` translates this into PgBouncer's configuration.
 
 use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
 
 use ring::hmac;
 use serde_json::Value;
@@ -55,6 +56,19 @@ impl Pooler {
     }
 }
 
+/// The file in which a member keeps the password that its pooler last logged in with.
+pub(crate) fn password_file(data_dir: &Path) -> PathBuf {
+    data_dir
+        .join(super::secrets::COPY_DIR)
+        .join("howdah.pooler")
+}
+
+/// The password that this member's pooler last logged in with. During a rotation, it is not the configured one.
+pub(crate) fn password_in_use(data_dir: &Path) -> Option<Secret> {
+    let kept = std::fs::read_to_string(password_file(data_dir)).ok()?;
+    (!kept.is_empty()).then(|| Secret::new(kept))
+}
+
 pub(super) fn section(reader: &mut Reader<'_>) -> Pooler {
     let listen = reader.address("pooler.listen");
     let password = reader.secret("pooler.password");
@@ -78,7 +92,7 @@ pub(super) fn section(reader: &mut Reader<'_>) -> Pooler {
             Value::Bool(is_on) => u8::from(*is_on).to_string(),
             other => value::text(other),
         };
-        let is_name = |byte: u8| byte.is_ascii_lowercase() || byte == b'_';
+        let is_name = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'_';
         match own {
             Some((_, "")) => reader.fault(
                 &key,
@@ -134,13 +148,17 @@ mod tests {
     fn its_own_settings_are_passed_on_and_ours_are_not_overridden() {
         let pooler = read(&[(
             "PATRONI_POOLER_PARAMETERS",
-            "{query_wait_timeout: 30, log_connections: true}",
+            "{query_wait_timeout: 30, log_connections: true, client_tls13_ciphers: x}",
         )])
         .unwrap();
         assert_eq!(pooler.listen.unwrap().to_string(), "0.0.0.0:6432");
         assert_eq!((pooler.size, pooler.max_connections), (20, 1000));
         let given: Vec<_> = pooler.parameters.into_iter().collect();
-        let wanted = [("log_connections", "1"), ("query_wait_timeout", "30")];
+        let wanted = [
+            ("client_tls13_ciphers", "x"),
+            ("log_connections", "1"),
+            ("query_wait_timeout", "30"),
+        ];
         assert_eq!(
             given,
             wanted.map(|(name, value)| (name.to_owned(), value.to_owned()))

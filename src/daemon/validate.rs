@@ -129,6 +129,7 @@ pub fn run(
     if !options.ignore_listen_port {
         trial.ports();
     }
+    trial.pooler();
     trial.store();
     trial.addresses();
     let Validator {
@@ -200,6 +201,14 @@ impl Validator<'_> {
                 self.warnings
                     .extend(writable.err().map(|error| causes::line(&error)));
             }
+        }
+    }
+
+    fn pooler(&mut self) {
+        match in_runtime(crate::pooler::validate(self.config)) {
+            Ok(Ok(warnings)) => self.warnings.extend(warnings),
+            Ok(Err(error)) => self.note(Err(error)),
+            Err(error) => self.errors.push(error),
         }
     }
 

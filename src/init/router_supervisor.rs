@@ -20,6 +20,8 @@ pub(super) struct RouterSupervisor {
     running: Option<Pid>,
     due: Option<Moment>,
     ends: Crashes,
+    /// Until when init's exit waits for the router, which is letting its clients finish.
+    awaited_until: Option<Moment>,
 }
 
 impl RouterSupervisor {
@@ -30,6 +32,7 @@ impl RouterSupervisor {
             due: None,
             // Never give up on the router, because its restarts affect nothing else.
             ends: Crashes::new(usize::MAX, CRASH_WINDOW),
+            awaited_until: None,
         }
     }
 
@@ -71,12 +74,35 @@ impl RouterSupervisor {
         }
     }
 
+    /// Tells the router to let its clients finish and then to exit. It is waited for until `until`.
+    pub(super) fn drain(&mut self, until: Moment) {
+        (self.wanted, self.due) = (None, None);
+        if let Some(pid) = self.running {
+            // The router is not reaped yet, so the pid is still its own.
+            let _ = rustix::process::kill_process(pid, Signal::TERM);
+            self.awaited_until = Some(until);
+        }
+    }
+
+    /// Stops waiting for the router. It ends at once when init does.
+    pub(super) fn abandon(&mut self) {
+        self.awaited_until = None;
+    }
+
+    /// Until when init must wait for the router before it exits.
+    pub(super) fn awaited_until(&self, now: Moment) -> Option<Moment> {
+        self.awaited_until.filter(|until| now < *until)
+    }
+
     /// Returns whether `pid` was the router, and if so schedules a restart if one is wanted.
     pub(super) fn ended(&mut self, pid: Pid, ended: Ended, now: Moment) -> bool {
         if self.running != Some(pid) {
             return false;
         }
         self.running = None;
+        if self.awaited_until.take().is_some() && ended == Ended::Status(0) {
+            return true;
+        }
         let wait = self.ends.count(now).filter(|_| self.wanted.is_some());
         self.due = wait.map(|wait| now + wait);
         let next = match wait {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::types::Moment;
 
-/// The longest pause. Clients must not wait for ever if a primary stops without a successor. They then get an error from the router.
+/// The longest pause. It must end even if a primary stops without a successor. Clients then wait as they do in a failover.
 const MAX_PAUSE: Duration = Duration::from_secs(30);
 
 /// What is known of the primary.

@@ -15,11 +15,27 @@ const DEBIAN_BIN_DIR: &str = "/usr/sbin";
 /// The oldest supported version. It is the first to keep clients' prepared statements and to look up users in one database for all.
 const MIN_VERSION: (u32, u32) = (1, 21);
 
+/// From this version on, SIGTERM closes PgBouncer's ports and leaves its clients connected. Earlier versions exit.
+const GRACEFUL_VERSION: (u32, u32) = (1, 23);
+
 /// The internal argument that makes `howdah router` turn into PgBouncer. It is not meant for users.
 pub const BECOME_POOLER: &str = "--become-pooler";
 
-/// Finds PgBouncer and checks its version. Returns its path and the first line of `--version`.
-pub(super) async fn find() -> anyhow::Result<(PathBuf, String)> {
+/// An installed PgBouncer that is recent enough.
+pub(super) struct Program {
+    pub(super) path: PathBuf,
+    /// The first line of `--version`.
+    pub(super) title: String,
+}
+
+impl Program {
+    pub(super) fn can_stop_listening(&self) -> bool {
+        version(&self.title) >= Some(GRACEFUL_VERSION)
+    }
+}
+
+/// Finds PgBouncer and checks its version.
+pub(super) async fn find() -> anyhow::Result<Program> {
     let mut places = search_path()
         .into_iter()
         .chain([PathBuf::from(DEBIAN_BIN_DIR)]);
@@ -34,7 +50,10 @@ pub(super) async fn find() -> anyhow::Result<(PathBuf, String)> {
     let printed = binaries::run_checked(asking).await?;
     let title = printed.lines().next().unwrap_or_default().trim().to_owned();
     match version(&title) {
-        Some(version) if version >= MIN_VERSION => Ok((program, title)),
+        Some(version) if version >= MIN_VERSION => Ok(Program {
+            path: program,
+            title,
+        }),
         _ => {
             let (major, minor) = MIN_VERSION;
             bail!(
@@ -89,12 +108,23 @@ pub(super) fn accepts_commands(pid: i32) -> bool {
     caught.is_some_and(|caught| orders.iter().all(|order| caught & order != 0))
 }
 
-/// Copies a line of PgBouncer's log to the router's log.
-pub(super) fn forward_log_line(line: &str) {
+/// A log line without its time and process ID, and the level and the text that this consists of.
+fn parts(line: &str) -> (&str, &str, &str) {
     // 2026-01-31 12:00:00.000 UTC [77] WARNING text
     let printed = line.split_once("] ").map_or(line, |(_, printed)| printed);
     let (level, text) = printed.split_once(' ').unwrap_or_default();
-    let text = text.trim_start();
+    (printed, level, text.trim_start())
+}
+
+/// The text of a log line that reports an error.
+pub(super) fn complaint(line: &str) -> Option<&str> {
+    let (_, level, text) = parts(line);
+    matches!(level, "FATAL" | "ERROR").then_some(text)
+}
+
+/// Copies a line of PgBouncer's log to the router's log.
+pub(super) fn forward_log_line(line: &str) {
+    let (printed, level, text) = parts(line);
     match level {
         "FATAL" | "ERROR" => tracing::error!("PgBouncer: {text}"),
         "WARNING" => tracing::warn!("PgBouncer: {text}"),

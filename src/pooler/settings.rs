@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use crate::config::{HostPort, Pooler, Secret};
 use crate::postgres::pooler::{AUTH_QUERY, ROLE};
@@ -24,6 +24,15 @@ const DEFAULT_PARAMETERS: [(&str, &str); 7] = [
 
 /// How much PgBouncer's `server_connect_timeout` exceeds the time for which the router lets a connection wait.
 const CONNECT_TIMEOUT_MARGIN: Duration = Duration::from_secs(5);
+
+/// How long clients wait for a server by PgBouncer's default (`query_wait_timeout`).
+const CLIENT_WAIT: Duration = Duration::from_secs(120);
+
+/// How long the router lets a connection of the pooler wait for a primary, if it lets others wait for `wait`. After a refusal, PgBouncer would
+/// disconnect its clients instead of letting them wait.
+pub(crate) fn server_wait(wait: Duration) -> Duration {
+    wait.max(CLIENT_WAIT)
+}
 
 /// Settings that PgBouncer reads only at start-up.
 const RESTART_ONLY_PARAMETERS: [&str; 14] = [
@@ -51,6 +60,8 @@ pub(super) struct Settings {
     database: String,
     all: BTreeMap<String, String>,
     password: Secret,
+    /// When each file that a setting names was last changed. Certificates are renewed in place.
+    changed: Vec<Option<SystemTime>>,
 }
 
 impl Settings {
@@ -69,7 +80,9 @@ impl Settings {
         let mut all: BTreeMap<String, String> = (DEFAULT_PARAMETERS.iter())
             .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))
             .collect();
-        let time_limit = (wait + CONNECT_TIMEOUT_MARGIN).as_secs().to_string();
+        let time_limit = (server_wait(wait) + CONNECT_TIMEOUT_MARGIN)
+            .as_secs()
+            .to_string();
         all.insert("server_connect_timeout".to_owned(), time_limit);
         all.extend(pooler.parameters.clone());
         all.extend(
@@ -84,7 +97,11 @@ impl Settings {
             ]
             .map(|(name, value)| (name.to_owned(), value)),
         );
+        let files = all.iter().filter(|(name, _)| name.ends_with("_file"));
+        let changed =
+            files.map(|(_, path)| std::fs::metadata(path).and_then(|it| it.modified()).ok());
         Some(Settings {
+            changed: changed.collect(),
             listen,
             database: database.to_owned(),
             all,
@@ -107,15 +124,23 @@ impl Settings {
         (RESTART_ONLY_PARAMETERS.iter()).any(|name| self.all.get(*name) != before.all.get(*name))
     }
 
-    /// The parameters for a session of the look-up role through the socket in `home`. While that session is open, PgBouncer keeps a server connection
-    /// of that role.
-    pub(super) fn own_session(&self, home: &Path) -> tokio_postgres::Config {
-        let mut session = tokio_postgres::Config::new();
-        session.host_path(home);
-        session.port(self.listen.port.unwrap_or_default());
-        session.user(ROLE).password(self.password.expose());
-        session.dbname(ROLE);
-        session
+    /// The password with which PgBouncer logs in to look up users.
+    pub(super) fn password(&self) -> &Secret {
+        &self.password
+    }
+
+    pub(super) fn with_password(&self, password: &Secret) -> Settings {
+        Settings {
+            password: password.clone(),
+            ..self.clone()
+        }
+    }
+
+    /// The same settings for a PgBouncer that listens only on its Unix socket.
+    pub(super) fn unreachable(&self) -> Settings {
+        let mut settings = self.clone();
+        settings.all.insert("listen_addr".to_owned(), String::new());
+        settings
     }
 
     /// Renders the configuration file. `home` is the directory of PgBouncer's files and socket. `server` is the router's listener for PgBouncer.
@@ -186,7 +211,7 @@ mod tests {
             "max_client_conn = 300",
             "max_prepared_statements = 200",
             "pool_mode = session",
-            "server_connect_timeout = 25",
+            "server_connect_timeout = 125",
             "verbose = 1",
         ] {
             assert_eq!(

@@ -2,15 +2,17 @@
 //! transaction is lost half-way.
 //!
 //! Those who know more go first. A pooler closes its own connections. A router sees every message of an unencrypted session, and ends it exactly
-//! between two. The rest is ended here, by what the server reports a moment earlier.
+//! between two. It holds an encrypted one still while the server is asked about it. The rest is ended here,
+//! by what the server reports a moment earlier.
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use crate::clock;
 use crate::types::PgVersion;
 
 use super::sql::{Session, SqlError, Target, other_clients};
-use super::{Settings, pooler};
+use super::{Settings, idle, pooler};
 
 /// The interval between checks of the remaining sessions.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -22,6 +24,8 @@ const MIN_IDLE_TIME: Duration = Duration::from_millis(5);
 /// How long a session is spared after a health check, or after it was opened. Its client is about to use it, and would not check it again. On a
 /// busy machine that can take much longer than [`MIN_IDLE_TIME`].
 pub const HEALTH_CHECK_GRACE: Duration = Duration::from_millis(250);
+/// Replaces [`HEALTH_CHECK_GRACE`] for a session that a router holds still. It exceeds the longest hold, during which the client cannot use it.
+pub const HELD_CHECK_GRACE: Duration = Duration::from_secs(1);
 /// Matches the statements with which drivers and pools check a connection, and the empty statement of a new session.
 const HEALTH_CHECK: &str = "^ *(select 1|-- ping|/[*] *ping *[*]/.*)? *;? *$";
 /// Replaces [`GRACE_PERIOD`] and [`MIN_IDLE_TIME`] in a cluster with poolers. A paused pooler closes its own connections. One that it keeps open belongs to a
@@ -74,6 +78,8 @@ pub async fn drain(
             false if has_routers => (ROUTER_GRACE, ROUTER_GRACE.min(limit / 2)),
             false => (MIN_IDLE_TIME, GRACE_PERIOD),
         };
+        // The first phase ends no session of a busy client, so the time for sparing its checks begins after that phase.
+        let spare_checked_for = (considerate + HEALTH_CHECK_GRACE * 2).min(limit / 2);
         let began = clock::now();
         loop {
             let filter = match clock::now().since(began) < considerate {
@@ -82,8 +88,7 @@ pub async fn drain(
             };
             let is_over = clock::now().since(began) >= limit;
             // A client that does nothing but check its connection must not hold the stop up.
-            let spares_checked =
-                clock::now().since(began) < (HEALTH_CHECK_GRACE * 2).min(limit / 2);
+            let spares_checked = clock::now().since(began) < spare_checked_for;
             if is_over || look(&session, version, filter, spares_checked).await? == 0 {
                 // A client may have begun a transaction since the last check.
                 let left =
@@ -135,6 +140,42 @@ pub async fn end_long_idle(settings: &Settings) -> Result<(), SqlError> {
         tokio::time::sleep(POLL_INTERVAL * 4).await;
     }
     Ok(())
+}
+
+/// Sorts out the sessions that a router holds still, so that their state cannot change meanwhile. Ends those of `direct` whose clients have finished
+/// their work. Returns the client ports of those of `pooled` whose last statement was a health check.
+///
+/// # Errors
+/// The server does not answer.
+pub async fn sort_held(
+    settings: &Settings,
+    direct: &[SocketAddr],
+    pooled: &[SocketAddr],
+) -> Result<Vec<u16>, SqlError> {
+    let session = Target::local(settings).named("Patroni").connect().await?;
+    session.execute("SET client_encoding = 'SQL_ASCII'").await?;
+    if !direct.is_empty() {
+        let (is_named, is_working) = (
+            idle::is_one_of(direct),
+            is_working(session.version().await?),
+        );
+        let grace = HELD_CHECK_GRACE.as_millis();
+        let end = format!(
+            "SELECT pg_catalog.pg_terminate_backend(pid) FROM pg_catalog.pg_stat_activity a WHERE {is_named} AND state = 'idle' AND {is_working} IS NOT TRUE \
+             AND NOT ({QUERY} ~* '{HEALTH_CHECK}' AND state_change > pg_catalog.clock_timestamp() - interval '{grace} ms')"
+        );
+        session.simple(&end).await?;
+    }
+    if pooled.is_empty() {
+        return Ok(Vec::new());
+    }
+    // A session that has only logged in has an empty statement too, but no time at which that began.
+    let checks = format!(
+        "SELECT client_port FROM pg_catalog.pg_stat_activity WHERE {} AND state = 'idle' AND query_start IS NOT NULL AND {QUERY} ~* '{HEALTH_CHECK}'",
+        idle::is_one_of(pooled)
+    );
+    let ports = session.simple(&checks).await?.into_iter().flatten();
+    Ok(ports.filter_map(|port| port?.parse().ok()).collect())
 }
 
 /// Which idle sessions a pass ends.

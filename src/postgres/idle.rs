@@ -17,15 +17,19 @@ pub async fn end(settings: &Settings, clients: &[SocketAddr]) -> Result<usize, S
     Ok(session.simple(&statement(clients)).await?.len())
 }
 
-fn statement(clients: &[SocketAddr]) -> String {
+/// The condition for a session of one of these clients.
+pub(super) fn is_one_of(clients: &[SocketAddr]) -> String {
     let client = |client: &SocketAddr| {
         let (host, port) = (client.ip().to_canonical(), client.port());
         format!("('{host}'::pg_catalog.inet, {port})")
     };
     let clients: Vec<String> = clients.iter().map(client).collect();
+    format!("(client_addr, client_port) IN ({})", clients.join(", "))
+}
+
+fn statement(clients: &[SocketAddr]) -> String {
     format!(
-        "SELECT pg_catalog.pg_terminate_backend(pid) FROM pg_catalog.pg_stat_activity \
-         WHERE state = 'idle' AND (client_addr, client_port) IN ({})",
-        clients.join(", ")
+        "SELECT pg_catalog.pg_terminate_backend(pid) FROM pg_catalog.pg_stat_activity WHERE state = 'idle' AND {}",
+        is_one_of(clients)
     )
 }

@@ -26,7 +26,7 @@ const ATTRIBUTES: &str = "NOSUPERUSER NOCREATEDB NOCREATEROLE NOREPLICATION NOBY
 /// The server cannot be reached or rejects a statement.
 pub async fn provide_role(settings: &Settings, password: &Secret) -> Result<bool, SqlError> {
     let session = session(settings, &settings.database).await?;
-    let found = "SELECT rolpassword, pg_catalog.has_column_privilege(rolname, 'pg_catalog.pg_authid', 'rolpassword', 'SELECT') AND NOT rolsuper FROM pg_catalog.pg_authid WHERE rolname = $1::text";
+    let found = "SELECT rolpassword, pg_catalog.has_column_privilege(rolname, 'pg_catalog.pg_authid', 'rolpassword', 'SELECT') AND NOT rolsuper AND EXISTS (SELECT FROM pg_catalog.pg_database d, pg_catalog.aclexplode(d.datacl) g WHERE d.datname = pg_catalog.current_database() AND g.grantee = a.oid AND g.privilege_type = 'CONNECT') FROM pg_catalog.pg_authid a WHERE rolname = $1::text";
     let found = session.query(found, &[&ROLE]).await?;
     let is_made = found.first().is_some_and(|row| {
         let stored: Option<String> = row.try_get(0).unwrap_or_default();
@@ -40,9 +40,36 @@ pub async fn provide_role(settings: &Settings, password: &Secret) -> Result<bool
     let role = create_role(session.client(), ROLE, Some(password.expose()), ATTRIBUTES);
     role.await?;
     let role = quote_identifier(ROLE);
-    let grant = format!("GRANT SELECT ({COLUMNS}) ON pg_catalog.pg_authid TO {role}");
+    // The role needs its own right to connect, because that of PUBLIC is often revoked.
+    let database = quote_identifier(&settings.database);
+    let grant = format!(
+        "GRANT SELECT ({COLUMNS}) ON pg_catalog.pg_authid TO {role}; GRANT CONNECT ON DATABASE {database} TO {role}"
+    );
     session.execute(&grant).await?;
     Ok(true)
+}
+
+/// Whether the role has this password.
+///
+/// # Errors
+/// The server cannot be reached or rejects the query.
+pub async fn has_password(settings: &Settings, password: &Secret) -> Result<bool, SqlError> {
+    let session = session(settings, &settings.database).await?;
+    let stored = "SELECT rolpassword FROM pg_catalog.pg_authid WHERE rolname = $1::text";
+    let stored = session.query(stored, &[&ROLE]).await?;
+    let stored: Option<String> = stored.first().and_then(|row| row.try_get(0).ok());
+    // A password that cannot be compared is taken to be this one.
+    Ok(stored.is_some_and(|stored| is_password(&stored, password.expose()) != Some(false)))
+}
+
+/// The names of the standbys that are logged in to this server.
+///
+/// # Errors
+/// The server cannot be reached or rejects the query.
+pub async fn standbys(settings: &Settings) -> Result<Vec<String>, SqlError> {
+    let session = session(settings, &settings.database).await?;
+    let names = session.simple("SELECT application_name FROM pg_catalog.pg_stat_replication");
+    Ok(names.await?.into_iter().flatten().flatten().collect())
 }
 
 /// Whether a pooler is still using this server. Each pooler keeps a session of [`ROLE`] open, and closes it with its other idle connections when it

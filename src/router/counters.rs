@@ -6,6 +6,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use serde::{Deserialize, Serialize};
 
+use crate::pooler::{PoolerCounters, SharedCounters};
+
 use super::routing::Port;
 
 /// Why a session ended.
@@ -75,6 +77,7 @@ impl Counts {
 pub(super) struct LiveCounters {
     primary: Counts,
     replica: Counts,
+    pub(super) pooler: SharedCounters,
 }
 
 impl LiveCounters {
@@ -89,6 +92,7 @@ impl LiveCounters {
         RouterCounters {
             primary: self.primary.counters(),
             replica: self.replica.counters(),
+            pooler: self.pooler.get(),
         }
     }
 }
@@ -100,6 +104,9 @@ pub struct RouterCounters {
     pub primary: PortCounters,
     /// The counters of the port for replicas.
     pub replica: PortCounters,
+    /// The last figures of the pooler, if the router has one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pooler: Option<PoolerCounters>,
 }
 
 impl RouterCounters {
@@ -158,6 +165,7 @@ impl RouterCounters {
                 let _ = writeln!(text, "{name}{{{labels}}} {count}");
             }
         }
+        text.extend(self.pooler.map(|pooler| pooler.metrics(labels)));
         text
     }
 }

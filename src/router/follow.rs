@@ -16,8 +16,8 @@ use crate::dcs::{Freshness, Store};
 use crate::peers::{Client, ReportedIdentity};
 use crate::pooler::Primary;
 
-use super::forward::{ForwarderRequest, RouteSender};
-use super::report::{self, ClusterSnapshot, Report};
+use super::forward::{ForwarderRequest, Order, RouteSender};
+use super::report::{self, ClusterSnapshot, HeldSessions, Report};
 use super::routing::{Backend, Routes, RoutingState, Rules, STORE_KEY};
 use super::status::RoutingSummary;
 
@@ -63,6 +63,8 @@ pub(super) struct Follower {
     pub(super) known: watch::Sender<RoutingSummary>,
     /// Tells the pooler about the state of the primary.
     pub(super) primary: watch::Sender<Primary>,
+    /// Publishes the cluster's `drain_timeout`, if it is set.
+    pub(super) drain_timeout: watch::Sender<Option<Duration>>,
 }
 
 impl Follower {
@@ -114,6 +116,7 @@ impl Follower {
             });
             let primary = routing.primary(&routes);
             (self.primary).send_if_modified(|before| std::mem::replace(before, primary) != primary);
+            self.drain_timeout.send_replace(routing.drain_timeout());
             if routes != last_sent {
                 log_change(&last_sent, &routes);
                 self.route_sender.send(routes.clone());
@@ -142,6 +145,14 @@ impl Follower {
                         if let Some(backend) = backend {
                             names.look_up(&backend.host, backend.port);
                         }
+                    }
+                    Some(ForwarderRequest::SortHeld(round, held)) => {
+                        let calls = held.into_iter().filter_map(|(member, sessions)| {
+                            let (url, expected) = routing.api_endpoint(&member)?;
+                            Some(sort_held(self.client.only(expected), url, sessions))
+                        });
+                        let (calls, forwarder) = (futures_util::future::join_all(calls), self.route_sender.clone());
+                        tokio::spawn(async move { forwarder.order(Order::Release(round, calls.await.concat())) });
                     }
                     Some(ForwarderRequest::EndIdle(member, sessions)) => {
                         if let Some((url, expected)) = routing.api_endpoint(&member) {
@@ -179,6 +190,28 @@ async fn end_idle(member: Client, url: String, sessions: Vec<SocketAddr>) {
         Ok(answer) => tracing::debug!("readers at {url}: {}", answer.body),
         Err(error) => tracing::debug!("read connections are not moved: {error}"),
     }
+}
+
+/// Asks a member about the sessions that are held still. Returns those of the pooler's that have answered a health check.
+async fn sort_held(member: Client, url: String, held: HeldSessions) -> Vec<SocketAddr> {
+    let body = held.text();
+    let call = member.call(
+        Method::DELETE,
+        &url,
+        "router",
+        Some(&body),
+        TERMINATE_TIMEOUT,
+    );
+    let ports: Vec<u16> = match call.await {
+        Ok(answer) => serde_json::from_str(&answer.body).unwrap_or_default(),
+        Err(error) => {
+            tracing::debug!("encrypted sessions are not drained: {error}");
+            Vec::new()
+        }
+    };
+    let mut checks = held.pooled;
+    checks.retain(|session| ports.contains(&session.port()));
+    checks
 }
 
 fn log_change(before: &Routes, after: &Routes) {

@@ -6,6 +6,7 @@
 mod accept;
 mod closing;
 mod drain;
+mod hold;
 mod periodic_checks;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,9 +27,11 @@ use crate::types::{MemberName, Moment};
 use super::cancel::CancelRequests;
 use super::counters::{CloseReason, LiveCounters, add, take};
 use super::protocol::{self, Opening, ProtocolState, Refusal};
+use super::report::HeldSessions;
 use super::routing::{Backend, Port, Routes};
 use super::session::{End, ForwardOutcome, Session, Stage};
 use super::table::{Key, Table};
+use hold::{HOLD_TIMER_KEY, Holding};
 use periodic_checks::ROUND_TIMER_KEY;
 
 /// The size of one read, and so the most that is kept for a slow reader.
@@ -41,6 +44,9 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 const MAX_LOST_CONNECTIONS: u8 = 3;
 /// A host that answers nothing for this long counts as gone, unless the cluster reports that earlier.
 pub(super) const DEAD_HOST_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long the pooler can still log in to a primary that is about to stop. It pauses only once its logins are complete.
+const POOLER_LOGIN_GRACE: Duration = Duration::from_millis(300);
 
 /// The limits of the forwarding thread.
 #[derive(Debug, Clone, Copy)]
@@ -56,17 +62,48 @@ pub(super) struct Limits {
     pub(super) pooler: Option<SocketAddr>,
 }
 
-/// Sends new routes to the forwarding thread and wakes it.
+impl Limits {
+    /// Whether this local address is the one to which the pooler connects.
+    fn is_for_pooler(&self, local: io::Result<SocketAddr>) -> bool {
+        self.pooler.is_some() && local.ok() == self.pooler
+    }
+
+    /// How long this session waits for a server.
+    fn wait_of(&self, session: &Session) -> Duration {
+        match session.is_pooled {
+            true => crate::pooler::server_wait(self.wait),
+            false => self.wait,
+        }
+    }
+}
+
+/// A message from the main thread to the forwarding thread.
+#[derive(Debug)]
+pub(super) enum Order {
+    Routes(Box<Routes>),
+    /// Accept no more clients, and end the sessions between transactions. The sender is dropped once only the pooler's are left.
+    Stop(tokio::sync::oneshot::Sender<()>),
+    /// For this long, make the health checks of the pooler's clients fail.
+    FailPooledChecks(Duration),
+    /// The answer to [`ForwarderRequest::SortHeld`] of this round, with the pooler's sessions that have answered a health check.
+    Release(u64, Vec<SocketAddr>),
+}
+
+/// Sends new routes and other orders to the forwarding thread, and wakes it.
 #[derive(Debug, Clone)]
 pub(super) struct RouteSender {
-    updates: mpsc::Sender<Routes>,
+    updates: mpsc::Sender<Order>,
     waker: Arc<OwnedFd>,
 }
 
 impl RouteSender {
     pub(super) fn send(&self, routes: Routes) {
+        self.order(Order::Routes(Box::new(routes)));
+    }
+
+    pub(super) fn order(&self, order: Order) {
         // The forwarding thread ends only with the process, so errors can be ignored.
-        let _ = self.updates.send(routes);
+        let _ = self.updates.send(order);
         let _ = rustix::io::write(&self.waker, &1_u64.to_ne_bytes());
     }
 }
@@ -78,9 +115,11 @@ pub(super) enum ForwarderRequest {
     Find(MemberName),
     /// Ask this member to end those of these sessions that are idle. Each is identified by the client address that the server sees.
     EndIdle(MemberName, Vec<SocketAddr>),
+    /// Ask these members about the sessions that are held still, and answer with [`Order::Release`] for this round.
+    SortHeld(u64, BTreeMap<MemberName, HeldSessions>),
 }
 
-/// The key number of timers that belong to no session: the round's timer, or the retry of the listener at index `place` after it failed to accept.
+/// The key number of timers that belong to no session: the timers of the rounds and of held sessions, or the retry of the listener at index `place` after it failed to accept.
 const LISTENER_KEY_NUMBER: u32 = 0;
 
 /// Whose socket an event is about.
@@ -131,9 +170,10 @@ impl Source {
 
 pub(super) struct Forwarder {
     poll: OwnedFd,
-    listeners: Vec<(Port, TcpListener)>,
+    /// A listener that has been closed keeps its place, by which events refer to the others.
+    listeners: Vec<Option<(Port, TcpListener)>>,
     waker: Arc<OwnedFd>,
-    updates: mpsc::Receiver<Routes>,
+    updates: mpsc::Receiver<Order>,
     requests: tokio::sync::mpsc::UnboundedSender<ForwarderRequest>,
     routes: Routes,
     limits: Limits,
@@ -154,6 +194,11 @@ pub(super) struct Forwarder {
     cancel_requests: CancelRequests,
     /// Whether the servers support TLS, according to the last server that was asked.
     speaks_tls: Option<bool>,
+    /// Whether this router is about to exit.
+    is_stopping: bool,
+    /// Until when the pooler's logins go to the primary that is about to stop.
+    pooler_logs_in_until: Option<Moment>,
+    holding: Holding,
     buffer: Vec<u8>,
 }
 
@@ -186,7 +231,7 @@ impl Forwarder {
         };
         let forwarder = Forwarder {
             poll,
-            listeners,
+            listeners: listeners.into_iter().map(Some).collect(),
             waker,
             updates,
             requests,
@@ -202,6 +247,9 @@ impl Forwarder {
             given: 0,
             cancel_requests: CancelRequests::default(),
             speaks_tls: None,
+            is_stopping: false,
+            pooler_logs_in_until: None,
+            holding: Holding::default(),
             buffer: vec![0; BUFFER_SIZE],
         };
         Ok((forwarder, route_sender))
@@ -249,12 +297,34 @@ impl Forwarder {
         })
     }
 
-    /// Applies the latest routes. Waiting sessions look for a server, and sessions on a server that is no longer allowed are moved or ended.
+    /// Carries out the main thread's orders. Of several routes, only the latest count.
     fn hear(&mut self) {
         let _ = rustix::io::read(&self.waker, &mut [0; 8]);
-        let Some(routes) = self.updates.try_iter().last() else {
-            return;
-        };
+        let mut latest = None;
+        while let Ok(order) = self.updates.try_recv() {
+            match order {
+                Order::Routes(routes) => latest = Some(*routes),
+                Order::Stop(drained) => {
+                    self.stop();
+                    self.holding.drained = Some(drained);
+                }
+                Order::FailPooledChecks(time) => {
+                    self.holding.pooled_until = Some(clock::now() + time)
+                }
+                Order::Release(round, checks) => self.release_held(round, &checks),
+            }
+        }
+        if let Some(routes) = latest {
+            self.follow(routes);
+        }
+        self.begin_holding();
+    }
+
+    /// Applies new routes. Waiting sessions look for a server, and sessions on a server that is no longer allowed are moved or ended.
+    fn follow(&mut self, routes: Routes) {
+        if routes.stopping_primary.is_some() && self.routes.primary.is_some() {
+            self.pooler_logs_in_until = Some(clock::now() + POOLER_LOGIN_GRACE);
+        }
         self.routes = routes;
         for key in self.sessions.keys() {
             let Some(session) = self.sessions.get(key) else {
@@ -269,7 +339,11 @@ impl Forwarder {
                     let is_wanted = |backend: &Backend| backend.name == member;
                     let may_stay = match (session.stage, session.port) {
                         (Stage::Connecting, Port::Primary) => {
-                            self.routes.primary.as_ref().is_some_and(is_wanted)
+                            let stopping = self.routes.stopping_primary.iter();
+                            let mut allowed = stopping
+                                .filter(|_| session.is_pooled)
+                                .chain(&self.routes.primary);
+                            allowed.any(is_wanted)
                         }
                         (_, port) => self.routes.keeps(port, &member),
                     };
@@ -381,11 +455,13 @@ impl Forwarder {
             return;
         };
         let now = clock::now();
-        let until = session.since.unwrap_or(now) + self.limits.wait;
+        let until = session.since.unwrap_or(now) + self.limits.wait_of(session);
         // The client's own first message may be why servers close, and each attempt costs them a process.
         let backoff = RETRY_DELAY * u32::from(session.lost.max(1));
         let (port, unreachable) = (session.port, session.unreachable.clone());
-        let Some(place) = self.choose(port, &unreachable) else {
+        let is_late_login =
+            session.is_pooled && self.pooler_logs_in_until.is_some_and(|until| now < until);
+        let Some(place) = self.choose(port, is_late_login, &unreachable) else {
             if now >= until {
                 return self.refuse(key, Refusal::NoServer);
             }
@@ -410,10 +486,27 @@ impl Forwarder {
         self.dial(key);
     }
 
-    fn choose(&self, port: Port, unreachable: &[MemberName]) -> Option<Backend> {
+    fn choose(
+        &self,
+        port: Port,
+        is_late_login: bool,
+        unreachable: &[MemberName],
+    ) -> Option<Backend> {
         let can_be_tried = |backend: &&Backend| !unreachable.contains(&backend.name);
         match port {
-            Port::Primary => self.routes.primary.iter().find(can_be_tried).cloned(),
+            Port::Primary => {
+                let stopping = self
+                    .routes
+                    .stopping_primary
+                    .iter()
+                    .filter(|_| is_late_login);
+                self.routes
+                    .primary
+                    .iter()
+                    .chain(stopping)
+                    .find(can_be_tried)
+                    .cloned()
+            }
             Port::Replica => {
                 let replicas = self.routes.replicas.iter().filter(can_be_tried);
                 let load = |backend: &&Backend| self.load.get(&backend.name).copied();
@@ -492,6 +585,13 @@ impl Forwarder {
 
     /// Forwards the data from one side to the other.
     fn carry(&mut self, key: Key, from: Side) {
+        if self.held_side(key) != Some(from) {
+            self.carry_anyway(key, from);
+        }
+    }
+
+    /// Forwards the data from one side to the other, even if the session is held still.
+    fn carry_anyway(&mut self, key: Key, from: Side) {
         let Some(session) = self.sessions.get(key) else {
             return;
         };
@@ -636,6 +736,7 @@ impl Forwarder {
                 self.due.remove(&(at, key));
                 match key {
                     ROUND_TIMER_KEY => self.make_round(),
+                    HOLD_TIMER_KEY => self.tend_held(),
                     listener => self.accept(listener.place as usize),
                 }
                 continue;

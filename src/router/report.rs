@@ -1,11 +1,13 @@
 //! The reports that a member streams to routers as events of `GET /router`. Only this file knows their format.
 
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use crate::cluster::{Cluster, Initialize, Member, lag};
+use crate::config::value;
 use crate::topology;
 use crate::types::{MemberName, PgState, Revision, Role, SystemId};
 
@@ -50,6 +52,8 @@ pub struct ClusterSnapshot {
     /// The system identifiers that the members' data may have. Empty before the cluster is initialised, and `None` if unknown.
     pub system_ids: Option<Vec<SystemId>>,
     pub members: Vec<ListedMember>,
+    /// The cluster's `drain_timeout`, if it is set.
+    pub drain_timeout: Option<Duration>,
 }
 
 /// One member, as its document in the store describes it.
@@ -80,6 +84,9 @@ impl ClusterSnapshot {
             members: (cluster.members.values())
                 .map(|member| listed(cluster, member))
                 .collect(),
+            drain_timeout: (cluster.config.as_ref())
+                .and_then(|config| value::to_integer(config.data.get("drain_timeout")?))
+                .map(|seconds| Duration::from_secs(u64::try_from(seconds).unwrap_or(0))),
         }
     }
 }
@@ -139,6 +146,8 @@ struct SeenDocument {
     #[serde(default)]
     system_ids: Option<Vec<String>>,
     members: Vec<ListedDocument>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    drain_timeout: Option<u64>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -216,6 +225,7 @@ impl Report {
                 system_ids: (seen.system_ids.as_ref())
                     .map(|ids| ids.iter().map(SystemId::to_string).collect()),
                 members: seen.members.iter().map(listed).collect(),
+                drain_timeout: seen.drain_timeout.map(|limit| limit.as_secs()),
             }),
         };
         serde_json::to_string(&document).unwrap_or_default()
@@ -245,6 +255,7 @@ impl Report {
                 system_ids: (seen.system_ids)
                     .map(|ids| ids.iter().filter_map(|id| id.parse().ok()).collect()),
                 members: seen.members.into_iter().filter_map(listed).collect(),
+                drain_timeout: seen.drain_timeout.map(Duration::from_secs),
             }),
         })
     }
@@ -260,6 +271,30 @@ pub fn readers_text(clients: &[SocketAddr]) -> String {
 #[must_use]
 pub fn readers(body: &Map<String, Value>) -> Option<Vec<SocketAddr>> {
     serde_json::from_value(body.get("readers")?.clone()).ok()
+}
+
+/// The other body of `DELETE /router`: the sessions on one server that a draining router holds still, each given by its address at the router. The
+/// answer is a JSON array with the ports of those of `pooled` that have just answered a health check.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct HeldSessions {
+    /// Encrypted sessions whose next request is withheld. The member ends those that are between two transactions.
+    pub direct: Vec<SocketAddr>,
+    /// Sessions of the pooler whose answer is withheld.
+    pub pooled: Vec<SocketAddr>,
+}
+
+impl HeldSessions {
+    /// Builds the request's body.
+    #[must_use]
+    pub fn text(&self) -> String {
+        serde_json::json!({ "held": self }).to_string()
+    }
+
+    /// Parses the request's body. Returns `None` if it is of the other kind, or malformed.
+    #[must_use]
+    pub fn parse(body: &Map<String, Value>) -> Option<HeldSessions> {
+        serde_json::from_value(body.get("held")?.clone()).ok()
+    }
 }
 
 #[cfg(test)]
@@ -285,6 +320,7 @@ mod tests {
             itself: availability,
             cluster: Some(ClusterSnapshot {
                 leader: Some((name("a"), Revision(77))),
+                drain_timeout: Some(Duration::from_secs(9)),
                 system_ids: Some(vec!["7000000000000000001".parse().unwrap()]),
                 members: vec![ListedMember {
                     name: name("b"),

@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use crate::peers::{ExpectedIdentity, ReportedIdentity};
 use crate::pooler::Primary;
@@ -57,6 +58,8 @@ pub(super) struct Backend {
 pub(super) struct Routes {
     pub(super) primary: Option<Backend>,
     pub(super) replicas: Vec<Backend>,
+    /// The primary that is about to stop, and gets no new clients.
+    pub(super) stopping_primary: Option<Backend>,
     /// Every running server of the cluster. Used for cancel requests, which name no server.
     servers: Vec<Backend>,
     /// A leader may have been replaced without knowing it. A commit that is cancelled there would report success and be lost.
@@ -90,7 +93,9 @@ impl Routes {
     /// Every backend in these routes.
     pub(super) fn backends_mut(&mut self) -> impl Iterator<Item = &mut Backend> {
         let routed = self.primary.iter_mut().chain(&mut self.replicas);
-        routed.chain(&mut self.servers)
+        routed
+            .chain(&mut self.stopping_primary)
+            .chain(&mut self.servers)
     }
 
     /// The servers that may have sessions of this port, through any router.
@@ -420,6 +425,11 @@ impl RoutingState {
         })
     }
 
+    /// The cluster's `drain_timeout`, if it is set and known.
+    pub(super) fn drain_timeout(&self) -> Option<Duration> {
+        self.latest()?.drain_timeout
+    }
+
     /// The state of the primary that these routes lead to, for the pooler.
     pub(super) fn primary(&self, routes: &Routes) -> Primary {
         let leader = self.latest().and_then(|seen| seen.leader.as_ref());
@@ -478,6 +488,9 @@ impl RoutingState {
         let members = seen.members.iter().map(|member| member.name.clone());
         Routes {
             primary: primary.and_then(backend),
+            stopping_primary: holder
+                .filter(|member| availability(member).draining)
+                .and_then(backend),
             replicas,
             servers,
             drops_cancels: seen.members.iter().any(|it| availability(it).isolated),

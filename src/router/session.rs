@@ -141,6 +141,12 @@ pub(super) struct Session {
     pub(super) stage: Stage,
     /// Whether the session counts against the client limit.
     pub(super) is_client: bool,
+    /// Whether the client is this router's pooler.
+    pub(super) is_pooled: bool,
+    /// Whether the server has sent something since the client last did.
+    pub(super) is_clients_turn: bool,
+    /// How often that has become so, not counting the answer to the first packet.
+    pub(super) answers: u8,
     pub(super) client: End,
     pub(super) server: Option<End>,
     /// The member that runs the session's server.
@@ -182,6 +188,9 @@ impl Session {
             port,
             stage: Stage::Greeting,
             is_client: false,
+            is_pooled: false,
+            is_clients_turn: false,
+            answers: 0,
             client: End::new(client),
             server: None,
             member: None,
@@ -203,6 +212,11 @@ impl Session {
         }
     }
 
+    /// The router's address on the connection to the server, by which the server knows the session.
+    pub(super) fn address(&self) -> Option<SocketAddr> {
+        self.server.as_ref()?.stream.local_addr().ok()
+    }
+
     /// Restarts the waiting time if a server accepted the connection but did not answer. That time does not count as time without a server.
     pub(super) fn reset_for_retry(&mut self) {
         if self.stage == Stage::Open {
@@ -221,10 +235,10 @@ impl Session {
             return Ok(ForwardOutcome::All);
         };
         let (dialogue, unanswered) = (&mut self.protocol, &mut self.unanswered);
-        let answered = &mut self.answered;
+        let (answered, is_clients_turn) = (&mut self.answered, &mut self.is_clients_turn);
         self.idle_rounds = 0;
         self.client.forward_to(server, buffer, |said| {
-            *answered = None;
+            (*answered, *is_clients_turn) = (None, false);
             let begins = *dialogue == ProtocolState::Opening;
             dialogue.on_client_bytes(said);
             if begins {
@@ -244,10 +258,14 @@ impl Session {
         let Some(server) = &mut self.server else {
             return Ok(ForwardOutcome::All);
         };
-        let dialogue = &mut self.protocol;
+        let (dialogue, is_clients_turn) = (&mut self.protocol, &mut self.is_clients_turn);
+        let answers = &mut self.answers;
         self.last_answer = clock::now();
         server.forward_to(&mut self.client, buffer, |said| {
-            dialogue.on_server_bytes(said)
+            if !std::mem::replace(is_clients_turn, true) {
+                *answers = answers.saturating_add(1);
+            }
+            dialogue.on_server_bytes(said);
         })
     }
 }

@@ -41,6 +41,12 @@ impl Table {
         session.as_deref_mut().filter(|_| *number == key.number)
     }
 
+    /// Like [`Table::get`], for reading only.
+    pub(super) fn peek(&self, key: Key) -> Option<&Session> {
+        let (number, session) = self.places.get(key.place as usize)?;
+        session.as_deref().filter(|_| *number == key.number)
+    }
+
     pub(super) fn remove(&mut self, key: Key) -> Option<Box<Session>> {
         self.get(key)?;
         self.free.push(key.place);

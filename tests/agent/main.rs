@@ -45,6 +45,7 @@ mod operations;
 mod owners;
 mod pgbench;
 mod pooler;
+mod pooler_tls;
 mod pools;
 mod port;
 mod production;

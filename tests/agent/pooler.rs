@@ -1,7 +1,8 @@
 //! PgBouncer beside the members. Its clients must see no error during a planned switchover.
 
 use std::fs;
-use std::net::TcpListener;
+use std::io::{Read as _, Write as _};
+use std::net::{TcpListener, TcpStream};
 use std::path::PathBuf;
 use std::process::{Child, Command};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -53,20 +54,20 @@ fn find(node: &Node) -> Option<(Pid, PathBuf)> {
     })
 }
 
-async fn connect(config: &Config) -> Result<Client, tokio_postgres::Error> {
+pub(crate) async fn connect(config: &Config) -> Result<Client, tokio_postgres::Error> {
     let (client, connection) = config.connect(NoTls).await?;
     tokio::spawn(connection);
     Ok(client)
 }
 
-fn client_of(port: u16, user: &str, password: &str, database: &str) -> Config {
+pub(crate) fn client_of(port: u16, user: &str, password: &str, database: &str) -> Config {
     let mut config = Config::new();
     config.host("127.0.0.1").port(port).dbname(database);
     config.user(user).password(password);
     config
 }
 
-fn in_runtime<T>(work: impl Future<Output = T>) -> T {
+pub(crate) fn in_runtime<T>(work: impl Future<Output = T>) -> T {
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     runtime.enable_all().build().unwrap().block_on(work)
 }
@@ -179,6 +180,15 @@ fn whoever_the_database_knows_is_let_in() {
     let may = "SELECT rolsuper OR rolcreaterole OR rolcreatedb OR rolreplication OR rolbypassrls FROM pg_roles WHERE rolname = 'howdah_pooler'";
     assert_eq!(node.query(may), "f");
 
+    // A name that is not UTF-8 does not end the log.
+    let mut stranger = TcpStream::connect(("127.0.0.1", port)).unwrap();
+    stranger
+        .write_all(b"\0\0\0\x1f\0\x03\0\0user\0me\0database\0caf\xe9\0\0".as_slice())
+        .unwrap();
+    stranger.read_exact(&mut [0]).unwrap();
+    node.await_log("caf\u{fffd}");
+
+    node.query("REVOKE CONNECT ON DATABASE postgres FROM PUBLIC");
     // The pooler exits with its router, which could have left it paused. The next router starts a working pooler.
     let pooler = find(node).expect("it runs");
     kill_process(node.child("router").unwrap(), Signal::KILL).unwrap();
@@ -306,6 +316,101 @@ fn a_reload_keeps_the_clients() {
         client.query_one("SELECT 1", &[]).await.unwrap();
     });
     assert_eq!(find(node).as_ref(), Some(&pooler));
-    let settings = fs::read_to_string(pooler.1).unwrap();
+    let settings = fs::read_to_string(&pooler.1).unwrap();
     assert!(settings.contains("\ndefault_pool_size = 4\n"), "{settings}");
+
+    // PgBouncer would answer a faulty file by falling back to its defaults.
+    fs::write(
+        &file,
+        "pooler: {size: 5, parameters: {client_idle_timout: 600}}",
+    )
+    .unwrap();
+    node.signal(Signal::HUP);
+    node.await_log("the pooler keeps its settings: PgBouncer does not start: unknown parameter");
+    assert_eq!(fs::read_to_string(&pooler.1).unwrap(), settings);
+    let mut validation = Command::new(env!("CARGO_BIN_EXE_howdah"));
+    validation.args(["--validate-config", "-i"]).arg(&file);
+    let refused = validation
+        .env_clear()
+        .envs(node.variables())
+        .output()
+        .unwrap();
+    let said = [refused.stdout, refused.stderr].concat();
+    let said = String::from_utf8_lossy(&said);
+    assert!(
+        !refused.status.success() && said.contains("client_idle_timout"),
+        "{said}"
+    );
+
+    in_runtime(async {
+        let _client = connect(&config).await.unwrap();
+        wait_until("the metrics show the client", TIMEOUT, || {
+            node.metric("howdah_pooler_clients_active") == Some(1.0)
+        });
+    });
+    assert_eq!(node.metric("howdah_pooler_up"), Some(1.0));
+    assert_eq!(node.metric("howdah_pooler_clients_limit"), Some(1000.0));
+}
+
+#[test]
+fn a_cancel_during_a_switchover_disconnects_nobody() {
+    let (mut cluster, ports) = prepare(2);
+    cluster.nodes.iter_mut().for_each(Node::start);
+    cluster.await_healthy();
+    let old = cluster.await_primary();
+    await_pooler(ports[old]);
+    let node = &cluster.nodes[old];
+    let config = client_of(ports[old], "postgres", "super", "postgres");
+
+    in_runtime(async {
+        let slow = connect(&config).await.unwrap();
+        let idle = connect(&config).await.unwrap();
+        slow.batch_execute("BEGIN").await.unwrap();
+        let (token, log) = (slow.cancel_token(), node.dir.join("log"));
+        let cancel = std::thread::spawn(move || {
+            wait_until("the pooler pauses", TIMEOUT, || {
+                fs::read_to_string(&log).is_ok_and(|log| log.contains("clients wait: the primary"))
+            });
+            in_runtime(token.cancel_query(NoTls)).unwrap();
+        });
+        cluster.switchover(1 - old);
+        cancel.join().unwrap();
+        node.await_log("clients go on");
+        idle.batch_execute("SELECT 1").await.unwrap();
+    });
+}
+
+#[test]
+fn clients_log_in_throughout_a_rotation_of_the_replication_password() {
+    let (mut cluster, ports) = prepare(3);
+    cluster.nodes.iter_mut().for_each(Node::start);
+    cluster.await_healthy();
+    ports.iter().copied().for_each(await_pooler);
+    let old = cluster.await_primary();
+    let stored = "SELECT rolpassword FROM pg_authid WHERE rolname = 'howdah_pooler'";
+    let before = cluster.nodes[old].query(stored);
+    cluster.nodes[old].query("ALTER ROLE replicator PASSWORD 'new'");
+    let rotate = |node: &mut Node| {
+        node.stop();
+        (node.environment).insert("PATRONI_REPLICATION_PASSWORD".to_owned(), "new".to_owned());
+        node.start();
+    };
+    for replica in cluster.others(old) {
+        rotate(&mut cluster.nodes[replica]);
+        cluster.await_healthy();
+        await_pooler(ports[replica]);
+    }
+    let new = cluster.others(old)[0];
+    cluster.switchover(new);
+    cluster.nodes[new].await_log("keeps its previous password until these members stream");
+    ports.iter().copied().for_each(await_pooler);
+    rotate(&mut cluster.nodes[old]);
+    cluster.await_healthy();
+    wait_until("the role has a new password", TIMEOUT, || {
+        cluster.nodes[new].query(stored) != before
+    });
+    cluster.nodes[new].query(
+        "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'howdah_pooler'",
+    );
+    ports.iter().copied().for_each(await_pooler);
 }

@@ -212,7 +212,7 @@ fn data_is_deleted_in_one_place() {
         // Dumps that have been imported.
         ("src/agent/jobs/import.rs", 2),
         // PgBouncer's configuration.
-        ("src/pooler.rs", 1),
+        ("src/pooler/files.rs", 1),
         // Copies of configuration files that the new major version was tried with.
         ("src/postgres/upgrade.rs", 1),
         // A logical slot that a new copy replaces.

@@ -57,6 +57,8 @@ pub(in crate::agent) struct Plan {
     pub(in crate::agent) citus: Option<Citus>,
     /// Where this cluster's backups are.
     pub(in crate::agent) backup: Option<Backup>,
+    /// The password of the role with which poolers look up users, if there are any.
+    pub(in crate::agent) pooler_password: Option<Secret>,
 }
 
 /// The Citus settings that a server and a new cluster need.

@@ -135,6 +135,15 @@ impl JobContext {
         if !has_initial_contents {
             self.populate(settings, true).await?;
         }
+        // Poolers log in as soon as there is a primary. After a failure here, the leader tries again and reports it.
+        if let Some(password) = &self.plan.pooler_password
+            && let Ok(true) = postgres::pooler::provide_role(settings, password).await
+        {
+            tracing::info!(
+                "poolers look users up as the role {}",
+                postgres::pooler::ROLE
+            );
+        }
         if let Some(citus) = &self.plan.citus {
             let coordinator = citus.coordinator.as_ref();
             let coordinator = coordinator.map(|(host, port)| (host.as_str(), *port));

@@ -10,7 +10,9 @@ const MAX_EXTRA_CONNECTIONS: usize = 64;
 impl Forwarder {
     pub(super) fn accept(&mut self, at: usize) {
         loop {
-            let (port, listener) = &self.listeners[at];
+            let Some((port, listener)) = &self.listeners[at] else {
+                return;
+            };
             let port = *port;
             let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
             let client = match net::accept_with(listener, flags) {
@@ -29,7 +31,11 @@ impl Forwarder {
             let counts = self.counters.of(port);
             add(&counts.accepted, 1);
             add(&counts.open, 1);
-            let key = self.sessions.insert(Session::new(port, client));
+            let mut session = Session::new(port, client);
+            session.is_pooled = self
+                .limits
+                .is_for_pooler(session.client.stream.local_addr());
+            let key = self.sessions.insert(session);
             if self.watch(key, Side::Client).is_err() {
                 self.end(key, CloseReason::Broken);
                 continue;

@@ -62,11 +62,12 @@ impl Forwarder {
     /// Refuses a session. The error is sent once the client has sent a packet that can be answered with one.
     pub(super) fn refuse(&mut self, key: Key, refusal: Refusal) {
         self.release_client_slot(key);
-        let wait = self.limits.wait.as_secs_f64();
+
         let connections = self.limits.connections;
         let Some(session) = self.sessions.get(key) else {
             return;
         };
+        let wait = self.limits.wait_of(session).as_secs_f64();
         session.stage = Stage::Refused(refusal);
         let text = match (refusal, session.port) {
             (Refusal::TooMany, _) => {

@@ -77,6 +77,7 @@ impl Router {
             leader: Some((name.clone(), Revision(self.revision))),
             system_ids: None,
             members,
+            drain_timeout: None,
         });
         let report = Report {
             scope: "demo".to_owned(),

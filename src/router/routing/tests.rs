@@ -57,6 +57,7 @@ fn store(leader: Option<(&str, u64)>) -> Option<ClusterSnapshot> {
         leader: leader.map(|(leader, revision)| (name(leader), Revision(revision))),
         system_ids: Some(vec![id(1)]),
         members: ["a", "b", "c"].map(listed).into(),
+        drain_timeout: None,
     })
 }
 

@@ -1,0 +1,361 @@
+//! What becomes of the rules of pg_hba.conf behind the pooler. PostgreSQL sees only the pooler's address and the pooler's TLS, never a client's.
+//!
+//! If the rules admit other hosts only with TLS, the pooler requires it too. Any other rule about TLS or addresses is named in a warning.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::path::PathBuf;
+
+use crate::config::{Config, Pooler, server_files, value};
+
+const MODE: &str = "client_tls_sslmode";
+const CERTIFICATE: &str = "client_tls_cert_file";
+const KEY: &str = "client_tls_key_file";
+
+/// A member's rules, and the certificate of its server.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Access {
+    rules: Vec<Rule>,
+    certificate: PathBuf,
+    key: PathBuf,
+}
+
+/// A line of pg_hba.conf that can apply to a client of the pooler.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Rule {
+    /// The line's number, counted from 1.
+    line: usize,
+    /// Whether it matches connections without TLS, and with it.
+    plain: bool,
+    tls: bool,
+    /// Whether it matches every database and user.
+    everybody: bool,
+    from: Hosts,
+    rejects: bool,
+    /// Whether it asks for a client's certificate.
+    wants_certificate: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Hosts {
+    All,
+    ThisOne,
+    Some,
+}
+
+impl Access {
+    /// Reads the files of this member's server. Returns `None` until the server has been started on its data, because they may be incomplete or
+    /// another member's until then.
+    pub(super) fn read(config: &Config) -> Option<Access> {
+        let (data_dir, config_dir) = (&config.postgresql.data_dir, &config.postgresql.config_dir);
+        if !data_dir.join("postmaster.opts").exists() {
+            return None;
+        }
+        let base = config.local_postgresql("config_base_name");
+        let base = base.map_or_else(|| "postgresql".to_owned(), value::text);
+        let files = [
+            config_dir.join(format!("{base}.conf")),
+            data_dir.join("postgresql.auto.conf"),
+        ];
+        let statements = files.iter().flat_map(|file| server_files::read(file));
+        let settings: BTreeMap<_, _> = statements.map(|it| (it.name, it.value)).collect();
+        let path = |name: &str| settings.get(name).map(|path| data_dir.join(path));
+        let rules =
+            std::fs::read(path("hba_file").unwrap_or_else(|| config_dir.join("pg_hba.conf")))
+                .ok()?;
+        Some(Access {
+            rules: parse(&String::from_utf8_lossy(&rules)),
+            certificate: path("ssl_cert_file").unwrap_or_else(|| data_dir.join("server.crt")),
+            key: path("ssl_key_file").unwrap_or_else(|| data_dir.join("server.key")),
+        })
+    }
+
+    /// Whether the user has decided about TLS, so that the pooler can start before the rules are known.
+    pub(super) fn is_decided(pooler: &Pooler) -> bool {
+        pooler.parameters.contains_key(MODE)
+    }
+
+    /// Adds the settings that the rules call for, unless the user has given them. Returns warnings about the rules that still do not hold.
+    pub(super) fn apply(&self, pooler: &mut Pooler) -> Vec<String> {
+        let is_local = pooler
+            .listen
+            .as_ref()
+            .is_some_and(|it| hosts(&it.host, None) == Hosts::ThisOne);
+        let rules = self
+            .rules
+            .iter()
+            .filter(|rule| is_local || rule.from != Hosts::ThisOne);
+        let rules: Vec<&Rule> = rules.collect();
+        let is_universal = |rule: &Rule| {
+            rule.everybody && (rule.from == Hosts::All || rule.from == Hosts::ThisOne)
+        };
+        let admits_plain = (rules.iter().filter(|rule| rule.plain))
+            .take_while(|rule| !(rule.rejects && is_universal(rule)))
+            .any(|rule| !rule.rejects);
+        let parameters = &mut pooler.parameters;
+        if !admits_plain && rules.iter().any(|rule| rule.tls && !rule.rejects) {
+            parameters
+                .entry(MODE.to_owned())
+                .or_insert_with(|| "require".to_owned());
+            if !parameters.contains_key(CERTIFICATE) && !parameters.contains_key(KEY) {
+                parameters.insert(
+                    CERTIFICATE.to_owned(),
+                    self.certificate.display().to_string(),
+                );
+                parameters.insert(KEY.to_owned(), self.key.display().to_string());
+            }
+        }
+        if parameters.get("auth_type").is_some_and(|it| it == "hba") {
+            return Vec::new();
+        }
+        let mode = parameters.get(MODE).map_or("disable", String::as_str);
+        let verifies = mode.starts_with("verify-");
+        let requires_tls = verifies || mode == "require";
+        let mut warnings = Vec::new();
+        let mut warn = |what: &str, remedy: &str, is_lost: &dyn Fn(&Rule) -> bool| {
+            let lines = rules.iter().filter(|rule| is_lost(rule));
+            let lines: Vec<String> = lines.map(|rule| rule.line.to_string()).collect();
+            if !lines.is_empty() {
+                let lines = lines.join(", ");
+                warnings.push(format!("pg_hba.conf's rules about {what} (line {lines}) do not hold for clients of the pooler; {remedy}"));
+            }
+        };
+        warn(
+            "TLS",
+            "set client_tls_sslmode: require in pooler.parameters",
+            &|rule| !requires_tls && rule.plain != rule.tls && rule.tls != rule.rejects,
+        );
+        warn(
+            "client certificates",
+            "set client_tls_sslmode: verify-full and client_tls_ca_file in pooler.parameters",
+            &|rule| !verifies && rule.wants_certificate && rule.from == Hosts::All,
+        );
+        warn(
+            "client addresses",
+            "PostgreSQL sees the pooler's address, so restrict its port with a firewall, or set auth_type: hba and auth_hba_file in pooler.parameters",
+            &|rule| !is_local && rule.from == Hosts::Some,
+        );
+        warnings
+    }
+}
+
+fn parse(text: &str) -> Vec<Rule> {
+    let mut rules = Vec::new();
+    let (mut whole, mut first) = (String::new(), None);
+    for (at, line) in text.lines().enumerate() {
+        let number = *first.get_or_insert(at + 1);
+        if let Some(continued) = line.strip_suffix('\\') {
+            whole.push_str(continued);
+            continue;
+        }
+        whole.push_str(line);
+        rules.extend(rule(number, &fields(&whole)));
+        (whole, first) = (String::new(), None);
+    }
+    rules
+}
+
+/// Splits a line into its fields. Quotes are kept, because they turn a keyword into a name.
+fn fields(line: &str) -> Vec<String> {
+    let (mut fields, mut field, mut is_quoted) = (Vec::new(), String::new(), false);
+    for letter in line.chars() {
+        is_quoted ^= letter == '"';
+        match letter {
+            '#' if !is_quoted => break,
+            // A list goes on after a comma.
+            _ if letter.is_whitespace() && !is_quoted => {
+                if !field.is_empty() && !field.ends_with(',') {
+                    fields.push(std::mem::take(&mut field));
+                }
+            }
+            _ => field.push(letter),
+        }
+    }
+    fields.extend(Some(field).filter(|field| !field.is_empty()));
+    fields
+}
+
+fn rule(line: usize, fields: &[String]) -> Option<Rule> {
+    let (kind, rest) = fields.split_first()?;
+    let (plain, tls) = match kind.as_str() {
+        "host" | "hostnogssenc" => (true, true),
+        "hostssl" => (false, true),
+        "hostnossl" => (true, false),
+        // An included file may have any rule, so it counts as one that is named in the warnings.
+        "include" | "include_if_exists" | "include_dir" => {
+            let (plain, tls, from) = (false, true, Hosts::Some);
+            return Some(Rule {
+                line,
+                plain,
+                tls,
+                everybody: false,
+                from,
+                rejects: true,
+                wants_certificate: false,
+            });
+        }
+        _ => return None,
+    };
+    let [database, user, address, rest @ ..] = rest else {
+        return None;
+    };
+    if database == "replication" {
+        return None;
+    }
+    let mask = rest.first().and_then(|mask| mask.parse::<IpAddr>().ok());
+    let (method, options) = rest.get(usize::from(mask.is_some())..)?.split_first()?;
+    Some(Rule {
+        line,
+        plain,
+        tls,
+        everybody: database == "all" && user == "all",
+        from: hosts(address, mask),
+        rejects: method == "reject",
+        wants_certificate: method == "cert"
+            || options.iter().any(|it| it.starts_with("clientcert=")),
+    })
+}
+
+fn hosts(address: &str, mask: Option<IpAddr>) -> Hosts {
+    let (host, prefix) = address.split_once('/').unwrap_or((address, ""));
+    match host {
+        _ if host == "all" || prefix == "0" || mask.is_some_and(|it| it.is_unspecified()) => {
+            Hosts::All
+        }
+        "localhost" | "samehost" => Hosts::ThisOne,
+        _ if host.parse::<IpAddr>().is_ok_and(|it| it.is_loopback()) => Hosts::ThisOne,
+        _ => Hosts::Some,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The pooler's TLS mode with these rules, and the subject and lines of each warning.
+    fn outcome(rules: &str, listen: &str, mode: Option<&str>) -> (Option<String>, Vec<String>) {
+        let access = Access {
+            rules: parse(rules),
+            certificate: "/c".into(),
+            key: "/k".into(),
+        };
+        let mut pooler = Pooler {
+            listen: listen.parse().ok(),
+            password: None,
+            size: 1,
+            max_connections: 1,
+            parameters: mode
+                .iter()
+                .map(|mode| (MODE.to_owned(), (*mode).to_owned()))
+                .collect(),
+        };
+        let warnings = access.apply(&mut pooler);
+        let subject = |warning: &String| {
+            Some(
+                warning
+                    .split_once("about ")?
+                    .1
+                    .split_once(" do not")?
+                    .0
+                    .to_owned(),
+            )
+        };
+        (
+            pooler.parameters.remove(MODE),
+            warnings.iter().filter_map(subject).collect(),
+        )
+    }
+
+    #[test]
+    fn a_rule_holds_or_is_named() {
+        let (require, open) = (Some("require"), "0.0.0.0:6432");
+        let initdb =
+            "host all all 127.0.0.1/32 md5\nhost replication all all md5\nhostssl all all all md5";
+        type Case<'a> = (
+            &'a str,
+            &'a str,
+            Option<&'a str>,
+            Option<&'a str>,
+            &'a [&'a str],
+        );
+        let cases: [Case<'_>; 12] = [
+            (
+                "local all all trust\nhost all all all md5",
+                open,
+                None,
+                None,
+                &[],
+            ),
+            (
+                "# host all all all md5\nhostssl all all ::/0 md5",
+                open,
+                None,
+                require,
+                &[],
+            ),
+            (initdb, open, None, require, &[]),
+            (initdb, "127.0.0.1:6432", None, None, &["TLS (line 3)"]),
+            (
+                initdb,
+                open,
+                Some("allow"),
+                Some("allow"),
+                &["TLS (line 3)"],
+            ),
+            (
+                "hostnossl all all all reject\nhost all all all md5",
+                open,
+                None,
+                require,
+                &[],
+            ),
+            (
+                "hostnossl all app all reject\nhost all all all md5",
+                open,
+                None,
+                None,
+                &["TLS (line 1)"],
+            ),
+            (
+                "hostssl a, \"b c\" \\\n all 0.0.0.0 0.0.0.0 md5",
+                open,
+                None,
+                require,
+                &[],
+            ),
+            (
+                "hostssl all all 10.0.0.0/8 md5",
+                open,
+                None,
+                require,
+                &["client addresses (line 1)"],
+            ),
+            (
+                "host all all 10.0.0.1 255.255.255.255 reject\nhost all all all md5",
+                open,
+                None,
+                None,
+                &["client addresses (line 1)"],
+            ),
+            (
+                "hostssl all all all md5 clientcert=verify-ca",
+                open,
+                None,
+                require,
+                &["client certificates (line 1)"],
+            ),
+            (
+                "include more.conf",
+                open,
+                None,
+                None,
+                &["client addresses (line 1)"],
+            ),
+        ];
+        for (rules, listen, given, mode, warnings) in cases {
+            let (found, warned) = outcome(rules, listen, given);
+            assert_eq!(found.as_deref(), mode, "{rules}");
+            assert_eq!(warned, warnings, "{rules}");
+        }
+    }
+}

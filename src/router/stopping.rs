@@ -1,0 +1,52 @@
+//! A router's planned stop. It accepts no more clients, lets the transactions of its own clients and of the pooler's finish, and then exits. A client
+//! that lists several hosts and checks its connections before use sees no error.
+
+use std::time::Duration;
+
+use tokio::sync::{oneshot, watch};
+
+use crate::config::Dynamic;
+use crate::pooler::{Pooler, Primary};
+
+use super::forward::{Order, RouteSender};
+
+/// How long clients wait for a primary before their time to finish begins. A leader's router stops while its successor is being promoted.
+const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(5);
+/// The most time that clients get, whatever `drain_timeout` is. Init waits a minute for the router.
+const MAX_DRAIN_TIME: Duration = Duration::from_secs(50);
+
+/// Returns when the clients have finished, or their time is over.
+pub(super) async fn drain(
+    forwarder: &RouteSender,
+    pooler: Option<&mut Pooler>,
+    mut primary: watch::Receiver<Primary>,
+    drain_timeout: Option<Duration>,
+) {
+    let limit = drain_timeout.unwrap_or_else(|| Dynamic::default().drain_timeout);
+    let limit = limit.min(MAX_DRAIN_TIME);
+    if limit.is_zero() {
+        return;
+    }
+    let seconds = limit.as_secs();
+    tracing::info!("the router stops; open transactions get {seconds} s to finish");
+    let (sender, drained) = oneshot::channel();
+    forwarder.order(Order::Stop(sender));
+    let time_is_over = async {
+        let serves = primary.wait_for(|primary| *primary == Primary::Serves);
+        let _ = tokio::time::timeout(SUCCESSOR_TIMEOUT, serves).await;
+        tokio::time::sleep(limit).await;
+    };
+    let own = async {
+        tokio::select! {
+            _ = drained => {}
+            () = time_is_over => tracing::warn!("the router cuts off the sessions that have not finished after {seconds} s (drain_timeout)"),
+        }
+    };
+    let pooled = async {
+        if let Some(pooler) = pooler {
+            let fail_checks = |time| forwarder.order(Order::FailPooledChecks(time));
+            pooler.drain(SUCCESSOR_TIMEOUT, limit, fail_checks).await;
+        }
+    };
+    tokio::join!(own, pooled);
+}

@@ -193,6 +193,8 @@ struct StoreHealth {
 struct AppliedConfig {
     revision: Option<crate::types::Revision>,
     compared_initial_settings: bool,
+    /// The warnings about the dynamic configuration in force. Each is logged once, however often other keys change.
+    warnings: Vec<String>,
     /// The role for which the current settings were built.
     role: Option<Role>,
     cached_document: Option<serde_json::Map<String, serde_json::Value>>,

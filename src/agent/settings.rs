@@ -116,13 +116,17 @@ impl Agent {
             }
         }
         match Dynamic::read(&document.data) {
-            Ok((dynamic, warnings)) => {
+            Ok((dynamic, mut warnings)) => {
+                warnings.extend(crate::config::ignored::of_dynamic(&document.data));
+                for warning in warnings
+                    .iter()
+                    .filter(|it| !self.applied.warnings.contains(it))
+                {
+                    tracing::warn!("dynamic configuration: {warning}");
+                }
+                self.applied.warnings = warnings;
                 if dynamic == self.dynamic {
                     return;
-                }
-                let ignored = crate::config::ignored::of_dynamic(&document.data);
-                for warning in warnings.into_iter().chain(ignored) {
-                    tracing::warn!("dynamic configuration: {warning}");
                 }
                 self.dynamic = dynamic;
                 self.apply_configuration();
@@ -170,7 +174,11 @@ impl Agent {
             tracing::error!("the configuration is not reloaded: {error}");
             return;
         }
-        for warning in &loaded.warnings {
+        for warning in loaded
+            .warnings
+            .iter()
+            .filter(|it| !self.loaded.warnings.contains(it))
+        {
             tracing::warn!("{warning}");
         }
         self.loaded = loaded;

@@ -291,6 +291,7 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
         applied: super::AppliedConfig {
             revision: None,
             compared_initial_settings: false,
+            warnings: Vec::new(),
             role: None,
             cached_document: None,
         },

@@ -1,8 +1,8 @@
 //! Finds keys that have no effect where they are, and would otherwise be ignored silently. For example, `synchronus_mode: true` leaves the mode off,
 //! and so does `synchronous_mode: true` in the section `postgresql`.
 //!
-//! Two things are reported: a name that is made of the words of a known name, and a known name in the wrong place. Sections may also hold names that
-//! the user chose, and maps of such names (labels) are not searched.
+//! Every key that is not understood is reported, with the place or the name that was probably meant. Names that the user chose are not: tags, the
+//! sections of custom methods and keys that begin with `x-`. Maps of such names (labels) are not searched.
 
 use std::collections::BTreeSet;
 use std::sync::LazyLock;
@@ -43,6 +43,12 @@ const KEYS_WITHOUT_VARIABLE: [&str; 21] = [
 
 /// Keys whose value names sibling sections.
 const METHOD_KEYS: [&str; 3] = ["create_replica_methods", "create_replica_method", "method"];
+
+/// Keys that mark a section as a custom method's. The key that chooses the method may be in the other configuration.
+const METHOD_MARKS: [&str; 4] = ["command", "no_params", "no_leader", "keep_data"];
+
+/// The prefix of keys that hold YAML anchors or notes, as in Compose files.
+const FREE_PREFIX: &str = "x-";
 
 /// Warnings about keys of the local configuration that have no effect. Each names the file or variable that set the key.
 pub(super) fn of_layers(layers: &Layers) -> Vec<String> {
@@ -144,9 +150,12 @@ fn search(map: &Map<String, Value>, section: &str, found: &mut Vec<(String, Stri
             if let Value::Object(inner) = value {
                 search(inner, &key, found);
             }
-        } else if !chosen.iter().any(|chosen| *chosen == name) {
-            let reason = elsewhere(section, name)
-                .map(|place| format!("has no effect here: it belongs in {place}"))
+        } else if !name.starts_with(FREE_PREFIX) && !chosen.iter().any(|chosen| *chosen == name) {
+            let reason = unsupported(section, name)
+                .or_else(|| {
+                    elsewhere(section, name)
+                        .map(|place| format!("has no effect here: it belongs in {place}"))
+                })
                 .or_else(|| {
                     let known = names::closest_match(name, names.iter().copied())?;
                     Some(format!("is not a known key; did you mean {known}?"))
@@ -157,10 +166,26 @@ fn search(map: &Map<String, Value>, section: &str, found: &mut Vec<(String, Stri
                         "has no effect here: parameters of PostgreSQL belong in `parameters`"
                             .to_owned()
                     })
+                })
+                .or_else(|| {
+                    (!is_users_own(section, value))
+                        .then(|| "is not a known key and is ignored".to_owned())
                 });
             found.extend(reason.map(|reason| (key, reason)));
         }
     }
+}
+
+/// Why a key of Patroni's is ignored, if Howdah does not implement it.
+fn unsupported(section: &str, name: &str) -> Option<String> {
+    (section.ends_with("postgresql") && name.starts_with("pg_hosts"))
+        .then(|| "is not supported and is ignored: write pg_hosts.conf yourself".to_owned())
+}
+
+/// Whether a key that is not known may have a name that the user chose.
+fn is_users_own(section: &str, value: &Value) -> bool {
+    let holds_methods = section == "bootstrap" || section.ends_with("postgresql");
+    section == "tags" || holds_methods && METHOD_MARKS.iter().any(|key| value.get(key).is_some())
 }
 
 /// Why this PostgreSQL parameter has no effect here, if it has none. Some parameters must be the same on all members, and others are derived from
@@ -295,9 +320,42 @@ mod tests {
     }
 
     #[test]
+    fn any_other_key_is_told_too() {
+        let unknown = |key: &str| format!("{key} is not a known key and is ignored");
+        assert_eq!(
+            of(
+                json!({"durability": "high", "standby_cluster": {"region": "a"}, "postgresql": {"extras": {"a": 1}}})
+            ),
+            ["durability", "standby_cluster.region", "postgresql.extras"].map(unknown)
+        );
+        assert_eq!(
+            of_file(
+                json!({"region": "a", "restapi": {"colour": 1}, "postgresql": {"authentication": {"superuser": {"colour": 1}}}})
+            ),
+            [
+                "region",
+                "restapi.colour",
+                "postgresql.authentication.superuser.colour"
+            ]
+            .map(unknown)
+        );
+    }
+
+    #[test]
+    fn a_key_of_patroni_that_is_not_implemented_is_told_as_such() {
+        let document = json!({"postgresql": {"pg_hosts": ["* a.crt a.key"]}});
+        for told in [of(document.clone()), of_file(document)] {
+            assert!(
+                matches!(&told[..], [only] if only.starts_with("postgresql.pg_hosts is not supported")),
+                "{told:?}"
+            );
+        }
+    }
+
+    #[test]
     fn names_of_the_users_own_choosing_are_not() {
         let fine = json!({
-            "my_note": "x", "master_start_timeout": 5, "permanent_slots": {"slot": {}}, "slots": {"tll": {}},
+            "x-note": "x", "master_start_timeout": 5, "permanent_slots": {"slot": {}}, "slots": {"tll": {}},
             "postgresql": {
                 "parameters": {"shared_bufers": "1GB"}, "parameters_replica": {}, "pg_hba_primary": [], "create_replica_method": ["x"],
                 "create_replica_methods": ["base_backup"], "base_backup": {"command": "x"}, "wal_g": {"command": "x"},

@@ -32,7 +32,7 @@ postgresql:
   data_dir: data/postgresql0
   pgpass: /tmp/pgpass0
   authentication:
-    replication: {username: replicator, password: rep-pass, nonsense: 1}
+    replication: {username: replicator, password: rep-pass}
     superuser: {username: postgres, password: zalando}
     rewind: {username: rewind_user, password: rewind_password}
   parameters: {unix_socket_directories: '..', hot_standby: on}

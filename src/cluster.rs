@@ -261,6 +261,8 @@ pub struct Member {
     pub slot: Option<String>,
     /// The PEM certificate that the member presents when it makes a backup together with another member (not in Patroni).
     pub certificate: Option<String>,
+    /// Where the member runs, such as a data centre or an availability zone.
+    pub site: Option<String>,
 }
 
 impl Member {
@@ -381,6 +383,8 @@ pub struct Status {
     pub waypoint: Option<Waypoint>,
     /// Where the WAL begins that the archive lacks, or `None` if the leader does not archive or does not say.
     pub unarchived: Option<Unarchived>,
+    /// The site of the leader that wrote this. It outlives the leader's member document.
+    pub current_site: Option<String>,
 }
 
 /// The first WAL segment that a primary has not archived. Standbys keep the WAL from there on, and the next leader archives it.
@@ -510,6 +514,30 @@ pub struct FailoverRequest {
     pub candidate: Option<MemberName>,
     /// The scheduled time, or `None` for at once.
     pub scheduled_at: Option<Schedule>,
+    /// The site of the wanted new leader. It is set only in a switchover without a candidate.
+    pub site: Option<String>,
+}
+
+impl FailoverRequest {
+    /// Whether the request says who is to lead, by name or by site.
+    #[must_use]
+    pub fn has_target(&self) -> bool {
+        self.candidate.is_some() || self.site.is_some()
+    }
+}
+
+/// The setting `synchronous_cross_site`: from which sites a primary takes its synchronous standbys.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum CrossSite {
+    /// Sites play no part.
+    #[default]
+    Any,
+    LocalOnly,
+    RemoteOnly,
+    PreferLocal,
+    PreferRemote,
+    /// One standby of each site in turn, the primary's site last.
+    Balanced,
 }
 
 /// A time given by a user.

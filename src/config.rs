@@ -25,6 +25,7 @@ pub mod sample;
 pub mod secrets;
 pub mod sections;
 pub mod server_files;
+mod sites;
 mod slips;
 pub mod store_table;
 mod stores;
@@ -181,6 +182,8 @@ pub struct Config {
     pub name: MemberName,
     /// Whether `name` is the container's generated host name, which changes when the container is recreated.
     pub is_named_by_container: bool,
+    /// Where this member runs, such as a data centre.
+    pub site: Option<String>,
     /// Part of the path in the store; see [`Config::base_path`].
     pub namespace: String,
     /// Whether init guards PostgreSQL with a software watchdog.
@@ -337,6 +340,7 @@ impl Config {
         let all = &mut kept;
         keep(all, "scope", &mut self.scope, &in_force.scope);
         keep(all, "name", &mut self.name, &in_force.name);
+        keep(all, "site", &mut self.site, &in_force.site);
         keep(all, "namespace", &mut self.namespace, &in_force.namespace);
         let (new, old) = (&mut self.postgresql, &in_force.postgresql);
         keep(all, "postgresql.data_dir", &mut new.data_dir, &old.data_dir);

@@ -62,6 +62,7 @@ pub use members_lease::{grantors, track_tenure};
 pub use memory::Memory;
 pub use observation::Observation;
 pub use race::passed_over;
+pub use sync::listed_standbys;
 pub use unleased::is_lease_waived;
 pub use waypoint::{next as next_waypoint, valid as valid_waypoint};
 

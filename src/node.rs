@@ -166,6 +166,8 @@ pub struct NodeView {
     /// Until when failsafe mode counts as active here. A member sets this when it accepts a ping, and the leader when all members have agreed.
     pub failsafe_until: Option<Moment>,
 
+    /// Where this member runs.
+    pub site: Option<String>,
     /// This member's configured tags, typed.
     pub tags: Tags,
     /// The configured tags as `tag_*` filters see them (spec §5.3), without defaults or dynamic additions.
@@ -423,6 +425,7 @@ impl NodeView {
             tags: Tags::default(),
             configured_tags: Map::new(),
             effective_tags: Map::new(),
+            site: None,
             pending_restart: None,
             scheduled_restart: None,
             watchdog_failed: false,

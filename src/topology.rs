@@ -92,6 +92,8 @@ pub struct Row {
     pub problem: Option<String>,
     /// How far its clone, rewind or recovery has come.
     pub progress: Option<String>,
+    /// Where the member runs.
+    pub site: Option<String>,
 }
 
 /// One explanation as `GET /explain` and `patronictl explain` show it.
@@ -228,6 +230,7 @@ fn row(cluster: &Cluster, member: &Member, standby_cluster: bool, mode: Synchron
         replicatefrom: cluster.named_upstream(&member.name, &member.tags).cloned(),
         problem,
         progress: member.progress.clone(),
+        site: member.site.clone(),
         lag: (!leads).then(|| Lag {
             receive: distance(member.receive_lsn),
             replay: distance(member.replay_lsn),
@@ -311,6 +314,9 @@ fn member_document(row: &Row) -> Value {
     }
     if !row.tags.is_empty() {
         put("tags", row.tags.clone().into());
+    }
+    if let Some(site) = &row.site {
+        put("site", site.as_str().into());
     }
     if let Some(progress) = &row.progress {
         put("progress", progress.as_str().into());

@@ -4,6 +4,7 @@
 
 pub(super) mod archive;
 mod arguments;
+pub(super) mod awaited_slots;
 pub(super) mod callbacks;
 pub(super) mod candidate;
 mod cut;
@@ -648,6 +649,17 @@ impl Instance {
     pub(super) fn set_feedback(&mut self, feedback: bool) {
         if self.plan.feedback != feedback {
             Arc::make_mut(&mut self.plan).feedback = feedback;
+        }
+    }
+
+    /// Records the slots of the members, from which the plan derives `synchronized_standby_slots`.
+    pub(super) fn note_member_slots(&mut self, cluster: &Cluster) {
+        if !self.plan.effective.manages_awaited_slots {
+            return;
+        }
+        let slots = self.plan.member_slots.updated(cluster.members.values());
+        if self.plan.member_slots != slots {
+            Arc::make_mut(&mut self.plan).member_slots = slots;
         }
     }
 

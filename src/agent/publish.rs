@@ -161,6 +161,7 @@ impl Agent {
             slot: Some(self.instance.plan().slot.clone())
                 .filter(|slot| *slot != self.me.slot_name()),
             certificate: self.certificate(),
+            site: obs.settings.site.clone(),
         }
     }
 
@@ -285,6 +286,7 @@ impl Agent {
             retain_slots,
             waypoint: self.waypoint(obs).await,
             unarchived: self.unarchived(known.unarchived.as_ref()),
+            current_site: obs.settings.site.clone(),
         };
         if status == known {
             return Outcome::Done;
@@ -412,6 +414,7 @@ impl Agent {
         next.dcs_last_seen = self.store_health.heard_wall;
         next.settings = settings;
         next.configuration = self.configuration_in_force(next.configuration.take());
+        next.site.clone_from(&obs.settings.site);
         next.tags = self.tags.clone();
         next.configured_tags = configured_tags;
         next.effective_tags = effective_tags;

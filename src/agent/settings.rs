@@ -50,6 +50,8 @@ pub(super) fn core_settings(
             SynchronousMode::Priority => Synchronous::Priority { strict, count },
             SynchronousMode::Quorum => Synchronous::Quorum { strict, count },
         },
+        site: config.site.clone(),
+        cross_site: dynamic.synchronous_cross_site,
         failsafe: dynamic.failsafe_mode,
         isolation_hold: dynamic.isolation_hold,
         max_timelines_history: dynamic.max_timelines_history,
@@ -118,6 +120,10 @@ impl Agent {
         match Dynamic::read(&document.data) {
             Ok((dynamic, mut warnings)) => {
                 warnings.extend(crate::config::ignored::of_dynamic(&document.data));
+                let (effective, _) = Effective::build(&self.loaded.config, &dynamic, None);
+                warnings.extend(
+                    dynamic.unmet_needs(self.loaded.config.site.as_deref(), effective.use_slots),
+                );
                 for warning in warnings
                     .iter()
                     .filter(|it| !self.applied.warnings.contains(it))
@@ -304,6 +310,7 @@ impl Agent {
             is_paused: self.dynamic.pause,
             waits_for_standbys: self.instance.plan().waits_for_standbys,
             feedback: self.instance.plan().feedback,
+            member_slots: self.instance.plan().member_slots.clone(),
             sparse_wal: self.instance.plan().sparse_wal,
             host_addresses: self.instance.plan().host_addresses.clone(),
             citus: super::instance::plan::Citus::of(&self.loaded.config),

@@ -211,6 +211,7 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
         waits_for_standbys: false,
         standby_names: None,
         feedback: false,
+        member_slots: instance::awaited_slots::MemberSlots::default(),
         sparse_wal: false,
         host_addresses: std::collections::BTreeMap::new(),
         citus: instance::plan::Citus::of(&config),

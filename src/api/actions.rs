@@ -96,6 +96,15 @@ pub(super) fn name_in(
     Ok(None)
 }
 
+/// Reads the site of a switchover, as strictly as [`name_in`] reads a name.
+fn site_in(body: &Map<String, Value>) -> Result<Option<&str>, Response<Body>> {
+    match body.get("site") {
+        None | Some(Value::Null) => Ok(None),
+        Some(Value::String(site)) => Ok(Some(site.as_str()).filter(|it| !it.is_empty())),
+        Some(_) => Err(error_page(400, "Bad Request", "site should be a text")),
+    }
+}
+
 /// Builds the log line for a request, in Patroni's wording.
 fn request_line(
     asked: Action,
@@ -127,6 +136,10 @@ async fn change_leader(api: &Api, request: Request, asked: Action) -> Answer {
     let body = read_object(request, BodyRequirement::Body).await?;
     let leader = name_in(&body, &["leader"])?;
     let candidate = name_in(&body, &["candidate", "member"])?;
+    let site = match candidate {
+        Some(_) => None,
+        None => site_in(&body)?,
+    };
     let scheduled_at = body
         .get("scheduled_at")
         .filter(|value| !matches!(value, Value::Null) && value.as_str() != Some(""));
@@ -177,8 +190,15 @@ async fn change_leader(api: &Api, request: Request, asked: Action) -> Answer {
         return refuse(400, "Switchover target and source are the same");
     }
     if schedule.is_none()
-        && let Err(reason) =
-            precheck(api, &cluster, action, leader.as_ref(), candidate.as_ref()).await
+        && let Err(reason) = precheck(
+            api,
+            &cluster,
+            action,
+            leader.as_ref(),
+            candidate.as_ref(),
+            site,
+        )
+        .await
     {
         return refuse(412, &reason);
     }
@@ -195,6 +215,7 @@ async fn change_leader(api: &Api, request: Request, asked: Action) -> Answer {
         "scheduled_at",
         schedule.as_ref().map(|(_, text)| text.clone()),
     );
+    put("site", site.map(str::to_owned));
     let written = api
         .store()?
         .put(
@@ -220,6 +241,7 @@ async fn change_leader(api: &Api, request: Request, asked: Action) -> Answer {
         action,
         cluster.leader.map(|leader| leader.name),
         candidate,
+        site,
     )
     .await)
 }
@@ -231,6 +253,7 @@ async fn precheck(
     action: Action,
     leader: Option<&MemberName>,
     candidate: Option<&MemberName>,
+    site: Option<&str>,
 ) -> Result<(), String> {
     let current = cluster.leader.as_ref().map(|leader| &leader.name);
     if leader.is_some() && leader != current {
@@ -254,7 +277,16 @@ async fn precheck(
             let others = cluster
                 .members
                 .values()
-                .filter(|member| Some(&member.name) != current);
+                .filter(|member| Some(&member.name) != current)
+                .filter(|member| site.is_none() || member.site.as_deref() == site);
+            if let Some(site) = site
+                && others.clone().next().is_none()
+            {
+                return Err(format!(
+                    "{} is not possible: can not find members in site {site}",
+                    action.lower()
+                ));
+            }
             let members: Vec<_> = others
                 .filter(|member| {
                     !only_synchronous || topology::is_synchronous(cluster, &member.name)
@@ -304,6 +336,7 @@ async fn await_leader(
     action: Action,
     old: Option<MemberName>,
     candidate: Option<MemberName>,
+    site: Option<&str>,
 ) -> Response<Body> {
     let loop_wait = api.view().settings.loop_wait;
     let time_limit = 2 * loop_wait.max(Duration::from_secs(10));
@@ -327,8 +360,14 @@ async fn await_leader(
             let Ok(cluster) = api.fresh_cluster().await else {
                 continue;
             };
-            if let Some(response) = success(api, action, &cluster, old.as_ref(), candidate.as_ref())
-            {
+            if let Some(response) = success(
+                api,
+                action,
+                &cluster,
+                old.as_ref(),
+                candidate.as_ref(),
+                site,
+            ) {
                 return response;
             }
             if cluster.failover.is_none() && is_led_by_old(&cluster) {
@@ -348,12 +387,23 @@ fn success(
     cluster: &Cluster,
     old: Option<&MemberName>,
     candidate: Option<&MemberName>,
+    site: Option<&str>,
 ) -> Option<Response<Body>> {
     let new = &cluster.leader.as_ref()?.name;
     if Some(new) == old {
         return None;
     }
     let (successfully, plainly) = action.past();
+    let is_elsewhere = |site: &&str| {
+        cluster
+            .members
+            .get(new)
+            .is_some_and(|it| it.site.as_deref() != Some(site))
+    };
+    if let Some(site) = site.filter(is_elsewhere) {
+        let text = format!("{plainly} over to \"{new}\" instead of a member in site {site}");
+        return Some(api.text(200, &text));
+    }
     Some(match candidate {
         Some(candidate) if candidate != new => api.text(
             200,

@@ -80,6 +80,9 @@ pub fn document(view: &NodeView, now: Moment) -> Map<String, Value> {
         "patroni",
         json!({"version": CONTRACT_VERSION, "scope": view.scope, "name": view.name.as_str()}),
     );
+    if let Some(site) = &view.site {
+        put("site", site.as_str().into());
+    }
     if let Some(restart) = &view.scheduled_restart {
         put("scheduled_restart", restart.document.clone().into());
     }

@@ -614,6 +614,7 @@ async fn cluster_and_history() {
             leader: Some(name("a")),
             candidate: None,
             scheduled_at: Some(Schedule::At(WallTime(1_900_000_000_000))),
+            site: None,
         });
     }
     let (_, body) = server.ask("GET", "/cluster", None).await;

@@ -313,6 +313,7 @@ impl Member {
             wal_link: WalLink::Unknown,
             slot: None,
             certificate: None,
+            site: None,
         }
     }
 }
@@ -396,7 +397,14 @@ pub fn parse_member(name: MemberName, session: Option<&str>, text: &str) -> Memb
     member.wal_link = parse_wal_link(data.get("cut"));
     member.slot = owned("slot");
     member.certificate = owned("certificate");
+    member.site = site_in(&data, "site");
     member
+}
+
+/// Reads the name of a site. Patroni publishes it as YAML has read it, which may be a number.
+fn site_in(data: &Map<String, Value>, key: &str) -> Option<String> {
+    let site = data.get(key).filter(|it| it.is_string() || it.is_number());
+    site.map(plain).filter(|site| !site.is_empty())
 }
 
 /// Writes `members/<name>`: fields in the order of spec/dcs.md §2.4, absent ones left out.
@@ -413,6 +421,7 @@ pub fn member_text(member: &Member) -> String {
     put("state", member.state.map(|s| state_text(s).into()));
     put("role", member.role.map(|r| role_text(r).into()));
     put("version", member.version.as_deref().map(Value::from));
+    put("site", member.site.as_deref().map(Value::from));
     put("proxy_url", member.proxy_url.as_deref().map(Value::from));
     put(
         "checkpoint_after_promote",
@@ -643,6 +652,7 @@ pub fn parse_status(text: &str) -> Status {
         unarchived: data
             .get("unarchived")
             .and_then(|it| parse_unarchived(&unwrapped_json(it))),
+        current_site: site_in(&data, "current_site"),
     }
 }
 
@@ -680,6 +690,9 @@ pub fn status_text(status: &Status) -> String {
     if let Some(super::Unarchived { by, timeline, lsn }) = &status.unarchived {
         let value = serde_json::json!({"by": by.as_str(), "timeline": timeline.0, "lsn": lsn.0});
         data.insert("unarchived".to_owned(), value);
+    }
+    if let Some(site) = &status.current_site {
+        data.insert("current_site".to_owned(), site.as_str().into());
     }
     compact(&data)
 }
@@ -755,7 +768,7 @@ pub fn sync_text(sync: &SyncState) -> String {
 #[must_use]
 pub fn parse_failover(text: &str, revision: Revision) -> Option<FailoverRequest> {
     let name = |text: Option<&str>| text.and_then(|t| MemberName::new(t.trim()).ok());
-    let (leader, candidate, scheduled_at) = match serde_json::from_str(text) {
+    let (leader, candidate, scheduled_at, site) = match serde_json::from_str(text) {
         Ok(Value::Object(data)) => {
             let field = |key: &str| name(data.get(key).and_then(Value::as_str));
             let scheduled_at = data
@@ -763,19 +776,25 @@ pub fn parse_failover(text: &str, revision: Revision) -> Option<FailoverRequest>
                 .map(plain)
                 .filter(|t| !t.is_empty())
                 .map(|t| parse_schedule(&t).map_or_else(|_| Schedule::Unreadable(t), Schedule::At));
-            (field("leader"), field("member"), scheduled_at)
+            (
+                field("leader"),
+                field("member"),
+                scheduled_at,
+                site_in(&data, "site"),
+            )
         }
         // No program writes a bare JSON value. A plain name is not valid JSON, and is handled below.
         Ok(_) => return None,
         Err(_) if text.starts_with(['{', '[', '"']) => return None,
         Err(_) => {
             let mut parts = text.split(':');
-            (name(parts.next()), name(parts.next()), None)
+            (name(parts.next()), name(parts.next()), None, None)
         }
     };
     (leader.is_some() || candidate.is_some()).then_some(FailoverRequest {
         revision,
         leader,
+        site: site.filter(|_| candidate.is_none()),
         candidate,
         scheduled_at,
     })
@@ -800,6 +819,9 @@ pub fn failover_text(request: Option<&FailoverRequest>) -> String {
                 data.insert("scheduled_at".to_owned(), text.as_str().into());
             }
             None => {}
+        }
+        if let Some(site) = &request.site {
+            data.insert("site".to_owned(), site.as_str().into());
         }
     }
     compact(&data)

@@ -8,7 +8,9 @@ use std::time::Duration;
 
 use serde_json::{Map, Value, json};
 
-use super::value;
+use crate::cluster::CrossSite;
+
+use super::{sites, value};
 
 /// Keys of `postgresql` that count only in each node's own configuration (§2.4).
 pub const LOCAL_ONLY: [&str; 7] = [
@@ -168,6 +170,10 @@ pub struct Dynamic {
     pub synchronous_mode_strict: bool,
     /// The number of synchronous standbys. At least 1 in strict mode.
     pub synchronous_node_count: u32,
+    /// From which sites the synchronous standbys are taken.
+    pub synchronous_cross_site: CrossSite,
+    /// Whether `synchronized_standby_slots` is to follow `synchronous_standby_names`.
+    pub manage_synchronized_standby_slots: bool,
     /// How long a lost member's slot is kept; zero = not at all.
     pub member_slots_ttl: Duration,
     /// Permanent slots by name.
@@ -213,6 +219,8 @@ impl Default for Dynamic {
             synchronous_mode: SynchronousMode::Off,
             synchronous_mode_strict: false,
             synchronous_node_count: 1,
+            synchronous_cross_site: CrossSite::Any,
+            manage_synchronized_standby_slots: false,
             member_slots_ttl: Duration::from_secs(1800),
             slots: BTreeMap::new(),
             ignore_slots: Vec::new(),
@@ -314,6 +322,8 @@ impl Dynamic {
             },
             synchronous_mode_strict: strict,
             synchronous_node_count: u32::try_from(node_count.max(0)).unwrap_or(u32::MAX),
+            synchronous_cross_site: read.cross_site(),
+            manage_synchronized_standby_slots: read.boolean("manage_synchronized_standby_slots"),
             member_slots_ttl: read.member_slots_ttl(),
             slots: read.slots(),
             ignore_slots: read.ignore_slots(),
@@ -337,6 +347,30 @@ impl Dynamic {
             },
             warnings,
         ))
+    }
+}
+
+impl Dynamic {
+    /// Warnings about settings that lack what they need. `site` is this member's, and `use_slots` is the effective setting.
+    #[must_use]
+    pub fn unmet_needs(&self, site: Option<&str>, use_slots: bool) -> Vec<String> {
+        // A standby cluster keeps the settings for the time after its promotion.
+        let is_asynchronous =
+            self.synchronous_mode == SynchronousMode::Off && self.standby_cluster.is_none();
+        let by_site = self.synchronous_cross_site != CrossSite::Any;
+        let is_balanced = self.synchronous_cross_site == CrossSite::Balanced;
+        let manages = self.manage_synchronized_standby_slots;
+        [
+            (by_site && is_asynchronous, "synchronous_cross_site has no effect while synchronous_mode is off"),
+            (by_site && site.is_none(), "synchronous_cross_site has no effect while this member leads, because it has no site; set PATRONI_SITE"),
+            (is_balanced && self.synchronous_mode == SynchronousMode::Quorum, "synchronous_cross_site=balanced has no effect on a quorum, in which any standby may confirm a commit"),
+            (manages && is_asynchronous, "manage_synchronized_standby_slots has no effect while synchronous_mode is off"),
+            (manages && !use_slots, "manage_synchronized_standby_slots has no effect while postgresql.use_slots is off"),
+        ]
+        .into_iter()
+        .filter(|(applies, _)| *applies)
+        .map(|(_, warning)| warning.to_owned())
+        .collect()
     }
 }
 
@@ -546,6 +580,16 @@ impl<'a> LenientReader<'a> {
         } else {
             SynchronousMode::Off
         }
+    }
+
+    fn cross_site(&mut self) -> CrossSite {
+        let Some(given) = self.get("synchronous_cross_site") else {
+            return CrossSite::Any;
+        };
+        sites::cross_site(&value::text(given)).unwrap_or_else(|warning| {
+            self.warnings.push(warning);
+            CrossSite::Any
+        })
     }
 
     fn member_slots_ttl(&mut self) -> Duration {
@@ -909,5 +953,21 @@ mod tests {
                 .standby_cluster
                 .is_none()
         );
+    }
+
+    #[test]
+    fn a_choice_by_site_that_cannot_apply_is_told() {
+        let (dynamic, warnings) = read(json!({"synchronous_cross_site": "remote"}));
+        assert_eq!(dynamic.synchronous_cross_site, CrossSite::Any);
+        assert!(warnings[0].contains("is not one of any, local_only"));
+        let (mut dynamic, _) = read(json!({
+            "synchronous_mode": true, "synchronous_cross_site": "remote_only", "manage_synchronized_standby_slots": true,
+        }));
+        assert_eq!(dynamic.synchronous_cross_site, CrossSite::RemoteOnly);
+        assert_eq!(dynamic.unmet_needs(Some("east"), true), [""; 0]);
+        assert!(dynamic.unmet_needs(None, true)[0].contains("has no site"));
+        assert!(dynamic.unmet_needs(Some("east"), false)[0].contains("use_slots"));
+        dynamic.synchronous_mode = SynchronousMode::Off;
+        assert_eq!(dynamic.unmet_needs(Some("east"), true).len(), 2);
     }
 }

@@ -605,6 +605,7 @@ pub(crate) fn config(reader: &mut Reader<'_>, source: &Source) -> Option<Config>
         scope: scope.unwrap_or_default(),
         name: MemberName::new(name.unwrap_or_else(|| "unnamed".to_owned())).ok()?,
         is_named_by_container,
+        site: reader.text("site"),
         namespace: reader.text("namespace")?,
         guard,
         log,

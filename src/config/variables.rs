@@ -230,6 +230,7 @@ fn build() -> Vec<Variable> {
         Computed("the host name"),
         "Name of this member, unique in the cluster.",
     );
+    rows.add("SITE", "site", Text, NONE, "Where this member runs, such as a data centre. Clones and new leaders are [chosen by it](sites.md).");
     rows.add(
         "NAMESPACE",
         "namespace",
@@ -943,6 +944,8 @@ fn build() -> Vec<Variable> {
             Is("1"),
             "Number of synchronous standbys.",
         ),
+("synchronous_cross_site", Choice(&super::sites::CROSS_SITE_WORDS), Is("any"), "From which [sites](sites.md#choose-where-commits-are-confirmed) the synchronous standbys are taken."),
+("manage_synchronized_standby_slots", Boolean, Is("false"), "Make logical replication [wait for the synchronous standbys](sites.md#keep-logical-subscribers-behind-the-standbys). Needs PostgreSQL 17."),
         (
             "member_slots_ttl",
             Amount("s"),

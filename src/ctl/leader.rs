@@ -37,6 +37,9 @@ pub(super) struct Switchover {
     /// The new leader.
     #[arg(long)]
     candidate: Option<String>,
+    /// The site of the new leader, in place of a candidate.
+    #[arg(long, conflicts_with = "candidate")]
+    site: Option<String>,
     /// Time to schedule it for, in ISO 8601, or now.
     #[arg(long)]
     scheduled: Option<String>,
@@ -63,8 +66,16 @@ struct Change {
     cluster: ClusterArgument,
     leader: Option<String>,
     candidate: Option<String>,
+    site: Option<String>,
     scheduled: Option<String>,
     force: bool,
+}
+
+/// Who is to lead.
+enum Successor {
+    Any,
+    Member(MemberName),
+    InSite(String),
 }
 
 /// Parses a time that the user typed, and returns `None` for "now". A time without a zone is local time.
@@ -104,6 +115,7 @@ impl Session<'_> {
             cluster,
             leader,
             candidate,
+            site,
             scheduled,
             force,
         } = arguments;
@@ -112,6 +124,7 @@ impl Session<'_> {
             cluster,
             leader,
             candidate,
+            site,
             scheduled,
             force,
         })
@@ -129,6 +142,7 @@ impl Session<'_> {
             cluster,
             leader: None,
             candidate,
+            site: None,
             scheduled: None,
             force,
         })
@@ -159,7 +173,7 @@ impl Session<'_> {
             let Some(current) = &current else {
                 return error("This cluster has no leader");
             };
-            let named = match change.leader {
+            let named = match change.leader.clone() {
                 Some(named) => named,
                 None if force => current.to_string(),
                 None => {
@@ -179,14 +193,7 @@ impl Session<'_> {
             }
             leader = Some(current.clone());
         }
-        let candidate = self.choose_candidate(
-            &target,
-            &cluster,
-            action,
-            change.candidate,
-            current.as_ref(),
-            force,
-        )?;
+        let candidate = self.choose_candidate(&target, &cluster, &change, current.as_ref())?;
         if !is_switchover && candidate.is_none() {
             return error("Failover could be performed only to a specific candidate");
         }
@@ -249,7 +256,12 @@ impl Session<'_> {
                 return error(refusal);
             }
         }
-        self.request_change(&target, &cluster, action, leader, candidate, scheduled_at)
+        let successor = match (candidate, change.site) {
+            (Some(candidate), _) => Successor::Member(candidate),
+            (None, Some(site)) => Successor::InSite(site),
+            (None, None) => Successor::Any,
+        };
+        self.request_change(&target, &cluster, action, leader, successor, scheduled_at)
             .await
     }
 
@@ -257,21 +269,30 @@ impl Session<'_> {
         &mut self,
         target: &Target,
         cluster: &Cluster,
-        action: &str,
-        given: Option<String>,
+        change: &Change,
         leader: Option<&MemberName>,
-        force: bool,
     ) -> Result<Option<MemberName>, Failure> {
+        let Change { action, force, .. } = *change;
+        let is_in_site = |member: &&Member| change.site.is_none() || member.site == change.site;
+        if let Some(site) = &change.site
+            && !cluster.members.values().any(|member| is_in_site(&member))
+        {
+            return error(format!(
+                "Site {site} does not exist in cluster {}",
+                target.name
+            ));
+        }
         let possible: Vec<&MemberName> = cluster
             .members
             .values()
+            .filter(is_in_site)
             .filter(|member| Some(&member.name) != leader && !member.tags.never_leads())
             .map(|member| &member.name)
             .collect();
         if possible.is_empty() {
             return error(format!("No candidates found to {action} to"));
         }
-        let answer = match given {
+        let answer = match change.candidate.clone() {
             Some(given) => given,
             None if force => String::new(),
             None => {
@@ -286,6 +307,16 @@ impl Session<'_> {
         if Some(&candidate) == leader {
             return error(format!(
                 "Member {candidate} is already the leader of cluster {}",
+                target.name
+            ));
+        }
+        if let Some(site) = change
+            .site
+            .as_ref()
+            .filter(|_| !possible.contains(&&candidate))
+        {
+            return error(format!(
+                "Member {candidate} does not exist in site {site} of cluster {} or is tagged as nofailover",
                 target.name
             ));
         }
@@ -304,9 +335,14 @@ impl Session<'_> {
         cluster: &Cluster,
         action: &str,
         leader: Option<MemberName>,
-        candidate: Option<MemberName>,
+        successor: Successor,
         scheduled_at: Option<String>,
     ) -> Done {
+        let (candidate, site) = match successor {
+            Successor::Any => (None, None),
+            Successor::Member(name) => (Some(name), None),
+            Successor::InSite(site) => (None, Some(site)),
+        };
         let title = if action == "switchover" {
             "Switchover"
         } else {
@@ -322,6 +358,9 @@ impl Session<'_> {
         }
         if let Some(at) = &scheduled_at {
             body.insert("scheduled_at".to_owned(), at.as_str().into());
+        }
+        if let Some(site) = &site {
+            body.insert("site".to_owned(), site.as_str().into());
         }
         let receiver = cluster.leader_member().or_else(|| {
             candidate
@@ -366,6 +405,7 @@ impl Session<'_> {
                     ("leader", leader.map(|name| name.to_string())),
                     ("member", candidate.map(|name| name.to_string())),
                     ("scheduled_at", scheduled_at),
+                    ("site", site),
                 ] {
                     if let Some(value) = value {
                         document.insert(key.to_owned(), value.into());

@@ -174,6 +174,10 @@ pub(super) fn render(target: &Target, view: &View, options: Options) -> String {
     if !boxed {
         columns.push(column("Cluster"));
     }
+    let with_site = rows.iter().any(|(_, _, row)| row.site.is_some());
+    if with_site {
+        columns.push(column("Site"));
+    }
     if with_group {
         columns.push(numbers("Group"));
     }
@@ -219,6 +223,9 @@ pub(super) fn render(target: &Target, view: &View, options: Options) -> String {
             let mut cells: Vec<Value> = Vec::new();
             if !boxed {
                 cells.push(name.into());
+            }
+            if with_site {
+                cells.push(row.site.as_deref().unwrap_or_default().into());
             }
             if with_group {
                 cells.push((*group).into());

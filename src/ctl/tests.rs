@@ -137,6 +137,7 @@ async fn list_in_the_form_of_the_specification() {
         leader: Some(name("pg-a")),
         candidate: Some(name("pg-b")),
         scheduled_at: Some(Schedule::At(WallTime(1_903_831_200_000))),
+        site: None,
     });
     let ran = run_with(&FixedStore::new(data), "list", "").await;
     let want = "\
@@ -1008,6 +1009,7 @@ async fn transcript(answers: &'static [(&'static str, u16, &'static str)], stric
             leader: Some(name("pg-a")),
             candidate: None,
             scheduled_at: Some(Schedule::At(WallTime(1_903_831_200_000))),
+            site: None,
         });
         let store = FixedStore::new(data);
         let options = if strict { "--strict-exit " } else { "" };

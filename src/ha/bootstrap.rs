@@ -62,8 +62,10 @@ pub(super) fn empty(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
     }
 }
 
-/// The server to clone: a running replica with the tag `clonefrom`, or else the leader. A synchronous member clones only the leader, unlike in
-/// Patroni. A replica may lack commits that this member has confirmed, and this member would still vote or be elected as if it had them.
+/// The server to clone: a running replica with the tag `clonefrom`, or else the leader. Those in this member's site come first.
+///
+/// A synchronous member clones only the leader, unlike in Patroni.
+/// A replica may lack commits that this member has confirmed, and this member would still vote or be elected as if it had them.
 pub(super) fn clone_source(
     turn: &Turn<'_>,
     cluster: &Cluster,
@@ -77,15 +79,19 @@ pub(super) fn clone_source(
     if is_synchronous(turn, cluster) {
         return as_upstream(leader);
     }
-    cluster
+    let site = &turn.obs.settings.site;
+    let sources = cluster
         .members
         .values()
         .filter(|member| {
             member.name != turn.obs.me && member.name != leader.name && member.tags.clonefrom
         })
         .filter(|member| member.state == Some(PgState::Running))
-        .find_map(as_upstream)
-        .or_else(|| as_upstream(leader))
+        .chain([leader]);
+    let local = sources
+        .clone()
+        .filter(|member| site.is_some() && member.site == *site);
+    local.chain(sources).find_map(as_upstream)
 }
 
 fn without_leader(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {

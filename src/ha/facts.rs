@@ -5,4 +5,5 @@ pub(super) mod election;
 pub(super) mod histories;
 pub(super) mod lease;
 pub(super) mod peers;
+pub(super) mod sites;
 pub(super) mod upstream;

@@ -323,6 +323,7 @@ pub(super) fn as_member(promise: &Promise) -> Member {
         instance: None,
         slot: None,
         certificate: None,
+        site: None,
         wal_link: crate::cluster::WalLink::Unknown,
     }
 }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::cluster::{Cluster, Grant, Tags, WalLink, Waypoint};
+use crate::cluster::{Cluster, CrossSite, Grant, Tags, WalLink, Waypoint};
 use crate::types::{
     Lsn, MemberName, Moment, PgState, PgVersion, ReplicationState, Revision, Role, SystemId,
     Timeline, WallTime,
@@ -181,6 +181,10 @@ pub struct Settings {
     /// The cluster is paused (maintenance mode).
     pub pause: bool,
     pub synchronous: Synchronous,
+    /// Where this member runs.
+    pub site: Option<String>,
+    /// From which sites the synchronous standbys are taken.
+    pub cross_site: CrossSite,
     pub failsafe: bool,
     /// A leader that can reach neither the store nor a member makes its commits wait.
     pub isolation_hold: bool,

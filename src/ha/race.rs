@@ -10,7 +10,7 @@ use crate::types::{Lsn, MemberName, Moment};
 
 use super::decision::{PeerTarget, Step, Why};
 use super::facts::peers::{Backlog, Limitation, limitation};
-use super::facts::{election, histories, upstream};
+use super::facts::{election, histories, sites, upstream};
 use super::observation::{Observation, Outcome, PeerAnswer, Position};
 use super::turn::{Choice, PASS, Turn};
 use super::{catch_up, death, disk, failsafe, serving, standby, timelines, unleased, waypoint};
@@ -69,7 +69,7 @@ fn back_off(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let named = cluster
         .failover
         .as_ref()
-        .is_some_and(|request| request.candidate.is_some());
+        .is_some_and(FailoverRequest::has_target);
     let may_send = turn.dead.is_none() && turn.obs.settings.standby_cluster.is_none();
     if backoff.is_zero() || named || !may_send {
         return PASS;
@@ -257,8 +257,14 @@ pub fn passed_over(obs: &Observation, before: &Cluster) -> Option<Why> {
     if position.lsn() < lsn {
         return Some(Why::PeerAhead { peer, lsn });
     }
-    let theirs = cluster.members.get(new)?.tags.leader_priority();
-    (mine < theirs).then_some(Why::PeerPreferred { peer, theirs, mine })
+    let winner = cluster.members.get(new)?;
+    // Between sites, the priority need not have decided.
+    let theirs = winner.tags.leader_priority();
+    (mine < theirs && winner.site == obs.settings.site).then_some(Why::PeerPreferred {
+        peer,
+        theirs,
+        mine,
+    })
 }
 
 /// Decides for the named candidate in a paused cluster. As in any cluster, a switchover in a synchronous mode needs an up-to-date synchronous
@@ -324,6 +330,7 @@ fn elect(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
     };
     if let Some(request) = request
         && let Some(choice) = manual(turn, request, &answers)
+            .or_else(|| leave_to_site(turn, cluster, request, &answers))
     {
         return choice;
     }
@@ -361,7 +368,7 @@ fn elect(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
     (Step::Acquire, Why::Racing)
 }
 
-/// Lets a member go first that has the same WAL and priority, and would take writes sooner.
+/// Lets a member go first that has the same WAL, site and priority, and would take writes sooner.
 fn defer_to_readier(
     turn: &mut Turn<'_>,
     cluster: &Cluster,
@@ -370,11 +377,15 @@ fn defer_to_readier(
     let mine = (
         turn.my_timeline(),
         turn.my_lsn(),
-        turn.obs.tags.leader_priority(),
+        sites::my_rank(turn, cluster),
     );
     let electorate = election::electorate(turn, cluster);
     let (peer, _) = answers.iter().find(|(peer, answer)| {
-        (answer.timeline, answer.lsn, answer.tags.leader_priority()) == mine
+        (
+            answer.timeline,
+            answer.lsn,
+            sites::rank(turn, cluster, peer, &answer.tags),
+        ) == mine
             && Backlog::of(answer) < Backlog::mine(turn)
             && limitation(answer).is_none()
             && electorate.is_none_or(|it| it.includes(peer))
@@ -549,6 +560,32 @@ fn manual(
     PASS
 }
 
+/// Holds this member back, for at most one `ttl`, while a member in the site that a switchover asks for may take the key. Unlike a preference in
+/// the election, this also waits for a member that does not vote.
+fn leave_to_site(
+    turn: &mut Turn<'_>,
+    cluster: &Cluster,
+    request: &FailoverRequest,
+    answers: &[(MemberName, PeerAnswer)],
+) -> Choice {
+    let site = request.site.clone()?;
+    if turn.obs.settings.site.as_ref() == Some(&site) {
+        return PASS;
+    }
+    let electorate = election::electorate(turn, cluster);
+    let mine = (turn.my_timeline(), turn.my_lsn());
+    let (peer, _) = answers.iter().find(|(peer, answer)| {
+        sites::site_of(turn, cluster, peer) == Some(site.as_str())
+            && request.leader.as_ref() != Some(peer)
+            && answer.in_recovery
+            && limitation(answer).is_none()
+            && !election::ahead(mine, (answer.timeline, answer.lsn))
+            && electorate.is_none_or(|it| it.may_stand(peer))
+    })?;
+    let peer = peer.clone();
+    awaits_others(turn).then_some((Step::Rest, Why::PeerInSite { peer, site }))
+}
+
 pub(super) fn primary_alive(answers: &[(MemberName, PeerAnswer)]) -> Option<Why> {
     let (peer, _) = answers.iter().find(|(_, answer)| !answer.in_recovery)?;
     Some(Why::PrimaryAlive { peer: peer.clone() })
@@ -562,16 +599,22 @@ fn objection(
     answers: &[(MemberName, PeerAnswer)],
 ) -> Option<Objection> {
     let lasting = |why| Objection { why, lasts: true };
-    let (mine, my_priority) = (turn.my_lsn(), turn.obs.tags.leader_priority());
+    let mine = turn.my_lsn();
+    let preferred = |peer: &MemberName, answer: &PeerAnswer| {
+        sites::preference(turn, cluster, peer, &answer.tags)
+    };
     if let Some(why) = primary_alive(answers) {
         return Some(lasting(why));
     }
     if let Some(electorate) = election::electorate(turn, cluster) {
-        let why = electorate.objection(turn, answers, |answer| {
-            election::ahead((answer.timeline, answer.lsn), (turn.my_timeline(), mine))
-        });
+        let why = electorate.objection(
+            turn,
+            answers,
+            |answer| election::ahead((answer.timeline, answer.lsn), (turn.my_timeline(), mine)),
+            preferred,
+        );
         return why.map(|why| Objection {
-            lasts: !matches!(why, Why::PeerPreferred { .. }),
+            lasts: !matches!(why, Why::PeerPreferred { .. } | Why::PeerInSite { .. }),
             why,
         });
     }
@@ -603,17 +646,8 @@ fn objection(
             continue;
         }
         let former = turn.memory.last_leader.as_ref() == Some(peer);
-        if able
-            && answer.lsn > Lsn::ZERO
-            && answer.lsn == mine
-            && my_priority < answer.tags.leader_priority()
-            && !former
-        {
-            preference = Some(Why::PeerPreferred {
-                peer: peer.clone(),
-                theirs: answer.tags.leader_priority(),
-                mine: my_priority,
-            });
+        if able && answer.lsn > Lsn::ZERO && answer.lsn == mine && !former {
+            preference = preferred(peer, answer).or(preference);
         }
     }
     preference.map(|why| Objection { why, lasts: false })

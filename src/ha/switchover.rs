@@ -10,7 +10,7 @@ use crate::types::{Lsn, MemberName};
 
 use super::decision::{Job, Step, StopMode, StopPurpose, Why, Write};
 use super::facts::peers::Backlog;
-use super::facts::{election, upstream};
+use super::facts::{election, sites, upstream};
 use super::memory::AwaitedReplay;
 use super::observation::{JobView, Outcome, PeerAnswer, Position, Upstream};
 use super::sync;
@@ -63,7 +63,7 @@ pub(super) fn on_request(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     if turn.obs.failsafe.bound_until.is_some() {
         return PASS;
     }
-    let targets = turn.candidates(cluster, request.candidate.as_ref());
+    let targets = sites::requested(turn, cluster, Some(request));
     let able = match turn.able_to_lead(cluster, targets, None) {
         Err(targets) => return Some((Step::AskPeers { targets }, Why::AskingCandidates)),
         Ok(able) => able,
@@ -74,7 +74,7 @@ pub(super) fn on_request(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     if turn.obs.settings.standby_cluster.is_some() {
         return switch_over_standby_leader(turn, cluster, able, why);
     }
-    if awaits_connection(turn, cluster, &able) || awaits_replay(turn, &able) {
+    if awaits_connection(turn, cluster, &able) || awaits_replay(turn, cluster, &able) {
         return PASS;
     }
     begin(turn, able, why).or_else(|| refuse("no healthy candidate"))
@@ -91,7 +91,7 @@ fn awaits_connection(
     let Some(running) = &obs.postgres.replication else {
         return false;
     };
-    let wanted = wanted(turn, able);
+    let wanted = wanted(turn, cluster, able);
     // A member that receives from another standby never connects to this server.
     let cascades = |name: &MemberName| {
         let member = cluster.members.get(name);
@@ -120,9 +120,13 @@ fn awaits_connection(
 
 /// Whether to wait because the successor has much WAL left to replay, for which clients would wait without a primary. The wait lasts as long as
 /// that member gains on this leader.
-fn awaits_replay(turn: &mut Turn<'_>, able: &[(MemberName, PeerAnswer)]) -> bool {
+fn awaits_replay(
+    turn: &mut Turn<'_>,
+    cluster: &Cluster,
+    able: &[(MemberName, PeerAnswer)],
+) -> bool {
     let (now, at) = (turn.obs.now, turn.my_lsn());
-    let lags = wanted(turn, able)
+    let lags = wanted(turn, cluster, able)
         .into_iter()
         .map(|(name, answer)| AwaitedReplay {
             candidate: name.clone(),
@@ -142,20 +146,20 @@ fn awaits_replay(turn: &mut Turn<'_>, able: &[(MemberName, PeerAnswer)]) -> bool
     waits
 }
 
-/// The members of `able` that have this leader's history and the highest priority among those.
+/// The members of `able` that have this leader's history and the highest rank among those.
 fn wanted<'a>(
     turn: &Turn<'_>,
+    cluster: &Cluster,
     able: &'a [(MemberName, PeerAnswer)],
 ) -> Vec<&'a (MemberName, PeerAnswer)> {
     let mut wanted: Vec<_> = able
         .iter()
         .filter(|(_, answer)| has_history(turn, answer))
         .collect();
-    let highest = wanted
-        .iter()
-        .map(|(_, answer)| answer.tags.leader_priority())
-        .max();
-    wanted.retain(|(_, answer)| Some(answer.tags.leader_priority()) == highest);
+    let rank =
+        |(name, answer): &&(MemberName, PeerAnswer)| sites::rank(turn, cluster, name, &answer.tags);
+    let highest = wanted.iter().map(rank).max();
+    wanted.retain(|member| Some(rank(member)) == highest);
     wanted
 }
 
@@ -374,11 +378,7 @@ fn after_unclean_stop(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     if !bounded || cluster.failover.is_none() || election::electorate(turn, cluster).is_none() {
         return PASS;
     }
-    let named = cluster
-        .failover
-        .as_ref()
-        .and_then(|request| request.candidate.as_ref());
-    let targets = turn.candidates(cluster, named);
+    let targets = sites::requested(turn, cluster, cluster.failover.as_ref());
     match turn.able_to_lead(cluster, targets, None) {
         Err(targets) => {
             turn.memory.switchover.stopped_leader = true;
@@ -396,8 +396,7 @@ pub(super) fn transfer_key(turn: &mut Turn<'_>, cluster: &Cluster, at: Lsn) -> C
         true => election::request_in_force(turn, cluster),
         false => cluster.failover.as_ref(),
     };
-    let named = request.and_then(|request| request.candidate.as_ref());
-    let targets = turn.candidates(cluster, named);
+    let targets = sites::requested(turn, cluster, request);
     let able = match turn.able_to_lead(cluster, targets.clone(), Some(at)) {
         Err(targets) => return Some((Step::AskPeers { targets }, Why::VerifyingCandidates { at })),
         Ok(able) => able,
@@ -409,10 +408,10 @@ pub(super) fn transfer_key(turn: &mut Turn<'_>, cluster: &Cluster, at: Lsn) -> C
     let fit = |(name, answer): &(MemberName, PeerAnswer)| {
         successors.contains(name) || (answer.timeline.is_some() && answer.timeline == mine)
     };
-    let (to, answer) = best(able.into_iter().filter(fit))?;
+    let (to, answer) = best(turn, cluster, able.into_iter().filter(fit))?;
     let behind = all.unwrap_or_default().into_iter().filter(fit);
     let behind = behind.filter(|(_, other)| other.lsn < answer.lsn).collect();
-    if let Some(choice) = await_preferred(turn, behind, &answer, at) {
+    if let Some(choice) = await_preferred(turn, cluster, behind, (&to, &answer), at) {
         return Some(choice);
     }
     match turn.obs.tried.hand_over {
@@ -437,12 +436,13 @@ pub(super) fn transfer_key(turn: &mut Turn<'_>, cluster: &Cluster, at: Lsn) -> C
     }
 }
 
-/// Waits briefly if the stopping server still sends WAL to a member with a higher priority than the up-to-date one, or with the same priority and
+/// Waits briefly if the stopping server still sends WAL to a member with a higher rank than the up-to-date one, or with the same rank and
 /// less to replay. That member normally catches up within milliseconds.
 fn await_preferred(
     turn: &mut Turn<'_>,
+    cluster: &Cluster,
     behind: Vec<(MemberName, PeerAnswer)>,
-    to: &PeerAnswer,
+    to: (&MemberName, &PeerAnswer),
     at: Lsn,
 ) -> Choice {
     let sends = matches!(
@@ -453,11 +453,19 @@ fn await_preferred(
         }
     );
     let receiving = &turn.memory.switchover.streamed_by;
-    let (peer, _) = best(behind.into_iter().filter(|(name, answer)| {
-        let rank =
-            |answer: &PeerAnswer| (answer.tags.leader_priority(), Reverse(Backlog::of(answer)));
-        sends && receiving.contains(name) && rank(answer) > rank(to)
-    }))?;
+    let (peer, _) = best(
+        turn,
+        cluster,
+        behind.into_iter().filter(|(name, answer)| {
+            let rank = |(name, answer): (&MemberName, &PeerAnswer)| {
+                (
+                    sites::rank(turn, cluster, name, &answer.tags),
+                    Reverse(Backlog::of(answer)),
+                )
+            };
+            sends && receiving.contains(name) && rank((name, answer)) > rank(to)
+        }),
+    )?;
     let now = turn.obs.now;
     let since = *turn.memory.successors.waiting_since.get_or_insert(now);
     if now.since(since) >= PREFERRED_CANDIDATE_TIMEOUT {
@@ -467,18 +475,22 @@ fn await_preferred(
     Some((Step::Rest, Why::AwaitingPreferred { peer, at }))
 }
 
-/// Picks the member with the highest priority, then the most WAL, then the least to replay, then the first name.
+/// Picks the member with the highest rank (site, then priority), then the most WAL, then the least to replay, then the first name.
 fn best(
+    turn: &Turn<'_>,
+    cluster: &Cluster,
     able: impl IntoIterator<Item = (MemberName, PeerAnswer)>,
 ) -> Option<(MemberName, PeerAnswer)> {
     able.into_iter().max_by(|(a_name, a), (b_name, b)| {
-        let rank = |answer: &PeerAnswer| {
+        let rank = |name: &MemberName, answer: &PeerAnswer| {
             (
-                answer.tags.leader_priority(),
+                sites::rank(turn, cluster, name, &answer.tags),
                 answer.lsn,
                 Reverse(Backlog::of(answer)),
             )
         };
-        rank(a).cmp(&rank(b)).then_with(|| b_name.cmp(a_name))
+        rank(a_name, a)
+            .cmp(&rank(b_name, b))
+            .then_with(|| b_name.cmp(a_name))
     })
 }

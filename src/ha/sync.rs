@@ -6,6 +6,7 @@
 //! acknowledge the waiting commits. The rules themselves are in `plan`.
 
 mod candidates;
+mod cross_site;
 mod names;
 mod plan;
 #[cfg(test)]
@@ -137,9 +138,10 @@ pub(super) fn keep(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
         *lsn,
         replication.at,
     );
+    let allowed = cross_site::arrange(turn, cluster, &found, &stalled, (mode.style, mode.wanted));
     let active = match mode.style {
-        Style::Priority => candidates::picked(&found, mode.wanted),
-        Style::Quorum => candidates::all(&found, mode.wanted),
+        Style::Priority => candidates::picked(&allowed, mode.wanted),
+        Style::Quorum => candidates::all(&allowed, mode.wanted),
     };
     let (needed, listed) = required(names.as_ref());
     let is_held_up = active.difference(&stalled).count() < needed;
@@ -161,7 +163,17 @@ pub(super) fn keep(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
         strict: mode.strict,
         active,
     };
-    let change = plan::next(&situation);
+    // Without a standby, strict mode waits for the published ones. One in the wrong site would go on confirming commits.
+    let is_misplaced = mode.strict
+        && situation.active.is_empty()
+        && cross_site::excludes_any(turn, cluster, &situation.state.voters);
+    let change = match is_misplaced {
+        true => Change::Publish {
+            quorum: 0,
+            voters: Nodes::new(),
+        },
+        false => plan::next(&situation),
+    };
     let spares_one = situation.active.len() > situation.state.needed;
     let known = !doubt && in_force.reference.is_some();
     let rests = known && matches!(change, Change::Settled);
@@ -322,6 +334,12 @@ fn required(names: Option<&Names>) -> (usize, Nodes) {
     } else {
         (needed.min(listed.len()), listed)
     }
+}
+
+/// The names in this value of `synchronous_standby_names`, without quotes.
+#[must_use]
+pub fn listed_standbys(names: &str) -> Vec<String> {
+    names::parse(names).map_or_else(Vec::new, |parsed| parsed.names)
 }
 
 /// How many standbys must confirm a commit under this value of `synchronous_standby_names`.
@@ -504,6 +522,12 @@ pub(super) fn before_promotion(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice
     // A state left over from quorum mode keeps its quorum, because not all of its voters are up to date.
     let (quorum, others) = match mode.style {
         Style::Priority if !mode.strict => (0, Nodes::new()),
+        // The first commits would wait for these members, and one in the wrong site must not confirm them.
+        _ if mode.strict
+            && cross_site::excludes_any(turn, cluster, &others(turn, cluster, &me)) =>
+        {
+            (0, Nodes::new())
+        }
         Style::Priority | Style::Quorum => (cluster.sync.quorum, others(turn, cluster, &me)),
     };
     let begun = mode.style == Style::Priority || cluster.sync.leader.is_some();

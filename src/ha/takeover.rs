@@ -15,7 +15,7 @@ use crate::types::{Lsn, MemberName, PgVersion, Role, Timeline};
 use super::decision::{PeerTarget, Step, Why, Write};
 use super::facts::election::{self, Electorate};
 use super::facts::peers::{Backlog, limitation};
-use super::facts::{histories, upstream};
+use super::facts::{histories, sites, upstream};
 use super::observation::{Cut, Directory, Observation, Outcome, PeerAnswer, Process, Synchronous};
 use super::turn::{Choice, PASS, Turn};
 use super::{death, failsafe, sync, waypoint};
@@ -373,18 +373,18 @@ fn decide_takeover(
             continue;
         }
         known += 1;
-        if able && first.is_none() && theirs == mine && is_preferred(turn, peer, answer) {
-            let (theirs, mine) = (
-                answer.tags.leader_priority(),
-                turn.obs.tags.leader_priority(),
-            );
-            let peer = peer.clone();
-            first = Some(
-                match theirs == mine && Backlog::of(answer) < Backlog::mine(turn) {
+        if able && first.is_none() && theirs == mine && is_preferred(turn, cluster, peer, answer) {
+            first = sites::preference(turn, cluster, peer, &answer.tags).or_else(|| {
+                let (theirs, mine) = (
+                    answer.tags.leader_priority(),
+                    turn.obs.tags.leader_priority(),
+                );
+                let peer = peer.clone();
+                Some(match Backlog::of(answer) < Backlog::mine(turn) {
                     true => Why::PeerReadier { peer },
                     false => Why::PeerPreferred { peer, theirs, mine },
-                },
-            );
+                })
+            });
         }
     }
     let needed = electorate.quorum();
@@ -407,15 +407,20 @@ fn decide_takeover(
 }
 
 /// Whether `peer` goes first when both have the same position. A fixed order avoids a needless race.
-fn is_preferred(turn: &Turn<'_>, peer: &MemberName, answer: &PeerAnswer) -> bool {
+fn is_preferred(
+    turn: &Turn<'_>,
+    cluster: &Cluster,
+    peer: &MemberName,
+    answer: &PeerAnswer,
+) -> bool {
     let theirs = (
-        Reverse(answer.tags.leader_priority()),
+        Reverse(sites::rank(turn, cluster, peer, &answer.tags)),
         Backlog::of(answer),
         peer,
     );
     theirs
         < (
-            Reverse(turn.obs.tags.leader_priority()),
+            Reverse(sites::my_rank(turn, cluster)),
             Backlog::mine(turn),
             &turn.obs.me,
         )

@@ -460,6 +460,11 @@ pub enum Why {
         theirs: i64,
         mine: i64,
     },
+    /// A peer with no less WAL is in the site where the next leader should be, and this member is not.
+    PeerInSite {
+        peer: MemberName,
+        site: String,
+    },
     /// This member leaves the key to the named candidate, which is healthy.
     LeavingToCandidate {
         candidate: MemberName,
@@ -1229,6 +1234,11 @@ impl Why {
                 "following a different leader because i am not the healthiest node: {peer} has equally tolerable WAL position and priority {theirs}, while this node has priority {mine}"
             ))
             .that_is(format!("{peer} has the same WAL and a higher failover_priority"))
+            .waits_for(format!("{peer} to lead")),
+            Why::PeerInSite { peer, site } => says(format!(
+                "following a different leader because i am not the healthiest node: {peer} is up to date and in site {site}, while this node is not in that site"
+            ))
+            .that_is(format!("{peer} is up to date and in site {site}"))
             .waits_for(format!("{peer} to lead")),
             Why::LeavingToCandidate { candidate } => says(format!(
                 "following a different leader because {candidate} is the candidate and healthy"

@@ -62,6 +62,7 @@ mod resume;
 mod router;
 mod serving;
 mod shutdown;
+mod sites;
 mod slots;
 mod small;
 mod standby_cluster;

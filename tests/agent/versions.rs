@@ -7,7 +7,7 @@ use rustix::process::Signal;
 use crate::cluster::{Cluster, TIMEOUT, wait_until};
 
 /// The directory of this version's programs.
-fn fetch(version: &str) -> String {
+pub(crate) fn fetch(version: &str) -> String {
     let fetch = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/conda.sh"))
         .args([
             format!("postgresql-{version}"),

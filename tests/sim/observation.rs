@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use howdah::cluster::{Member, Tags, WalLink};
+use howdah::cluster::{CrossSite, Member, Tags, WalLink};
 use howdah::ha::observation::{
     Divergence, FailsafeView, Heard, JobView, Local, Observation, Settings, StoreView, Tried,
     Upstream, WatchdogView,
@@ -108,6 +108,8 @@ fn settings(dynamic: Dynamic, allowed: Allowed) -> Settings {
         failsafe: dynamic.failsafe,
         isolation_hold: allowed.hold,
         max_timelines_history: 0,
+        site: None,
+        cross_site: CrossSite::Any,
         standby_cluster: dynamic.standby_cluster.then(remote),
         may_bootstrap: true,
         may_rewind: allowed.rewind,
@@ -173,5 +175,6 @@ pub(crate) fn member(
         wal_link: WalLink::Unknown,
         slot: None,
         certificate: None,
+        site: None,
     }
 }

@@ -207,6 +207,7 @@ impl Store {
             leader,
             candidate,
             scheduled_at: scheduled_at.map(Schedule::At),
+            site: None,
         });
     }
 

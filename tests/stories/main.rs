@@ -21,6 +21,7 @@
 mod availability;
 mod picture;
 mod primaries;
+mod sites;
 mod tenure;
 
 use std::collections::BTreeSet;

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use howdah::cluster::{
-    Cluster, ConfigDocument, FailoverRequest, History, HistoryEntry, Initialize, Leader, Member,
-    Schedule, SyncState, Tags, WalLink,
+    Cluster, ConfigDocument, CrossSite, FailoverRequest, History, HistoryEntry, Initialize, Leader,
+    Member, Schedule, SyncState, Tags, WalLink,
 };
 use howdah::ha::decision::{Data, Job, ReplaceReason, StopMode, StopPurpose, Write};
 use howdah::ha::observation::{
@@ -88,6 +88,7 @@ fn member(who: &str, role: Role) -> Member {
         instance: None,
         slot: None,
         certificate: None,
+        site: None,
         wal_link: WalLink::Unknown,
     }
 }
@@ -160,6 +161,8 @@ impl Picture {
                 failsafe: false,
                 isolation_hold: true,
                 max_timelines_history: 0,
+                site: None,
+                cross_site: CrossSite::Any,
                 standby_cluster: None,
                 may_bootstrap: true,
                 may_rewind: true,
@@ -363,6 +366,9 @@ impl Picture {
                 }
             }
             "config" => self.cluster.config = None,
+            "sites" | "cross-site" => {
+                crate::sites::change(&mut self.obs, &mut self.cluster, &words)?
+            }
             "sync" => self.published(rest)?,
             "names" => self.names(rest),
             "force" => {
@@ -953,10 +959,11 @@ impl Picture {
             }
             ["synchronous", mode, how @ ..] => {
                 let strict = how.contains(&"strict");
+                let count = if how.contains(&"two") { 2 } else { 1 };
                 settings.synchronous = match *mode {
                     "off" => Synchronous::Off,
-                    "quorum" => Synchronous::Quorum { strict, count: 1 },
-                    _ => Synchronous::Priority { strict, count: 1 },
+                    "quorum" => Synchronous::Quorum { strict, count },
+                    _ => Synchronous::Priority { strict, count },
                 };
             }
             _ => return Err("which setting?".to_owned()),
@@ -1130,7 +1137,7 @@ impl Picture {
         Ok(())
     }
 
-    /// Parses "request from a to b", "request to b" and "request from a at 200".
+    /// Parses "request from a to b", "request to b", "request from a site west" and "request from a at 200".
     fn failover(&mut self, rest: &[&str]) -> Change {
         if rest == ["none"] {
             self.cluster.failover = None;
@@ -1153,6 +1160,7 @@ impl Picture {
             revision: Revision(9),
             leader: after("from").map(name),
             candidate: after("to").map(name),
+            site: after("site").map(str::to_owned),
             scheduled_at,
         });
         Ok(())

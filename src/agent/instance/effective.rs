@@ -40,6 +40,8 @@ pub(crate) struct Effective {
     pub(crate) custom_conf: Option<String>,
     /// Replication slots for members.
     pub(crate) use_slots: bool,
+    /// `synchronized_standby_slots` follows `synchronous_standby_names`.
+    pub(crate) manages_awaited_slots: bool,
     /// Rejoin a former primary with pg_rewind.
     pub(crate) use_pg_rewind: bool,
     /// Options of pg_rewind, as configured; null = none.
@@ -83,7 +85,10 @@ impl Effective {
         if let Some(role) = role {
             override_for(role, &mut section, &mut warnings);
         }
-        let effective = typed(config, section, &mut warnings);
+        let mut effective = typed(config, section, &mut warnings);
+        effective.manages_awaited_slots = dynamic.manage_synchronized_standby_slots
+            && dynamic.synchronous_mode != crate::config::dynamic::SynchronousMode::Off
+            && effective.use_slots;
         (effective, warnings)
     }
 
@@ -411,6 +416,7 @@ fn typed(config: &Config, section: Map<String, Value>, warnings: &mut Vec<String
             .section
             .get("use_slots")
             .is_none_or(|given| value::parse_bool(given) != Some(false)),
+        manages_awaited_slots: false,
         use_pg_rewind: read.boolean("use_pg_rewind"),
         rewind: read.section.get("rewind").cloned().unwrap_or(Value::Null),
         remove_data_directory_on_rewind_failure: read

@@ -19,6 +19,7 @@ use crate::postgres::files::write::{DesiredFiles, Recovery};
 use crate::postgres::process::start::Output;
 use crate::types::{MemberName, PgVersion};
 
+use super::awaited_slots::MemberSlots;
 use super::effective::Effective;
 use super::refusals::{Refusals, without_refused};
 
@@ -50,6 +51,8 @@ pub(in crate::agent) struct Plan {
     pub(in crate::agent) standby_names: Option<StandbyNames>,
     /// This node, or one that streams through it, has logical slots: `hot_standby_feedback` is forced on.
     pub(in crate::agent) feedback: bool,
+    /// The members' slots, for `manage_synchronized_standby_slots`.
+    pub(in crate::agent) member_slots: MemberSlots,
     /// This standby creates WAL segments without filling them with zeros (`instance::sparse_wal`).
     pub(in crate::agent) sparse_wal: bool,
     /// The addresses of the members' servers, by host name (`instance::host_addresses`).
@@ -168,6 +171,10 @@ impl Plan {
             own_slot: &self.slot,
             citus_local_host: self.citus.as_ref().map(|_| local_host.as_str()),
         });
+        if self.effective.manages_awaited_slots {
+            self.member_slots
+                .follow_standby_names(&mut server.parameters, version);
+        }
         if self.sparse_wal && matches!(way, StartAs::Standby(_) | StartAs::AnyStandby) {
             server.parameters.set(WAL_INIT_ZERO, "off");
         }

@@ -236,6 +236,7 @@ impl Agent {
         let Some(cluster) = known.filter(|cluster| cluster.config.is_some()) else {
             return;
         };
+        self.instance.note_member_slots(cluster);
         let stale = obs.cluster().is_none();
         let Some(sample) = self.instance.sample.as_ref() else {
             return;
@@ -302,6 +303,7 @@ impl Agent {
         let parameters = &self.instance.plan().effective.parameters;
         if is_leader
             && version.at_least(17)
+            && !self.instance.plan().effective.manages_awaited_slots
             && let Some(awaited) = parameters.get(slots::SYNCHRONIZED_STANDBY_SLOTS)
         {
             let is_there = |name: &str| present.iter().any(|slot| slot.name == name);

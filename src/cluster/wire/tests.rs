@@ -380,3 +380,28 @@ fn what_cannot_be_understood_is_listed_and_everything_else_is_not() {
     let cluster = assemble(fine.map(|(key, value)| entry(key, value)));
     assert_eq!(cluster.unreadable, []);
 }
+
+#[test]
+fn sites_are_written_only_where_they_are_set() {
+    for text in [
+        r#"{"version":"4.1.5","site":"east"}"#,
+        r#"{"version":"4.1.5"}"#,
+    ] {
+        assert_eq!(member_text(&parse_member(name("a"), None, text)), text);
+    }
+    for text in [r#"{"optime":5,"current_site":"east"}"#, r#"{"optime":5}"#] {
+        assert_eq!(status_text(&parse_status(text)), text);
+    }
+    let site_of = |text| parse_member(name("a"), None, text).site;
+    assert_eq!(site_of(r#"{"site":7}"#).as_deref(), Some("7"));
+    assert_eq!(site_of(r#"{"site":""}"#), None);
+    let again = |text| failover_text(parse_failover(text, Revision(1)).as_ref());
+    let to_site = r#"{"leader":"a","site":"west"}"#;
+    assert_eq!(again(to_site), to_site);
+    assert_eq!(
+        again(r#"{"leader":"a","member":"b","site":"west"}"#),
+        r#"{"leader":"a","member":"b"}"#
+    );
+    // Without a leader it would be a manual failover, which skips the rules of the synchronous modes.
+    assert_eq!(again(r#"{"site":"west"}"#), "{}");
+}

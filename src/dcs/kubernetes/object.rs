@@ -217,9 +217,16 @@ fn names(document: Document) -> &'static [&'static str] {
     match document {
         Document::Initialize => &["initialize"],
         Document::Config => &["config"],
-        Document::Status => &["optime", "slots", "retain_slots", "waypoint", "unarchived"],
+        Document::Status => &[
+            "optime",
+            "slots",
+            "retain_slots",
+            "waypoint",
+            "unarchived",
+            "current_site",
+        ],
         Document::Sync => &["leader", "sync_standby", "quorum", "edition"],
-        Document::Failover => &["leader", "member", "scheduled_at"],
+        Document::Failover => &["leader", "member", "scheduled_at", "site"],
         Document::History => &["history"],
         Document::Failsafe => &["failsafe"],
         Document::Tenure => &["tenure"],

@@ -66,6 +66,7 @@ impl Electorate<'_> {
         turn: &Turn<'_>,
         answers: &[(MemberName, PeerAnswer)],
         ahead: impl Fn(&PeerAnswer) -> bool,
+        preferred: impl Fn(&MemberName, &PeerAnswer) -> Option<Why>,
     ) -> Option<Why> {
         let me = &turn.obs.me;
         if !self.may_stand(me) {
@@ -86,18 +87,8 @@ impl Electorate<'_> {
                 behind = true;
             } else if answer.lsn > Lsn::ZERO && !answer.replaying && !may_confirm(answer) {
                 let equal = answer.lsn == turn.my_lsn();
-                let (theirs, mine) = (
-                    answer.tags.leader_priority(),
-                    turn.obs.tags.leader_priority(),
-                );
-                if eligible
-                    && equal
-                    && mine < theirs
-                    && !former
-                    && turn.memory.last_leader.as_ref() != Some(peer)
-                {
-                    let peer = peer.clone();
-                    preference = Some(Why::PeerPreferred { peer, theirs, mine });
+                if eligible && equal && !former && turn.memory.last_leader.as_ref() != Some(peer) {
+                    preference = preferred(peer, answer).or(preference);
                 }
                 votes += 1;
             }
@@ -113,7 +104,7 @@ impl Electorate<'_> {
     }
 
     /// Narrows `able` to the members that may take over when this leader leaves voluntarily (spec/ha.md §6.6). `named` means that only a named
-    /// candidate was asked.
+    /// candidate was asked, or the members of a named site.
     pub(in crate::ha) fn successors(
         &self,
         mut able: Vec<(MemberName, PeerAnswer)>,
@@ -197,7 +188,7 @@ impl Turn<'_> {
         let request = request_in_force(self, cluster);
         Ok(match electorate(self, cluster) {
             Some(electorate) if request.is_none_or(|request| request.leader.is_some()) => {
-                let named = request.is_some_and(|request| request.candidate.is_some());
+                let named = request.is_some_and(FailoverRequest::has_target);
                 electorate.successors(able, named)
             }
             Some(_) | None => able,

@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use super::plan::{Change, Node, Nodes, PlanInput, State, Style, next};
 use super::*;
-use crate::cluster::{ConfigDocument, FailoverRequest, Initialize, Leader, Member, Tags, WalLink};
+use crate::cluster::{
+    ConfigDocument, CrossSite, FailoverRequest, Initialize, Leader, Member, Tags, WalLink,
+};
 use crate::ha::decision::Job;
 use crate::ha::observation::*;
 use crate::ha::{Decision, Memory, decide};
@@ -931,6 +933,7 @@ fn only_synchronous_standbys_race_and_a_quorum_needs_its_votes() {
         leader: Some(name(0)),
         candidate: Some(name(2)),
         scheduled_at: None,
+        site: None,
     });
     assert_eq!(decide(&obs, &Memory::default()).why, Why::NotSynchronous);
     if let StoreView::Fresh(cluster) = &mut obs.store
@@ -1145,6 +1148,7 @@ fn member(index: usize) -> Member {
         instance: None,
         slot: None,
         certificate: None,
+        site: None,
         wal_link: WalLink::Unknown,
     }
 }
@@ -1186,6 +1190,8 @@ fn base_observation(me: usize, cluster: Cluster) -> Observation {
             failsafe: false,
             isolation_hold: false,
             max_timelines_history: 0,
+            site: None,
+            cross_site: CrossSite::Any,
             standby_cluster: None,
             may_bootstrap: true,
             may_rewind: true,

@@ -88,6 +88,7 @@ fn documents_survive_being_split_up() {
             "{\"leader\":\"a\",\"quorum\":1,\"sync_standby\":\"b,c\"}",
         ),
         (Document::Failover, "{\"leader\":\"a\",\"member\":\"b\"}"),
+        (Document::Failover, "{\"leader\":\"a\",\"site\":\"west\"}"),
     ] {
         let annotations = split(document, value).unwrap();
         let present: Value = json!(annotations);
@@ -97,7 +98,20 @@ fn documents_survive_being_split_up() {
     }
     assert!(split(Document::Sync, "nonsense").is_err());
     let empty = split(Document::Failover, "{}").unwrap();
-    assert!(empty.len() == 3 && empty.values().all(Option::is_none));
+    assert!(empty.len() == 4 && empty.values().all(Option::is_none));
+}
+
+#[test]
+fn a_site_is_an_annotation_only_while_it_is_set() {
+    for (document, name) in [
+        (Document::Status, "current_site"),
+        (Document::Failover, "site"),
+    ] {
+        let value = json!({name: "7"}).to_string();
+        let part = object("x", 1, json!(split(document, &value).unwrap()));
+        assert_eq!(joined(&part, document), value);
+        assert_eq!(split(document, "{}").unwrap()[name], None);
+    }
 }
 
 #[test]

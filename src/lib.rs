@@ -33,6 +33,8 @@ pub mod histogram;
 #[cfg(feature = "node")]
 pub mod printable;
 #[cfg(feature = "node")]
+mod private_directory;
+#[cfg(feature = "node")]
 pub mod systemd;
 #[cfg(feature = "node")]
 pub mod telemetry;

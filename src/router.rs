@@ -36,8 +36,8 @@ use tokio::sync::{mpsc, oneshot, watch};
 use crate::config::{self, Config, Environment, Fault, Faults, HostPort, Loaded, Purpose};
 use crate::dcs::{self, Identity};
 use crate::peers::{Client, ClientSettings};
-use crate::tls::issued;
 use crate::pooler::{Pooler, Primary, Surroundings};
+use crate::tls::issued;
 use crate::{causes, clock, listen, telemetry};
 
 use counters::LiveCounters;

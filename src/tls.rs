@@ -9,8 +9,8 @@
 pub(crate) mod alert;
 pub(crate) mod check;
 pub(crate) mod client;
-pub(crate) mod issued;
 pub(crate) mod expiry;
+pub(crate) mod issued;
 pub(crate) mod pem;
 pub(crate) mod self_signed;
 pub(crate) mod system;

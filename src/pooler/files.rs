@@ -1,9 +1,9 @@
 //! The files that PgBouncer is started with.
 
-use std::fs::{self, DirBuilder, OpenOptions};
-use std::io::{self, Write as _};
+use std::fs::{self, OpenOptions};
+use std::io::Write as _;
 use std::net::SocketAddr;
-use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail};
@@ -39,7 +39,7 @@ impl RuntimeDir {
         let mut refused = Vec::new();
         for place in places {
             let path = place.join(name);
-            match own_directory(&path) {
+            match crate::private_directory::create(&path) {
                 Ok(()) => return Ok(RuntimeDir(path)),
                 Err(error) => refused.push(format!("{}: {error}", path.display())),
             }
@@ -71,22 +71,6 @@ impl Drop for RuntimeDir {
         // The directory contains a password.
         let _ = fs::remove_dir_all(&self.0);
     }
-}
-
-/// Creates a directory that only this user can access, or checks that an existing one is such a directory.
-fn own_directory(path: &Path) -> io::Result<()> {
-    match DirBuilder::new().mode(0o700).create(path) {
-        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
-        made => return made,
-    }
-    let found = fs::symlink_metadata(path)?;
-    let me = rustix::process::geteuid().as_raw();
-    if !found.is_dir() || found.uid() != me || found.mode() & 0o077 != 0 {
-        return Err(io::Error::other(
-            "it already exists and is not private to this user",
-        ));
-    }
-    Ok(())
 }
 
 /// Replaces a file in one step. Only this user can read it.

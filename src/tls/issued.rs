@@ -3,9 +3,8 @@
 //! The authority's key follows from the cluster's secret, so every member can issue its own certificates and none has to be distributed. Keys are on
 //! the curve P-256, which every driver accepts. With Ed25519, libpq could not bind a SCRAM login to the certificate.
 
-use std::fs::{self, DirBuilder};
+use std::fs;
 use std::io::{self, Write as _};
-use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::Path;
 use std::time::Duration;
 
@@ -15,7 +14,7 @@ use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
     Issuer, KeyPair, KeyUsagePurpose,
 };
-use rustix::process::{Signal, geteuid, getpid, kill_process};
+use rustix::process::{Signal, getpid, kill_process};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::CertifiedKey;
@@ -25,7 +24,7 @@ use super::pem::Pem;
 use crate::config::Production;
 use crate::config::cluster_secret::{ClusterSecret, KeyUse, hexadecimal};
 use crate::config::production::{OwnCertificate, TlsFile};
-use crate::{causes, clock};
+use crate::{causes, clock, private_directory};
 
 /// The common names of the client certificates.
 pub(crate) const MEMBER_NAME: &str = "howdah-member";
@@ -166,7 +165,8 @@ fn provide_at(production: &Production, now: Duration) -> anyhow::Result<Edition>
         edition = format!("{edition} {}", hexadecimal(&digest.finalize()));
     }
     let directory = &production.directory;
-    private_directory(directory).with_context(|| format!("create {}", directory.display()))?;
+    private_directory::create(directory)
+        .with_context(|| format!("create {}", directory.display()))?;
     let edition_file = directory.join(EDITION_FILE);
     let is_whole = FILES.iter().all(|file| production.path(*file).exists());
     if is_whole && fs::read_to_string(&edition_file).is_ok_and(|found| found == edition) {
@@ -219,21 +219,6 @@ pub(crate) async fn keep(production: Production, mut edition: Edition) {
             }
         }
     }
-}
-
-/// Creates a directory that only this user can access, or checks that an existing one is such a directory.
-pub(crate) fn private_directory(path: &Path) -> io::Result<()> {
-    match DirBuilder::new().mode(0o700).create(path) {
-        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
-        made => return made,
-    }
-    let found = fs::symlink_metadata(path)?;
-    if !found.is_dir() || found.uid() != geteuid().as_raw() || found.mode() & 0o077 != 0 {
-        return Err(io::Error::other(
-            "it already exists and is not private to this user",
-        ));
-    }
-    Ok(())
 }
 
 /// Replaces a file at once, even while another process does the same.

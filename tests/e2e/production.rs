@@ -211,11 +211,11 @@ fn the_page_leads_from_three_empty_hosts_to_production() {
     docker(&["rm", "-f", &dead.member.full, &dead.machine.full]);
     client.goes_on("db3 died");
     let replacement = step("Replace a dead member");
-    hosts[0].run(&replacement[0]);
     let fourth = switch.host(&lab, 4);
     copy_secret(&hosts[0], &fourth);
     fourth.run(&step("Start the members")[0].replace("db3.", "db4."));
     fourth.run(&step("Wait for a member")[0]);
+    hosts[0].run(&replacement[0]);
     for host in &hosts {
         host.run(&replacement[1]);
     }

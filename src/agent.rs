@@ -208,6 +208,8 @@ struct TaskSettings {
     backup: watch::Sender<Option<Arc<config::Backup>>>,
     /// The password with which poolers look users up.
     pooler: watch::Sender<Option<config::Secret>>,
+    /// The session on which draining routers are answered.
+    held_sorter: crate::postgres::drain::HeldSorter,
     /// The `restore_command` of this cluster's standbys. It is sent in each turn in which inherited WAL waits for the archive.
     inherited: watch::Sender<Option<String>>,
     /// The configured settings of PostgreSQL, including those that the running version does not have.

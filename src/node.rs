@@ -541,7 +541,7 @@ pub enum Command {
         /// Receives the number of sessions that were signalled.
         reply: oneshot::Sender<usize>,
     },
-    /// Sort out the sessions that a draining router holds still (`postgres::drain::sort_held`).
+    /// Sort out the sessions that a draining router holds still (`postgres::drain::HeldSorter`).
     SortHeld {
         /// Sessions of the router's own clients, by the addresses that PostgreSQL may see.
         direct: Vec<SocketAddr>,

@@ -192,11 +192,12 @@ async fn give(order: AdminCommand, primary: Primary, instance: &Instance, consol
                 "clients wait: the primary is about to stop",
             )
         }
-        (AdminCommand::Resume, Primary::Serves) => {
-            (instance.resume(), "clients go on: there is a primary")
-        }
+        (AdminCommand::Resume, Primary::Serves) => (
+            instance.resume(console).await,
+            "clients go on: there is a primary",
+        ),
         (AdminCommand::Resume, _) => (
-            instance.resume(),
+            instance.resume(console).await,
             "the pause ends, although there is no primary",
         ),
     };

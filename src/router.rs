@@ -279,8 +279,8 @@ fn run(
                 () = serve(status, page) => {}
                 () = pool(pooler.as_mut()) => {}
             }
-            let limit = *cluster_drain_timeout.borrow();
-            stopping::drain(&route_sender, pooler.as_mut(), of_primary, limit).await;
+            let (limit, primary) = (*cluster_drain_timeout.borrow(), *of_primary.borrow());
+            stopping::drain(&route_sender, pooler.as_mut(), primary, limit).await;
         };
         tokio::select! {
             () = serving => Ok(()),

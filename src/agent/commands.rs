@@ -176,11 +176,13 @@ impl Agent {
                 reply,
             } => {
                 let settings = self.task_settings.postgres.borrow().clone();
+                let sorter = self.task_settings.held_sorter.clone();
                 tokio::task::spawn_local(async move {
-                    match crate::postgres::drain::sort_held(&settings, &direct, &pooled).await {
+                    match sorter.sort(&settings, &direct, &pooled).await {
                         Ok(checks) => send(reply, checks),
                         Err(error) => tracing::debug!("cannot end a router's sessions: {error}"),
                     }
+                    sorter.close_if_unused().await;
                 });
                 false
             }

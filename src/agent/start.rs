@@ -347,6 +347,7 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
             api: api_settings,
             backup,
             pooler,
+            held_sorter: crate::postgres::drain::HeldSorter::default(),
             inherited,
             parameters,
         },

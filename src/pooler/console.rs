@@ -83,7 +83,7 @@ impl Console {
             .any(|list| text(list, "list") == Some("used_clients") && number(list, "items") > 1))
     }
 
-    /// Keeps PgBouncer from opening server connections until its next reload, and waits for those that are logging in. Returns whether they finished.
+    /// Keeps PgBouncer from opening server connections until it is resumed or reloaded, and waits for those that are logging in. Returns whether they finished.
     ///
     /// `PAUSE` and `RECONNECT` close a connection that is being opened, even one for a cancel request. PgBouncer takes that for a failed login, and
     /// disconnects every client of the pool that sends a query before the next login has succeeded.

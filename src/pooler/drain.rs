@@ -33,10 +33,21 @@ impl Pooler {
         let draining = async {
             // PgBouncer cannot be resumed once it shuts down, so clients that wait for a primary must be served first.
             let began = clock::now();
-            while *self.surroundings.primary.borrow() != Primary::Serves {
+            let is_served = || *self.surroundings.primary.borrow() == Primary::Serves;
+            let had_primary = is_served();
+            while !is_served() {
                 if !console.has_clients().await? || clock::now().since(began) >= successor_timeout {
                     return Ok(true);
                 }
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+            // This also opens the console, which cannot be done later.
+            instance.resume(&mut console).await?;
+            // The backlog of a pause takes a while, because every server connection has to be opened again.
+            while console.counters().await?.clients_waiting > 0
+                && !had_primary
+                && clock::now().since(began) < successor_timeout
+            {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
             let finishing = finish(&instance, &mut console, limit, fail_checks);
@@ -65,10 +76,6 @@ async fn finish(
     limit: Duration,
     fail_checks: impl FnOnce(Duration),
 ) -> anyhow::Result<()> {
-    instance.resume()?;
-    // These also open the console, which cannot be done later, and let PgBouncer handle the signals that resume it.
-    console.counters().await?;
-    console.counters().await?;
     if instance.can_stop_listening() {
         instance.signal(Signal::TERM)?;
         // A client whose check fails must not come back here.

@@ -1,5 +1,6 @@
 //! One run of PgBouncer: the one that serves clients, or one that only tries settings.
 
+use std::cell::RefCell;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::process::Stdio;
@@ -34,6 +35,8 @@ pub(super) struct Instance {
     log: JoinHandle<Vec<String>>,
     can_stop_listening: bool,
     port: u16,
+    /// The commands that restore the configured limits on server connections.
+    limits: RefCell<[String; 2]>,
     server: SocketAddr,
     home: RuntimeDir,
 }
@@ -98,6 +101,7 @@ impl Instance {
             log,
             can_stop_listening: program.can_stop_listening(),
             port,
+            limits: RefCell::new(settings.limits()),
             server,
             home,
         };
@@ -173,12 +177,20 @@ impl Instance {
     /// Applies settings that [`Instance::try_out`] has accepted.
     pub(super) fn reload(&self, settings: &Settings) -> anyhow::Result<()> {
         self.home.write(settings, self.server)?;
+        self.limits.replace(settings.limits());
         Ok(self.signal(Signal::HUP)?)
     }
 
-    /// Ends a pause. The reload lifts the limits of [`Console::stop_logins`].
-    pub(super) fn resume(&self) -> std::io::Result<()> {
-        self.signal(Signal::HUP)?;
+    /// Ends a pause, and lifts the limits of [`Console::stop_logins`].
+    pub(super) async fn resume(&self, console: &mut Console) -> std::io::Result<()> {
+        let commands = self.limits.borrow().clone();
+        for command in commands {
+            // A reload does the same, but clients would wait while it reads the certificates.
+            if console.run(&command).await.is_err() {
+                self.signal(Signal::HUP)?;
+                break;
+            }
+        }
         self.signal(Signal::USR2)
     }
 }

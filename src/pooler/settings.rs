@@ -136,6 +136,14 @@ impl Settings {
         }
     }
 
+    /// The console's commands that set the limits on server connections to these settings.
+    pub(super) fn limits(&self) -> [String; 2] {
+        ["default_pool_size", "max_db_connections"].map(|name| {
+            let value = self.all.get(name).map_or("0", String::as_str);
+            format!("SET {name} = {value}")
+        })
+    }
+
     /// The same settings for a PgBouncer that listens only on its Unix socket.
     pub(super) fn unreachable(&self) -> Settings {
         let mut settings = self.clone();

@@ -5,11 +5,13 @@
 //! between two. It holds an encrypted one still while the server is asked about it. The rest is ended here,
 //! by what the server reports a moment earlier.
 
+use std::cell::Cell;
 use std::net::SocketAddr;
+use std::rc::Rc;
 use std::time::Duration;
 
 use crate::clock;
-use crate::types::PgVersion;
+use crate::types::{Moment, PgVersion};
 
 use super::sql::{Session, SqlError, Target, other_clients};
 use super::{Settings, idle, pooler};
@@ -142,23 +144,59 @@ pub async fn end_long_idle(settings: &Settings) -> Result<(), SqlError> {
     Ok(())
 }
 
-/// Sorts out the sessions that a router holds still, so that their state cannot change meanwhile. Ends those of `direct` whose clients have finished
-/// their work. Returns the client ports of those of `pooled` whose last statement was a health check.
-///
-/// # Errors
-/// The server does not answer.
-pub async fn sort_held(
-    settings: &Settings,
+/// Answers draining routers, which ask many times in a row while their clients wait. A login costs far more than an answer, so one session is kept
+/// until the questions end.
+#[derive(Clone, Default)]
+pub struct HeldSorter(Rc<Cell<Option<(Session, PgVersion, Moment)>>>);
+
+impl std::fmt::Debug for HeldSorter {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.write_str("HeldSorter")
+    }
+}
+
+impl HeldSorter {
+    /// Sorts out the sessions that a router holds still, so that their state cannot change meanwhile. Ends those of `direct` whose clients have
+    /// finished their work. Returns the client ports of those of `pooled` whose last statement was a health check.
+    ///
+    /// # Errors
+    /// The server does not answer.
+    pub async fn sort(
+        &self,
+        settings: &Settings,
+        direct: &[SocketAddr],
+        pooled: &[SocketAddr],
+    ) -> Result<Vec<u16>, SqlError> {
+        let (session, version) = match self.0.take() {
+            Some((session, version, _)) => (session, version),
+            None => {
+                let session = Target::local(settings).named("Patroni").connect().await?;
+                session.execute("SET client_encoding = 'SQL_ASCII'").await?;
+                let version = session.version().await?;
+                (session, version)
+            }
+        };
+        let checks = sort_held(&session, version, direct, pooled).await?;
+        self.0.set(Some((session, version, clock::now())));
+        Ok(checks)
+    }
+
+    /// Waits a while, and closes the session unless it has been used meanwhile.
+    pub async fn close_if_unused(&self) {
+        let began = clock::now();
+        tokio::time::sleep(HELD_CHECK_GRACE).await;
+        self.0.set(self.0.take().filter(|(.., used)| *used > began));
+    }
+}
+
+async fn sort_held(
+    session: &Session,
+    version: PgVersion,
     direct: &[SocketAddr],
     pooled: &[SocketAddr],
 ) -> Result<Vec<u16>, SqlError> {
-    let session = Target::local(settings).named("Patroni").connect().await?;
-    session.execute("SET client_encoding = 'SQL_ASCII'").await?;
     if !direct.is_empty() {
-        let (is_named, is_working) = (
-            idle::is_one_of(direct),
-            is_working(session.version().await?),
-        );
+        let (is_named, is_working) = (idle::is_one_of(direct), is_working(version));
         let grace = HELD_CHECK_GRACE.as_millis();
         let end = format!(
             "SELECT pg_catalog.pg_terminate_backend(pid) FROM pg_catalog.pg_stat_activity a WHERE {is_named} AND state = 'idle' AND {is_working} IS NOT TRUE \

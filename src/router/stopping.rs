@@ -3,14 +3,14 @@
 
 use std::time::Duration;
 
-use tokio::sync::{oneshot, watch};
+use tokio::sync::oneshot;
 
 use crate::config::Dynamic;
 use crate::pooler::{Pooler, Primary};
 
 use super::forward::{Order, RouteSender};
 
-/// How long clients wait for a primary before their time to finish begins. A leader's router stops while its successor is being promoted.
+/// The extra time that clients get if there is no primary. A leader's router stops while its successor is being promoted.
 const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(5);
 /// The most time that clients get, whatever `drain_timeout` is. Init waits a minute for the router.
 const MAX_DRAIN_TIME: Duration = Duration::from_secs(50);
@@ -19,7 +19,7 @@ const MAX_DRAIN_TIME: Duration = Duration::from_secs(50);
 pub(super) async fn drain(
     forwarder: &RouteSender,
     pooler: Option<&mut Pooler>,
-    mut primary: watch::Receiver<Primary>,
+    primary: Primary,
     drain_timeout: Option<Duration>,
 ) {
     let limit = drain_timeout.unwrap_or_else(|| Dynamic::default().drain_timeout);
@@ -31,11 +31,10 @@ pub(super) async fn drain(
     tracing::info!("the router stops; open transactions get {seconds} s to finish");
     let (sender, drained) = oneshot::channel();
     forwarder.order(Order::Stop(sender));
-    let time_is_over = async {
-        let serves = primary.wait_for(|primary| *primary == Primary::Serves);
-        let _ = tokio::time::timeout(SUCCESSOR_TIMEOUT, serves).await;
-        tokio::time::sleep(limit).await;
-    };
+    let time_is_over = tokio::time::sleep(match primary {
+        Primary::Serves => limit,
+        Primary::Absent | Primary::Drains => SUCCESSOR_TIMEOUT + limit,
+    });
     let own = async {
         tokio::select! {
             _ = drained => {}

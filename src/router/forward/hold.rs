@@ -20,8 +20,6 @@ const ANSWER_TIMEOUT: Duration = Duration::from_millis(800);
 /// In this many rounds, encrypted sessions take one step each, which finds the end of a short transaction for certain. Afterwards they run freely
 /// between rounds, so that a transaction of many statements can finish in time.
 const STEPPED_ROUNDS: u32 = 8;
-/// A round that takes longer than this ends the single steps as well.
-const SLOW_ROUND: Duration = Duration::from_millis(250);
 
 /// The fewest answers that an encrypted login takes: one in the TLS handshake, and one to the startup packet.
 const MIN_LOGIN_ANSWERS: u8 = 2;
@@ -83,6 +81,7 @@ impl Forwarder {
         }
         let is_held = session.protocol == ProtocolState::Opaque
             && session.is_clients_turn
+            && session.answers >= MIN_LOGIN_ANSWERS
             && self.holding.free_until.is_none()
             && self.is_draining(session);
         is_held.then_some(Side::Client)
@@ -168,7 +167,7 @@ impl Forwarder {
         let took = now.since(asked_at);
         if named.iter().any(|(_, side)| *side == Side::Client) {
             self.holding.steps += 1;
-            if self.holding.steps > STEPPED_ROUNDS || took > SLOW_ROUND {
+            if self.holding.steps > STEPPED_ROUNDS || took >= ANSWER_TIMEOUT {
                 self.holding.free_until = Some(now + took.max(STEP_TIME) * 2);
             }
         }

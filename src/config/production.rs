@@ -20,6 +20,9 @@ use super::{HostPort, Purpose, value};
 /// The keys that define the mode. They are read once, because the paths of all certificates depend on them.
 pub(super) const KEYS: [&str; 3] = ["members", "secret", "tls"];
 
+/// The map in pg_ident.conf that says which roles the members' certificates open.
+pub(crate) const CERTIFICATE_MAP: &str = "howdah_certificates";
+
 /// The listeners that the mode turns on, and that the value `off` turns off.
 const LISTENERS: [(&str, u16); 3] = [
     ("router.listen", 5000),

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::PathBuf;
 
+use crate::config::production::CERTIFICATE_MAP;
 use crate::config::{Config, Pooler, server_files, value};
 
 const MODE: &str = "client_tls_sslmode";
@@ -204,6 +205,10 @@ fn rule(line: usize, fields: &[String]) -> Option<Rule> {
     }
     let mask = rest.first().and_then(|mask| mask.parse::<IpAddr>().ok());
     let (method, options) = rest.get(usize::from(mask.is_some())..)?.split_first()?;
+    // The members' own rule holds, because the pooler's certificate opens no role that a client could use.
+    if options.contains(&format!("map={CERTIFICATE_MAP}")) {
+        return None;
+    }
     Some(Rule {
         line,
         plain,

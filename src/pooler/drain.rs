@@ -86,15 +86,7 @@ async fn finish(
         fail_checks(admission + HEALTH_CHECK_GRACE);
         // A client that has just logged in, or passed a check, relies on its connection. Its transaction must be able to begin.
         let began = clock::now();
-        let mut last_busy = began;
-        while console.has_clients().await? {
-            let (pools, now) = (console.counters().await?, clock::now());
-            if pools.clients_waiting + pools.servers_active > 0 {
-                last_busy = now;
-            }
-            if now.since(last_busy) >= HEALTH_CHECK_GRACE || now.since(began) >= admission {
-                break;
-            }
+        while console.has_clients().await? && clock::now().since(began) < admission {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }

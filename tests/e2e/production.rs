@@ -41,7 +41,18 @@ fn restart(hosts: &[Host], client: &Client) {
     let mut order: Vec<_> = hosts.iter().collect();
     order.sort_by_key(|host| host.member.name == leader);
     for host in order {
-        host.run(&step("Restart a member")[0]);
+        let commands = &step("Restart a member")[0];
+        let (stop, rest) = commands.split_at(commands.find("docker rm").unwrap());
+        host.run(stop);
+        // The log goes with the container, and it explains a client's error.
+        let log = host.member.logs();
+        let lines: Vec<_> = log.lines().collect();
+        println!(
+            "--- {} has stopped\n{}",
+            host.member.name,
+            lines[lines.len().saturating_sub(40)..].join("\n")
+        );
+        host.run(rest);
         host.run(&step("Wait for a member")[0]);
         client.goes_on(&format!("{} was restarted", host.member.name));
     }
@@ -178,12 +189,20 @@ fn the_page_leads_from_three_empty_hosts_to_production() {
     nothing_is_open(&client);
     client.start();
     client.goes_on("the start");
-
-    let check = hosts[0].try_run(&step("Check the cluster")[0]).unwrap_err();
-    assert!(check.contains("restore"), "{check}");
-    for finding in ["TLS", "asynchronous", "/dev/shm", "superuser"] {
-        assert!(!check.contains(finding), "{check}");
+    for host in &hosts {
+        let log = host.member.logs();
+        assert!(
+            !log.contains("do not hold")
+                && !log.contains("has no effect")
+                && !log.contains("login failed"),
+            "{log}"
+        );
     }
+
+    wait_until("only the trial restore is missing", PATIENCE, || {
+        let check = hosts[0].try_run(&step("Check the cluster")[0]).unwrap_err();
+        check.contains("no restore has been tried") && check.contains(" 1 finding ")
+    });
 
     // The image is updated.
     restart(&hosts, &client);

@@ -1,13 +1,13 @@
 //! The lines of pg_hba.conf and pg_ident.conf with which members of the production mode log in. They are added to whatever rules the user gives, so
 //! that a change of those cannot stop replication.
 
+use crate::config::production::CERTIFICATE_MAP;
 use crate::config::{Config, Production};
 use crate::postgres::bootstrap::quote_identifier;
 use crate::postgres::pooler::ROLE as POOLER_ROLE;
 use crate::tls::issued::{MEMBER_NAME, POOLER_NAME};
 
-/// The maps in pg_ident.conf, for certificates and for the operating system's users.
-const CERTIFICATE_MAP: &str = "howdah_certificates";
+/// The map in pg_ident.conf for the operating system's user.
 const SOCKET_MAP: &str = "howdah_socket";
 
 /// The roles that members use, the superuser first.

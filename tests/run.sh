@@ -21,7 +21,7 @@ if [ -z "${ALL:-}${CI:-}${TIERS:-}" ]; then
 elif [ -n "${ALL:-}" ]; then
     export HOWDAH_SWITCHOVERS=${HOWDAH_SWITCHOVERS:-50}
 elif [ -n "${CI:-}" ]; then
-    export HOWDAH_ARCHIVE_SEEDS=${HOWDAH_ARCHIVE_SEEDS:-8} LEFT_OUT=tests/only-with-all.txt
+    export HOWDAH_SIM_SEEDS=${HOWDAH_SIM_SEEDS:-5000} HOWDAH_ARCHIVE_SEEDS=${HOWDAH_ARCHIVE_SEEDS:-8} LEFT_OUT=tests/only-with-all.txt
 fi
 
 # A fresh checkout is usually compiled only once, so do not write incremental compilation data for it.

@@ -119,7 +119,7 @@ fn members_are_stopped_one_by_one_without_an_error_for_clients() {
         );
         // The default of 2 s is too short for twelve busy clients on a slow machine.
         (node.environment).insert("PATRONI_DRAIN_TIMEOUT".to_owned(), "10".to_owned());
-node.file = Some(file.clone());
+        node.file = Some(file.clone());
     }
     cluster.nodes.iter_mut().for_each(Node::start);
     cluster.await_healthy();

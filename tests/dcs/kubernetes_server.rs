@@ -465,8 +465,15 @@ impl Kubernetes {
             "kubectl {arguments:?}: {}",
             said.trim()
         );
-        // Treat warnings as errors: they point to a mistake even though the command succeeded.
-        ensure!(said.is_empty(), "kubectl {arguments:?}: {}", said.trim());
+        // Treat warnings as errors: they point to a mistake even though the command succeeded. The exception is discovery, which complains while
+        // another case is adding Prometheus' resource definitions.
+        let is_about_discovery =
+            |line: &str| line.contains("couldn't get resource list for monitoring.coreos.com");
+        ensure!(
+            said.lines().all(is_about_discovery),
+            "kubectl {arguments:?}: {}",
+            said.trim()
+        );
         Ok(String::from_utf8(output.stdout)?)
     }
 

@@ -50,9 +50,9 @@ archive: ## Restore offered targets after random backups, restores and failovers
 
 features: ## Run the crate's and the store's tests with each store built alone, and with no store
 	@tests/dcs/kubernetes.sh >/dev/null
-	@for store in consul etcd etcd3 kubernetes raft zookeeper node; do \
+	@for store in consul etcd etcd3 kubernetes raft zookeeper ""; do \
 		echo "with the feature \"$$store\" alone"; \
-		cargo test --locked --quiet --no-default-features --features "$$store" --lib --test dcs || exit 1; \
+		cargo test --locked --quiet --package howdah --no-default-features --features "$$store" --lib --test dcs || exit 1; \
 	done
 
 chaos: binary ## Inject random faults into a cluster for MINUTES (default 10) and print a table; SEED=N repeats the faults of an earlier run

@@ -395,7 +395,7 @@ if [ "$(df --output=avail -m /dev/shm 2>/dev/null | tail -n 1)" -gt 8000 ] 2>/de
 fi
 
 # Run more threads than there are CPUs, because the tests mostly wait for elections and leases.
-tier unit 15m RUST_TEST_THREADS=8 tests_of howdah
+tier unit 15m RUST_TEST_THREADS=8 tests_of 'howdah[_core]*'
 tier tidy 5m tests_of tidy
 tier stories 5m tests_of stories
 # Tiers with real servers have deadlines of seconds, so they run one after the other, and only once the images are built.

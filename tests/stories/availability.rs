@@ -1,7 +1,7 @@
 //! The lines of a story about a server that runs and does not serve.
 
-use howdah::ha::observation::{Malfunction, Observation};
-use howdah::types::{Lsn, Moment};
+use howdah_core::ha::observation::{Malfunction, Observation};
+use howdah_core::types::{Lsn, Moment};
 
 use crate::picture::secs;
 

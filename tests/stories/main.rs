@@ -28,12 +28,12 @@ use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::path::PathBuf;
 
-use howdah::ha::decision::Write;
-use howdah::ha::{Decision, Memory, Step, Why, decide, explain, passed_over};
+use howdah_core::ha::decision::Write;
+use howdah_core::ha::{Decision, Memory, Step, Why, decide, explain, passed_over};
 use picture::Picture;
 
 fn folder() -> PathBuf {
-    PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/stories")
+    PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../tests/stories")
 }
 
 fn files() -> Vec<PathBuf> {
@@ -193,7 +193,7 @@ fn positions_of_a_twin_timeline_do_not_count() {
         }
         memory = decide(&picture.obs, &memory).memory;
         let cluster = picture.obs.cluster().unwrap();
-        howdah::ha::shares_history(&picture.obs, &memory, cluster)
+        howdah_core::ha::shares_history(&picture.obs, &memory, cluster)
     };
     let opened = [
         "member b is primary on 2",
@@ -211,14 +211,14 @@ fn positions_of_a_twin_timeline_do_not_count() {
     let restarted = Memory::default();
     picture.change("i am standby on 2 at 1200").unwrap();
     let cluster = picture.obs.cluster().unwrap();
-    let known = howdah::ha::shares_history(&picture.obs, &restarted, cluster);
+    let known = howdah_core::ha::shares_history(&picture.obs, &restarted, cluster);
     assert!(!known, "nothing shows that it is the leader's");
 }
 
 /// Every variant of `Why` must occur in a story, so that no branch of the core goes untested.
 #[test]
 fn every_reason_has_a_story() {
-    let source = include_str!("../../src/ha/why.rs");
+    let source = include_str!("../../src/core/ha/why.rs");
     let body = source
         .split("pub enum Why {")
         .nth(1)

@@ -4,19 +4,19 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use howdah::cluster::{
+use howdah_core::cluster::{
     Cluster, ConfigDocument, CrossSite, FailoverRequest, History, HistoryEntry, Initialize, Leader,
     Member, Schedule, SyncState, Tags, WalLink,
 };
-use howdah::ha::decision::{Data, Job, ReplaceReason, StopMode, StopPurpose, Write};
-use howdah::ha::observation::{
+use howdah_core::ha::decision::{Data, Job, ReplaceReason, StopMode, StopPurpose, Write};
+use howdah_core::ha::observation::{
     Acknowledged, Connection, Control, ControlState, Cut, Death, Directory, Divergence,
     FailsafeView, Heard, JobEnd, JobView, LeaseView, Local, Observation, Outcome, Peer, PeerAnswer,
     Position, Process, Promise, Received, Replication, Request, SenderSyncState, Settings,
     ShutdownEnd, Silence, StandbyNames, StoreView, Synchronous, Tried, Upstream, WatchdogView,
 };
-use howdah::ha::{Decision, Memory, Step, decide, lease_term};
-use howdah::types::{
+use howdah_core::ha::{Decision, Memory, Step, decide, lease_term};
+use howdah_core::types::{
     Lsn, MemberName, Moment, PgState, PgVersion, ReplicationState, Revision, Role, SystemId,
     Timeline, WallTime,
 };
@@ -244,7 +244,7 @@ impl Picture {
             job_stalled_since: None,
             silence: None,
             death: None,
-            holder: howdah::ha::ledger::HolderView::default(),
+            holder: howdah_core::ha::ledger::HolderView::default(),
             grant: None,
         };
         Picture {
@@ -315,8 +315,8 @@ impl Picture {
             }
             "half-rewound" => {
                 let file = Some("/data.rewinding".to_owned());
-                let mark = howdah::ha::observation::Unusable {
-                    damage: howdah::ha::observation::Damage::HalfRewound,
+                let mark = howdah_core::ha::observation::Unusable {
+                    damage: howdah_core::ha::observation::Damage::HalfRewound,
                     file,
                 };
                 self.obs.postgres.unusable = (rest != ["no", "more"]).then_some(mark);
@@ -942,7 +942,7 @@ impl Picture {
             ["clone-without-leader"] => settings.may_clone_without_leader = true,
             ["watchdog-required"] => settings.watchdog_required = true,
             ["watchdog-timeout", time] => {
-                let margins = howdah::lease::margins(settings.ttl, Some(secs(time)?));
+                let margins = howdah_core::lease::margins(settings.ttl, Some(secs(time)?));
                 (settings.stop_margin, settings.reset_margin) = (margins.stop, margins.reset);
             }
             ["check-timeline"] => settings.check_timeline = true,

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use howdah::cluster::{Addresses, Cluster, Waypoint};
-use howdah::ha::observation::{Knock, Observation};
-use howdah::types::{Lsn, Timeline};
+use howdah_core::cluster::{Addresses, Cluster, Waypoint};
+use howdah_core::ha::observation::{Knock, Observation};
+use howdah_core::types::{Lsn, Timeline};
 
 use crate::picture::{MINE, name, number, system_id};
 

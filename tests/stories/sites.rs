@@ -1,7 +1,7 @@
 //! The lines of a story that concern sites.
 
-use howdah::cluster::{Cluster, CrossSite};
-use howdah::ha::Observation;
+use howdah_core::cluster::{Cluster, CrossSite};
+use howdah_core::ha::Observation;
 
 use crate::picture::name;
 

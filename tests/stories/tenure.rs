@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use howdah::cluster::{Cluster, Grant, Tenure};
-use howdah::ha::decision::{Job, StopMode, StopPurpose};
-use howdah::ha::ledger::{Holder, Limit};
-use howdah::ha::observation::JobView;
-use howdah::ha::{Observation, track_tenure};
-use howdah::types::{Lsn, Revision};
+use howdah_core::cluster::{Cluster, Grant, Tenure};
+use howdah_core::ha::decision::{Job, StopMode, StopPurpose};
+use howdah_core::ha::ledger::{Holder, Limit};
+use howdah_core::ha::observation::JobView;
+use howdah_core::ha::{Observation, track_tenure};
+use howdah_core::types::{Lsn, Revision};
 
 use crate::picture::{Picture, name, number, secs};
 

@@ -16,6 +16,8 @@ fn modules() -> BTreeMap<Path, String> {
     let mut found = BTreeMap::new();
     for (path, text) in sources("src") {
         let name = path.trim_start_matches("src/").trim_end_matches(".rs");
+        // The library exports the core's modules as its own.
+        let name = name.trim_start_matches("core/");
         if name != "main" && name != "lib" && !name.ends_with("/tests") {
             found.insert(name.split('/').map(str::to_owned).collect(), code(&text));
         }

@@ -4,7 +4,6 @@
 //! A part that cannot be parsed has its empty value, and is never an error (spec/dcs.md §1.3).
 
 pub mod lag;
-#[cfg(feature = "node")]
 pub mod wire;
 
 use std::collections::{BTreeMap, BTreeSet};

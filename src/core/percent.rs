@@ -10,23 +10,23 @@ const RESERVED: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'~');
 
 /// Encodes one name or value.
-pub(crate) fn encoded(text: &str) -> String {
+pub fn encoded(text: &str) -> String {
     utf8_percent_encode(text, RESERVED).to_string()
 }
 
 /// Encodes a path of several segments, leaving the slashes as they are.
-pub(crate) fn path_encoded(text: &str) -> String {
+pub fn path_encoded(text: &str) -> String {
     const RESERVED_IN_PATHS: &AsciiSet = &RESERVED.remove(b'/');
     utf8_percent_encode(text, RESERVED_IN_PATHS).to_string()
 }
 
 /// Decodes text. A `%` that starts no valid escape stays as it is, and invalid UTF-8 is replaced.
-pub(crate) fn decoded(text: &str) -> String {
+pub fn decoded(text: &str) -> String {
     percent_decode_str(text).decode_utf8_lossy().into_owned()
 }
 
 /// Decodes a part of a query, where `+` is a space.
-pub(crate) fn query_decoded(text: &str) -> String {
+pub fn query_decoded(text: &str) -> String {
     decoded(&text.replace('+', " "))
 }
 

@@ -1,0 +1,9 @@
+//! The core of Howdah: the cluster as plain values, and the decisions about it. It has no runtime, clock, network or file system.
+
+pub mod types;
+
+pub mod cluster;
+pub mod ha;
+pub mod lease;
+pub mod percent;
+pub mod slots;

@@ -7,13 +7,12 @@ use std::process::Command;
 use std::time::Duration;
 
 use serde_json::Value;
+use testkit::host::backups::BACKUP_TIMEOUT;
 
 use crate::cluster::{Cluster, Node, TIMEOUT, give, wait_until};
 use crate::etcd::Etcd;
 use crate::small::Small;
 
-/// The timeout for a backup, which waits for checkpoints and for its WAL to be archived, possibly on a busy machine.
-const BACKUP_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// A directory that the members may write to.
 pub(crate) fn repository() -> tempfile::TempDir {
@@ -24,42 +23,6 @@ pub(crate) fn repository() -> tempfile::TempDir {
 
 pub(crate) fn at(dir: &Path) -> (&'static str, &str) {
     ("PATRONI_BACKUP_REPOSITORY", dir.to_str().unwrap())
-}
-
-impl Node {
-    /// `GET /backups`.
-    pub(crate) fn backups(&self) -> Value {
-        let answer = self.ask("GET", "/backups", "");
-        answer
-            .and_then(|(_, body)| serde_json::from_str(&body).ok())
-            .unwrap_or(Value::Null)
-    }
-
-    /// The types of the existing backups, oldest first.
-    pub(crate) fn kinds(&self) -> Vec<String> {
-        let told = self.backups();
-        let backups = told["backups"].as_array().cloned().unwrap_or_default();
-        let kind = |made: &Value| made["type"].as_str().unwrap().to_owned();
-        backups.iter().map(kind).collect()
-    }
-
-    #[track_caller]
-    pub(crate) fn await_backups(&self, kinds: &[&str]) {
-        let what = format!("{} tells of the backups {kinds:?}", self.name);
-        wait_until(&what, BACKUP_TIMEOUT, || self.kinds() == kinds);
-    }
-
-    /// Waits until the member reports a backup problem that contains `text`.
-    #[track_caller]
-    pub(crate) fn await_trouble(&self, text: &str) {
-        let what = format!("{} has trouble with backups: {text}", self.name);
-        wait_until(&what, BACKUP_TIMEOUT, || {
-            let told = self.backups();
-            told["trouble"]
-                .as_str()
-                .is_some_and(|trouble| trouble.contains(text))
-        });
-    }
 }
 
 /// Every file below a directory.

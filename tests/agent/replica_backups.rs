@@ -6,13 +6,12 @@ use std::path::Path;
 use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
+use testkit::host::backups::BACKUP_TIMEOUT;
 
 use crate::backups::{at, repository};
 use crate::cluster::{Cluster, Node, TIMEOUT, wait_until};
 use crate::port::free_port;
 
-/// The timeout for several backups in a row, each of which waits for checkpoints.
-const BACKUP_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Starts a cluster that is configured to take backups from a replica.
 fn start(count: usize, dir: &Path, variables: &[(&str, &str)]) -> Cluster {
@@ -28,26 +27,6 @@ fn start(count: usize, dir: &Path, variables: &[(&str, &str)]) -> Cluster {
     }
     cluster.await_healthy();
     cluster
-}
-
-impl Node {
-    /// Requests a full backup, waits for it, and returns its label.
-    fn back_up(&self) -> String {
-        let last = || {
-            let backups = self.backups()["backups"].as_array().cloned();
-            let last = backups.unwrap_or_default().pop();
-            last.map(|made| made["label"].as_str().unwrap().to_owned())
-        };
-        let before = last();
-        wait_until("a backup begins", TIMEOUT, || {
-            let answer = self.ask("POST", "/backup", r#"{"type": "full"}"#);
-            answer.is_some_and(|(status, _)| status == 202)
-        });
-        wait_until("it is complete", BACKUP_TIMEOUT, || {
-            last() > before && self.backups()["running"].is_null()
-        });
-        last().unwrap()
-    }
 }
 
 /// The member's pgBackRest processes that have `word` as an argument.

@@ -13,21 +13,8 @@
     reason = "a test may panic, and prints what it measured"
 )]
 
-#[allow(
-    dead_code,
-    reason = "shares the harness of the tier `agent`, not all of it"
-)]
-#[path = "../agent/cluster.rs"]
-mod cluster;
-#[allow(dead_code, reason = "the harness knows it")]
-#[path = "../agent/etcd.rs"]
-mod etcd;
-#[path = "../agent/port.rs"]
-mod port;
 #[path = "../sim/rng.rs"]
 mod rng;
-#[path = "../agent/small.rs"]
-mod small;
 
 mod ask;
 mod copies;
@@ -46,6 +33,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use testkit::host::{cluster, small};
 use ask::Checked;
 use history::History;
 use rules::Extent;

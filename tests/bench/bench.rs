@@ -16,14 +16,7 @@
     clippy::print_stderr,
     reason = "how long a part took is not in the table"
 )]
-#![allow(dead_code, reason = "shares the harness of the stories, not all of it")]
 
-#[path = "../containers/client.rs"]
-mod client;
-#[path = "../containers/cluster.rs"]
-mod cluster;
-#[path = "../containers/docker.rs"]
-mod docker;
 
 mod cache;
 mod commits;
@@ -44,6 +37,8 @@ mod startup;
 mod takeover;
 mod test_cluster;
 mod upgrade;
+
+use testkit::containers::{client, cluster, docker};
 
 use howdah::clock;
 

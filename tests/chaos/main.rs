@@ -17,28 +17,20 @@
     clippy::print_stdout,
     reason = "the rounds and the table are the output"
 )]
-#![allow(dead_code, reason = "shares the harness of the stories, not all of it")]
 
-#[path = "../containers/client.rs"]
-mod client;
-#[path = "../containers/cluster.rs"]
-mod cluster;
-#[path = "../containers/docker.rs"]
-mod docker;
 #[path = "../sim/rng.rs"]
 mod rng;
 
 mod field;
 mod harm;
-mod judge;
 mod plan;
-mod recorder;
 mod rounds;
 mod summary;
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::time::Duration;
 
+use testkit::containers::{client, cluster, docker, judge, recorder};
 use howdah::clock;
 
 use field::Field;

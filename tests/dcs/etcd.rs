@@ -18,8 +18,8 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-use crate::etcd_server::{Etcd, Options, reloaded};
-use crate::harness::{
+use crate::etcd_server::{Etcd, Options};
+use crate::harness::{reloaded, 
     Backend, Case, Cut, Ensemble, Harness, acquired, document, done, eventually, latest, name,
     one_leads, own, refused, rejects_certificate,
 };

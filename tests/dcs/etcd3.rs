@@ -16,8 +16,8 @@ use howdah::types::MemberName;
 use tokio::time::Instant;
 
 use crate::etcd_front::Front;
-use crate::etcd_server::{Etcd, Options, newer, newest, reloaded};
-use crate::harness::{
+use crate::etcd_server::{Etcd, Options, newer, newest};
+use crate::harness::{reloaded, 
     Backend, Case, Cut, Ensemble, Harness, acquired, document, done, eventually, latest, name,
     one_leads, own, refused, rejects_certificate,
 };

@@ -372,3 +372,19 @@ macro_rules! own {
     };
 }
 pub(crate) use own;
+
+/// The etcd section of a reloaded configuration, with these credentials.
+#[cfg(any(feature = "etcd", feature = "etcd3"))]
+pub(crate) fn reloaded(user: &str, password: &str) -> howdah::config::Etcd {
+    howdah::config::Etcd {
+        endpoints: vec!["http://elsewhere:2379".to_owned()],
+        srv: None,
+        srv_suffix: None,
+        https: false,
+        use_proxies: false,
+        username: Some(user.to_owned()),
+        password: Some(howdah::config::Secret::new(password)),
+        tls: howdah::config::TlsFiles::default(),
+    }
+}
+

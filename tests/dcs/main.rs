@@ -25,32 +25,24 @@ mod chart;
 mod consul;
 #[cfg(feature = "consul")]
 mod consul_server;
-mod disk;
 #[cfg(feature = "etcd")]
 mod etcd;
 #[cfg(feature = "etcd3")]
 mod etcd3;
 #[cfg(feature = "etcd3")]
 mod etcd_front;
-#[cfg(any(feature = "etcd", feature = "etcd3", feature = "kubernetes"))]
-mod etcd_server;
 mod harness;
 #[cfg(feature = "kubernetes")]
 mod kubernetes;
 #[cfg(feature = "kubernetes")]
 mod kubernetes_front;
 #[cfg(feature = "kubernetes")]
-mod kubernetes_server;
-#[cfg(feature = "kubernetes")]
 mod manifests;
 mod memory;
-#[path = "../agent/port.rs"]
-mod port;
 mod proxy;
 #[cfg(feature = "raft")]
 mod raft;
 mod requests;
-mod server;
 mod suite;
 mod table;
 mod wall_clock;
@@ -67,6 +59,8 @@ use std::process::ExitCode;
 use std::rc::Rc;
 use std::time::Duration;
 
+use testkit::port;
+use testkit::servers::{disk, etcd_server, kubernetes_server, server};
 use anyhow::Context as _;
 use futures_util::future::join_all;
 use harness::{Backend, Case, Needs};

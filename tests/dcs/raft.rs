@@ -47,7 +47,7 @@ impl Backend for Raft {
         let permit = Arc::clone(&self.permits).acquire_owned().await?;
         let mut addresses = Vec::new();
         for _ in 0..self.nodes {
-            addresses.push(free_address().await);
+            addresses.push(free_address());
         }
         let mut harness = RaftHarness {
             nodes: Vec::new(),
@@ -84,17 +84,8 @@ impl Backend for Raft {
     }
 }
 
-/// A currently unused address, with a port below the range for outgoing connections.
-async fn free_address() -> String {
-    static NEXT: AtomicU32 = AtomicU32::new(0);
-    loop {
-        let number = NEXT.fetch_add(1, Ordering::Relaxed);
-        let port = 10_000 + (std::process::id() * 101 + number) % 20_000;
-        let address = format!("127.0.0.1:{port}");
-        if TcpListener::bind(&address).await.is_ok() {
-            return address;
-        }
-    }
+fn free_address() -> String {
+    format!("127.0.0.1:{}", crate::port::free_port())
 }
 
 fn identity(name: &str) -> Identity {

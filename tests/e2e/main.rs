@@ -8,20 +8,7 @@
     clippy::print_stdout,
     reason = "the log of a failing story goes to standard output, as the harness expects"
 )]
-#![allow(dead_code, reason = "shares its harness with the bench and chaos")]
 
-#[path = "../containers/client.rs"]
-mod client;
-#[path = "../containers/cluster.rs"]
-mod cluster;
-#[path = "../containers/docker.rs"]
-mod docker;
-#[path = "../chaos/judge.rs"]
-mod judge;
-#[path = "../agent/port.rs"]
-mod port;
-#[path = "../chaos/recorder.rs"]
-mod recorder;
 
 mod backups;
 mod bad_input;
@@ -52,3 +39,6 @@ mod takeover;
 mod test_cluster;
 mod upgrade;
 mod wrong_owner;
+
+use testkit::containers::{client, cluster, docker, judge, recorder};
+use testkit::port;

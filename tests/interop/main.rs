@@ -9,29 +9,7 @@
     clippy::print_stdout,
     reason = "a test may panic, and prints what it measured"
 )]
-#![allow(
-    dead_code,
-    reason = "shares the harness of the tier `agent`, not all of it"
-)]
 
-#[path = "../agent/cluster.rs"]
-mod cluster;
-#[path = "../dcs/disk.rs"]
-mod disk;
-#[path = "../agent/etcd.rs"]
-mod etcd;
-#[path = "../dcs/etcd_server.rs"]
-mod etcd_server;
-#[path = "../dcs/kubernetes_server.rs"]
-mod kubernetes_server;
-#[path = "../agent/network.rs"]
-mod network;
-#[path = "../agent/port.rs"]
-mod port;
-#[path = "../dcs/server.rs"]
-mod server;
-#[path = "../agent/writer.rs"]
-mod writer;
 
 mod beside;
 mod commands;
@@ -42,3 +20,7 @@ mod mixed;
 mod picture;
 mod proxies;
 mod tools;
+
+use testkit::host::{cluster, etcd, network, writer};
+use testkit::port;
+use testkit::servers::kubernetes_server;

@@ -6,16 +6,14 @@
     clippy::print_stdout,
     reason = "a test may panic, and prints what it measured"
 )]
-#![allow(dead_code, reason = "shares the harness of the other container tests")]
 
-#[path = "../containers/docker.rs"]
-mod docker;
 
 mod machines;
 mod writer;
 
 use std::time::Duration;
 
+use testkit::containers::docker;
 use howdah::clock;
 
 use docker::{setting, wait_until};

@@ -8,6 +8,6 @@ mod create;
 mod drain;
 mod failover;
 mod life;
-#[path = "../agent/port.rs"]
-mod port;
 mod queries;
+
+use testkit::port;

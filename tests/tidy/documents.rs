@@ -102,7 +102,7 @@ fn every_variable_that_is_named_exists() {
         "compose",
         "docker",
         "tests/chaos",
-        "tests/containers",
+        "tests/testkit/containers",
         "tests/e2e",
         "tests/bench",
     ];

@@ -41,19 +41,9 @@ async fn until<T, F: Future<Output = Option<T>>>(what: &str, mut attempt: impl F
     }
 }
 
-/// Returns addresses that are currently free, with ports below the range used for outgoing connections.
-async fn addresses(count: usize) -> Vec<String> {
-    static NEXT: AtomicU32 = AtomicU32::new(0);
-    let mut free = Vec::new();
-    while free.len() < count {
-        let number = NEXT.fetch_add(1, Ordering::Relaxed);
-        let port = 10_000 + (std::process::id() * 101 + number) % 20_000;
-        let address = format!("127.0.0.1:{port}");
-        if TcpListener::bind(&address).await.is_ok() {
-            free.push(address);
-        }
-    }
-    free
+fn addresses(count: usize) -> Vec<String> {
+    let free = |_| format!("127.0.0.1:{}", testkit::port::free_port());
+    (0..count).map(free).collect()
 }
 
 /// Creates a node's directory, in memory if possible. On a busy disk a flush can take 1.3 s, which is longer than an election. A leadership transfer
@@ -79,7 +69,7 @@ struct Nodes {
 impl Nodes {
     async fn prepare(count: usize) -> Nodes {
         Nodes {
-            addresses: addresses(count).await,
+            addresses: addresses(count),
             listed: count,
             disks: (0..count).map(|_| disk()).collect(),
             running: (0..count).map(|_| None).collect(),
@@ -531,7 +521,7 @@ async fn a_node_that_moves_is_found_again() {
     let mut nodes = Nodes::start(3).await;
     written(&nodes.store(0, "a"), "before").await;
     nodes.down(2).await;
-    nodes.addresses[2] = addresses(1).await.remove(0);
+    nodes.addresses[2] = addresses(1).remove(0);
     nodes.up(2).await;
     let moved = nodes.running[2].as_ref().unwrap();
     until("the new address", || async {

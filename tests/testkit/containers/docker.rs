@@ -9,11 +9,11 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use howdah::clock;
+use crate::clock;
 use serde_json::Value;
 
 /// Runs `docker`. Returns the trimmed standard output, or all output as the error.
-pub(crate) fn try_docker<S: AsRef<str>>(args: &[S]) -> Result<String, String> {
+pub fn try_docker<S: AsRef<str>>(args: &[S]) -> Result<String, String> {
     let output = docker_output(args);
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
     if output.status.success() {
@@ -29,7 +29,7 @@ pub(crate) fn try_docker<S: AsRef<str>>(args: &[S]) -> Result<String, String> {
     }
 }
 
-pub(crate) fn docker_output<S: AsRef<str>>(args: &[S]) -> Output {
+pub fn docker_output<S: AsRef<str>>(args: &[S]) -> Output {
     Command::new("docker")
         .args(args.iter().map(AsRef::as_ref))
         .stdin(Stdio::null())
@@ -37,11 +37,11 @@ pub(crate) fn docker_output<S: AsRef<str>>(args: &[S]) -> Output {
         .unwrap()
 }
 
-pub(crate) fn docker<S: AsRef<str>>(args: &[S]) -> String {
+pub fn docker<S: AsRef<str>>(args: &[S]) -> String {
     try_docker(args).unwrap_or_else(|error| panic!("{error}"))
 }
 
-pub(crate) fn setting(name: &str) -> Option<String> {
+pub fn setting(name: &str) -> Option<String> {
     std::env::var_os(name)?
         .into_string()
         .ok()
@@ -49,28 +49,28 @@ pub(crate) fn setting(name: &str) -> Option<String> {
 }
 
 /// The image under test.
-pub(crate) fn image() -> String {
+pub fn image() -> String {
     setting("HOWDAH_IMAGE").unwrap_or_else(|| "howdah:pg17".to_owned())
 }
 
 /// The image for one major version of PostgreSQL, in the same repository as [`image`].
-pub(crate) fn image_of_major(major: u32) -> String {
+pub fn image_of_major(major: u32) -> String {
     let image = image();
     let repository = image.rsplit_once(":pg").map_or("howdah", |(name, _)| name);
     format!("{repository}:pg{major}")
 }
 
 /// The image for this major version that also has the binaries of older ones.
-pub(crate) fn image_with_older(major: u32) -> String {
+pub fn image_with_older(major: u32) -> String {
     format!("{}-upgrade", image_of_major(major))
 }
 
-pub(crate) fn etcd_image() -> String {
+pub fn etcd_image() -> String {
     setting("ETCD_IMAGE").unwrap_or_else(|| "howdah-etcd".to_owned())
 }
 
 /// The server image of a store other than etcd, or of HAProxy.
-pub(crate) fn store_image(store: &str) -> String {
+pub fn store_image(store: &str) -> String {
     setting(&format!("{}_IMAGE", store.to_uppercase())).unwrap_or_else(|| format!("howdah-{store}"))
 }
 
@@ -81,19 +81,19 @@ fn label() -> String {
 }
 
 /// Runs a container until it exits, and removes it. `args` follow `docker run`.
-pub(crate) fn run_once(args: &[&str]) -> Output {
+pub fn run_once(args: &[&str]) -> Output {
     let label = label();
     docker_output(&[&["run", "--rm", "--label", &label], args].concat())
 }
 
 /// Like `run_once`, but returns the trimmed standard output, or all output as the error.
-pub(crate) fn try_run_once(args: &[&str]) -> Result<String, String> {
+pub fn try_run_once(args: &[&str]) -> Result<String, String> {
     let label = label();
     try_docker(&[&["run", "--rm", "--label", &label], args].concat())
 }
 
 /// One test's Docker network, with its containers and volumes. Dropping it removes them all.
-pub(crate) struct Lab {
+pub struct Lab {
     id: String,
     label: String,
     containers: Mutex<Vec<String>>,
@@ -101,16 +101,16 @@ pub(crate) struct Lab {
 
 impl Lab {
     /// The label on everything in this lab, as `name=value`.
-    pub(crate) fn label(&self) -> &str {
+    pub fn label(&self) -> &str {
         &self.label
     }
 
-    pub(crate) fn new(story: &str) -> Lab {
+    pub fn new(story: &str) -> Lab {
         static COUNT: AtomicUsize = AtomicUsize::new(0);
         let label = label();
-        let run = label.split_once('=').map_or("", |(_, run)| run);
         let id = format!(
-            "howdah-{run}-{}-{story}",
+            "howdah-{}-{}-{story}",
+ std::process::id(),
             COUNT.fetch_add(1, Ordering::Relaxed)
         );
         docker(&["network", "create", "--label", &label, &id]);
@@ -121,17 +121,17 @@ impl Lab {
         }
     }
 
-    pub(crate) fn network(&self) -> &str {
+    pub fn network(&self) -> &str {
         &self.id
     }
 
     /// Registers a container that was started elsewhere, so that it is removed with the lab.
-    pub(crate) fn adopt(&self, container: &Container) {
+    pub fn adopt(&self, container: &Container) {
         self.containers.lock().unwrap().push(container.full.clone());
     }
 
     /// The host's address in the lab's network.
-    pub(crate) fn gateway(&self) -> IpAddr {
+    pub fn gateway(&self) -> IpAddr {
         let format = "{{range .IPAM.Config}}{{.Gateway}}{{end}}";
         docker(&["network", "inspect", "-f", format, &self.id])
             .parse()
@@ -139,12 +139,12 @@ impl Lab {
     }
 
     /// Creates an empty volume.
-    pub(crate) fn volume(&self, name: &str) -> String {
+    pub fn volume(&self, name: &str) -> String {
         self.volume_with(name, &[])
     }
 
     /// Creates a tmpfs volume of this size. Its contents are lost once no container uses it.
-    pub(crate) fn small_volume(&self, name: &str, megabytes: u32) -> String {
+    pub fn small_volume(&self, name: &str, megabytes: u32) -> String {
         let size = format!("o=size={megabytes}m,mode=1777");
         let options = [
             "--opt",
@@ -166,7 +166,7 @@ impl Lab {
     }
 
     /// Starts a container with the host name `name`. `options` go before the image, and `command` after it.
-    pub(crate) fn run(
+    pub fn run(
         &self,
         name: &str,
         image: &str,
@@ -185,7 +185,7 @@ impl Lab {
     }
 
     /// Starts a container in the network namespace of `other`.
-    pub(crate) fn run_beside(
+    pub fn run_beside(
         &self,
         other: &Container,
         name: &str,
@@ -269,25 +269,25 @@ fn ask_engine(container: &str) -> std::io::Result<Value> {
 }
 
 #[derive(Clone)]
-pub(crate) struct Container {
+pub struct Container {
     /// Its host name in the lab's network.
-    pub(crate) name: String,
+    pub name: String,
     /// Its Docker container name.
-    pub(crate) full: String,
+    pub full: String,
 }
 
 impl Container {
-    pub(crate) fn exec(&self, command: &[&str]) -> Result<String, String> {
+    pub fn exec(&self, command: &[&str]) -> Result<String, String> {
         let mut args = vec!["exec", &self.full];
         args.extend(command);
         try_docker(&args)
     }
 
-    pub(crate) fn shell(&self, script: &str) -> Result<String, String> {
+    pub fn shell(&self, script: &str) -> Result<String, String> {
         self.exec(&["sh", "-c", script])
     }
 
-    pub(crate) fn logs(&self) -> String {
+    pub fn logs(&self) -> String {
         let output = docker_output(&["logs", &self.full]);
         format!(
             "{}{}",
@@ -297,7 +297,7 @@ impl Container {
     }
 
     /// The output of `docker inspect`, or `null` if the container does not exist.
-    pub(crate) fn inspect(&self) -> Value {
+    pub fn inspect(&self) -> Value {
         ask_engine(&self.full).unwrap_or_else(|_| {
             let text = try_docker(&["inspect", "-f", "{{json .}}", &self.full]).unwrap_or_default();
             serde_json::from_str(&text).unwrap_or_default()
@@ -305,7 +305,7 @@ impl Container {
     }
 
     /// Its address in the lab's network, which the host can reach too. A restart may change it.
-    pub(crate) fn ip(&self) -> Option<IpAddr> {
+    pub fn ip(&self) -> Option<IpAddr> {
         let known = self.inspect();
         let networks = known["NetworkSettings"]["Networks"].as_object()?;
         let mut addresses = networks
@@ -314,12 +314,12 @@ impl Container {
         addresses.find_map(|address| address.parse().ok())
     }
 
-    pub(crate) fn is_running(&self) -> bool {
+    pub fn is_running(&self) -> bool {
         self.inspect()["State"]["Running"] == true
     }
 
     /// Its exit status, or `None` if it has not exited.
-    pub(crate) fn exit_status(&self) -> Option<i32> {
+    pub fn exit_status(&self) -> Option<i32> {
         let state = &self.inspect()["State"];
         let status = state["ExitCode"]
             .as_i64()
@@ -327,36 +327,36 @@ impl Container {
         i32::try_from(status).ok()
     }
 
-    pub(crate) fn kill(&self) {
+    pub fn kill(&self) {
         docker(&["kill", &self.full]);
     }
 
-    pub(crate) fn stop(&self) {
+    pub fn stop(&self) {
         docker(&["stop", "-t", "60", &self.full]);
     }
 
-    pub(crate) fn start(&self) {
+    pub fn start(&self) {
         docker(&["start", &self.full]);
     }
 
-    pub(crate) fn restart(&self) {
+    pub fn restart(&self) {
         docker(&["restart", "-t", "60", &self.full]);
     }
 
     /// Freezes all its processes.
-    pub(crate) fn pause(&self) {
+    pub fn pause(&self) {
         docker(&["pause", &self.full]);
     }
 
-    pub(crate) fn unpause(&self) {
+    pub fn unpause(&self) {
         docker(&["unpause", &self.full]);
     }
 
-    pub(crate) fn disconnect(&self, lab: &Lab) {
+    pub fn disconnect(&self, lab: &Lab) {
         docker(&["network", "disconnect", lab.network(), &self.full]);
     }
 
-    pub(crate) fn connect(&self, lab: &Lab) {
+    pub fn connect(&self, lab: &Lab) {
         docker(&[
             "network",
             "connect",
@@ -368,7 +368,7 @@ impl Container {
     }
 
     /// Runs a script with the host's programs in this container's network namespace.
-    pub(crate) fn in_its_network(&self, script: &str) -> Result<(), String> {
+    pub fn in_its_network(&self, script: &str) -> Result<(), String> {
         let network = format!("container:{}", self.full);
         let script = format!("PATH=/usr/sbin:/sbin:/usr/bin:/bin; {script}");
         let image = image();
@@ -393,18 +393,18 @@ impl Container {
     }
 
     /// Drops all packets silently, like an unplugged cable. Established connections stay open at both ends.
-    pub(crate) fn drop_packets(&self) {
+    pub fn drop_packets(&self) {
         let rules = "iptables -I INPUT ! -i lo -j DROP && iptables -I OUTPUT ! -o lo -j DROP";
         self.in_its_network(rules).unwrap();
     }
 
-    pub(crate) fn clear_firewall(&self) {
+    pub fn clear_firewall(&self) {
         self.in_its_network("iptables -F INPUT && iptables -F OUTPUT")
             .unwrap();
     }
 
     /// Sends a signal to the postmaster itself.
-    pub(crate) fn signal_postmaster(&self, signal: &str) {
+    pub fn signal_postmaster(&self, signal: &str) {
         self.shell(&format!(
             "kill -{signal} $(head -n 1 \"$PGDATA/postmaster.pid\")"
         ))
@@ -414,7 +414,7 @@ impl Container {
     /// Sends a signal to the agent, which is the process named `howdah` that init started. Processes started by `docker exec` are skipped, because
     /// they have no parent in the container. The search goes by name, because init need not be PID 1 and only a process's own user can read which
     /// executable it runs.
-    pub(crate) fn signal_agent(&self, signal: &str) {
+    pub fn signal_agent(&self, signal: &str) {
         let script = format!(
             "for process in /proc/[0-9]*; do \
              [ \"$(cat $process/comm)\" = howdah ] && [ \"$(cut -d' ' -f4 $process/stat)\" != 0 ] && kill -{signal} ${{process#/proc/}} && exit; \
@@ -424,7 +424,7 @@ impl Container {
     }
 
     /// The host's process ids of the container's processes, except PostgreSQL's. They include init and the agent.
-    pub(crate) fn own_processes(&self) -> Vec<i32> {
+    pub fn own_processes(&self) -> Vec<i32> {
         let group = docker(&["top", &self.full, "-eo", "pid,comm"]);
         let lines = group.lines().skip(1);
         let processes = lines.filter_map(|line| line.trim().split_once(char::is_whitespace));
@@ -433,7 +433,7 @@ impl Container {
     }
 
     /// Sends a signal to all processes but PostgreSQL's. It is sent from the host's PID namespace, because PID 1 would ignore one from inside.
-    pub(crate) fn signal_own_processes(&self, signal: &str) {
+    pub fn signal_own_processes(&self, signal: &str) {
         let pids: Vec<String> = self.own_processes().iter().map(i32::to_string).collect();
         let script = format!("kill -{signal} {}", pids.join(" "));
         let image = image();
@@ -442,7 +442,7 @@ impl Container {
         try_run_once(&[&options[..], &command].concat()).unwrap();
     }
 
-    pub(crate) fn environment(&self) -> HashMap<String, String> {
+    pub fn environment(&self) -> HashMap<String, String> {
         self.exec(&["env"])
             .unwrap()
             .lines()
@@ -453,7 +453,7 @@ impl Container {
 }
 
 /// Polls until `probe` returns a value. Panics after `limit`.
-pub(crate) fn wait_for<T>(what: &str, limit: Duration, mut probe: impl FnMut() -> Option<T>) -> T {
+pub fn wait_for<T>(what: &str, limit: Duration, mut probe: impl FnMut() -> Option<T>) -> T {
     let end = clock::now() + limit;
     loop {
         let asked = clock::now();
@@ -472,6 +472,6 @@ pub(crate) fn wait_for<T>(what: &str, limit: Duration, mut probe: impl FnMut() -
     }
 }
 
-pub(crate) fn wait_until(what: &str, limit: Duration, mut probe: impl FnMut() -> bool) {
+pub fn wait_until(what: &str, limit: Duration, mut probe: impl FnMut() -> bool) {
     wait_for(what, limit, || probe().then_some(()));
 }

@@ -1,26 +1,24 @@
 //! Starts clusters in containers and queries them, as an operator would.
 
-#[path = "kubernetes.rs"]
-mod kubernetes;
 
 use std::net::IpAddr;
 use std::time::Duration;
 
 use serde_json::Value;
 
-use self::kubernetes::Kubernetes;
-use crate::client;
-use crate::docker::{
+use super::kubernetes::Kubernetes;
+use super::client;
+use super::docker::{
     Container, Lab, etcd_image, image, run_once, store_image, wait_for, wait_until,
 };
 
 /// The default timeout of a wait. It allows for initdb and a clone on a busy machine.
-pub(crate) const TIMEOUT: Duration = Duration::from_secs(90);
+pub const TIMEOUT: Duration = Duration::from_secs(90);
 const SUPERUSER: &str = "super-secret";
 
 /// The store that a cluster uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Store {
+pub enum Store {
     Raft,
     /// Three etcd servers.
     Etcd,
@@ -35,17 +33,17 @@ pub(crate) enum Store {
 
 /// One member.
 #[derive(Clone)]
-pub(crate) struct Node {
-    pub(crate) container: Container,
-    pub(crate) password: String,
+pub struct Node {
+    pub container: Container,
+    pub password: String,
 }
 
 impl Node {
-    pub(crate) fn name(&self) -> &str {
+    pub fn name(&self) -> &str {
         &self.container.name
     }
 
-    pub(crate) fn ip(&self) -> IpAddr {
+    pub fn ip(&self) -> IpAddr {
         wait_for(
             "the container has an address",
             Duration::from_secs(10),
@@ -54,55 +52,55 @@ impl Node {
     }
 
     /// The status and body of a GET, or `None` if the member does not answer.
-    pub(crate) fn get(&self, path: &str) -> Option<(u16, String)> {
+    pub fn get(&self, path: &str) -> Option<(u16, String)> {
         client::http(self.container.ip()?, "GET", path, "")
     }
 
-    pub(crate) fn answers(&self, path: &str, status: u16) -> bool {
+    pub fn answers(&self, path: &str, status: u16) -> bool {
         self.get(path).is_some_and(|(found, _)| found == status)
     }
 
-    pub(crate) fn post(&self, path: &str, body: &str) -> (u16, String) {
+    pub fn post(&self, path: &str, body: &str) -> (u16, String) {
         client::http(self.ip(), "POST", path, body).unwrap()
     }
 
-    pub(crate) fn patch(&self, path: &str, body: &str) -> (u16, String) {
+    pub fn patch(&self, path: &str, body: &str) -> (u16, String) {
         client::http(self.ip(), "PATCH", path, body).unwrap()
     }
 
-    pub(crate) fn status(&self) -> Option<Value> {
+    pub fn status(&self) -> Option<Value> {
         serde_json::from_str(&self.get("/patroni")?.1).ok()
     }
 
-    pub(crate) fn sql(&self, sql: &str) -> Result<String, String> {
+    pub fn sql(&self, sql: &str) -> Result<String, String> {
         client::query((self.ip(), 5432).into(), &self.password, sql)
     }
 
-    pub(crate) fn is_primary(&self) -> bool {
+    pub fn is_primary(&self) -> bool {
         self.answers("/primary", 200)
     }
 
     /// Whether the member itself answers that it is not the primary. A timeout does not count.
-    pub(crate) fn denies_being_primary(&self) -> bool {
+    pub fn denies_being_primary(&self) -> bool {
         self.answers("/primary", 503)
     }
 
     /// Waits until this member is the leader and its server accepts writes. `/primary` alone already answers 200 during the promotion.
-    pub(crate) fn await_primary(&self) {
+    pub fn await_primary(&self) {
         wait_until(&format!("{} is primary", self.name()), TIMEOUT, || {
             self.is_primary() && self.status().is_some_and(|told| told["role"] == "primary")
         });
     }
 
     /// Whether this member is a standby that streams WAL.
-    pub(crate) fn is_streaming(&self) -> bool {
+    pub fn is_streaming(&self) -> bool {
         self.answers("/replica", 200)
             && self
                 .status()
                 .is_some_and(|status| status["replication_state"] == "streaming")
     }
 
-    pub(crate) fn await_streaming(&self) {
+    pub fn await_streaming(&self) {
         wait_until(
             &format!("{} is a streaming standby", self.name()),
             TIMEOUT,
@@ -112,24 +110,24 @@ impl Node {
 }
 
 /// Members that share one store. `lab` is the last field, so that it is dropped last.
-pub(crate) struct Cluster {
-    pub(crate) nodes: Vec<Node>,
-    pub(crate) store: Store,
+pub struct Cluster {
+    pub nodes: Vec<Node>,
+    pub store: Store,
     /// The store's servers. It is empty for the embedded store and for Kubernetes.
-    pub(crate) servers: Vec<Container>,
+    pub servers: Vec<Container>,
     kubernetes: Option<Kubernetes>,
-    pub(crate) lab: Lab,
+    pub lab: Lab,
 }
 
 impl Cluster {
     /// Starts `count` members and waits until one leads and the others stream. `extra` holds additional environment variables (`NAME=value`).
-    pub(crate) fn start(story: &str, store: Store, count: usize, extra: &[&str]) -> Cluster {
+    pub fn start(story: &str, store: Store, count: usize, extra: &[&str]) -> Cluster {
         let cluster = Cluster::start_without_waiting(story, store, count, extra);
         cluster.await_healthy();
         cluster
     }
 
-    pub(crate) fn start_without_waiting(
+    pub fn start_without_waiting(
         story: &str,
         store: Store,
         count: usize,
@@ -159,14 +157,14 @@ impl Cluster {
     }
 
     /// Starts member `number` of `count`.
-    pub(crate) fn start_member(&self, number: usize, count: usize, extra: &[&str]) -> Node {
+    pub fn start_member(&self, number: usize, count: usize, extra: &[&str]) -> Node {
         let mut settings = self.settings(number, count);
         settings.extend(extra.iter().map(|line| (*line).to_owned()));
         self.run_member(number, &settings, &[])
     }
 
     /// Like `start_member`, but from another image and with the additional Docker options in `more`.
-    pub(crate) fn start_member_of(
+    pub fn start_member_of(
         &self,
         image: &str,
         number: usize,
@@ -180,7 +178,7 @@ impl Cluster {
     }
 
     /// The environment of member `number` of `count`.
-    pub(crate) fn settings(&self, number: usize, count: usize) -> Vec<String> {
+    pub fn settings(&self, number: usize, count: usize) -> Vec<String> {
         let name = format!("node{number}");
         let mut settings = vec![
             "PATRONI_SCOPE=demo".to_owned(),
@@ -235,7 +233,7 @@ impl Cluster {
     }
 
     /// Starts a member with this environment. `more` holds additional Docker options.
-    pub(crate) fn run_member(&self, number: usize, settings: &[String], more: &[&str]) -> Node {
+    pub fn run_member(&self, number: usize, settings: &[String], more: &[&str]) -> Node {
         self.run_member_of(&image(), number, settings, more)
     }
 
@@ -263,22 +261,22 @@ impl Cluster {
         }
     }
 
-    pub(crate) fn await_healthy(&self) {
+    pub fn await_healthy(&self) {
         await_healthy(&self.nodes);
     }
 
     /// The metrics of the Kubernetes API server, or an empty string for another store.
-    pub(crate) fn api_server_metrics(&self) -> String {
+    pub fn api_server_metrics(&self) -> String {
         let server = self.kubernetes.as_ref();
         server.map(Kubernetes::metrics).unwrap_or_default()
     }
 
     /// Waits until a member answers as primary, and returns it.
-    pub(crate) fn primary(&self) -> &Node {
+    pub fn primary(&self) -> &Node {
         primary(&self.nodes)
     }
 
-    pub(crate) fn others(&self, than: &Node) -> Vec<&Node> {
+    pub fn others(&self, than: &Node) -> Vec<&Node> {
         self.nodes
             .iter()
             .filter(|node| node.name() != than.name())
@@ -286,8 +284,7 @@ impl Cluster {
     }
 
     /// Restarts all agents. Each early failover makes the members more patient with the next leader, and a restart resets that.
-    #[allow(dead_code, reason = "only the benchmark repeats a failover that often")]
-    pub(crate) fn renew_agents(&self) {
+    pub fn renew_agents(&self) {
         let leader = self.primary();
         std::thread::scope(|scope| {
             for standby in self.others(leader) {
@@ -299,12 +296,12 @@ impl Cluster {
         await_quorum(&self.nodes);
     }
 
-    pub(crate) fn all(&self) -> Vec<&Node> {
+    pub fn all(&self) -> Vec<&Node> {
         self.nodes.iter().collect()
     }
 
     /// Waits until a member other than `old` is the primary.
-    pub(crate) fn await_new_primary(&self, old: &Node) -> &Node {
+    pub fn await_new_primary(&self, old: &Node) -> &Node {
         wait_for("another member is primary", TIMEOUT, || {
             self.others(old).into_iter().find(|node| node.is_primary())
         })
@@ -312,7 +309,7 @@ impl Cluster {
 }
 
 /// Waits until one of these members leads and the others stream from it.
-pub(crate) fn await_healthy(nodes: &[Node]) {
+pub fn await_healthy(nodes: &[Node]) {
     wait_until(
         "one member leads and the others stream",
         TIMEOUT * 2,
@@ -325,14 +322,14 @@ pub(crate) fn await_healthy(nodes: &[Node]) {
 }
 
 /// Waits until one of these members answers as primary, and returns it.
-pub(crate) fn primary(nodes: &[Node]) -> &Node {
+pub fn primary(nodes: &[Node]) -> &Node {
     wait_for("somebody is primary", TIMEOUT, || {
         nodes.iter().find(|node| node.is_primary())
     })
 }
 
 /// Waits until two standbys are voters. Until the primary has published them, no standby may take over and commits are not guaranteed.
-pub(crate) fn await_quorum(nodes: &[Node]) {
+pub fn await_quorum(nodes: &[Node]) {
     wait_until("both standbys are voters", TIMEOUT, || {
         let answer = primary(nodes).get("/cluster");
         answer.is_some_and(|(_, body)| body.matches("\"quorum_standby\"").count() == 2)
@@ -340,7 +337,7 @@ pub(crate) fn await_quorum(nodes: &[Node]) {
 }
 
 /// Waits until both standbys would learn at once that the leader's container has ended.
-pub(crate) fn await_lifelines(nodes: &[Node]) {
+pub fn await_lifelines(nodes: &[Node]) {
     wait_until(
         "both standbys watch the leader's container",
         TIMEOUT,
@@ -353,7 +350,7 @@ pub(crate) fn await_lifelines(nodes: &[Node]) {
 }
 
 /// Waits until the leader has listed both standbys for the members' lease.
-pub(crate) fn await_members_lease(nodes: &[Node]) {
+pub fn await_members_lease(nodes: &[Node]) {
     wait_until("both standbys are listed in tenure", TIMEOUT * 2, || {
         let is_listed = |node: &&Node| {
             node.status()
@@ -424,13 +421,13 @@ fn start_zookeeper(lab: &Lab) -> Vec<Container> {
 }
 
 /// Waits for a container that is expected to fail. Returns its exit status and its log.
-pub(crate) fn fails(container: &Container, limit: Duration) -> (i32, String) {
+pub fn fails(container: &Container, limit: Duration) -> (i32, String) {
     let status = wait_for("the container gives up", limit, || container.exit_status());
     (status, container.logs())
 }
 
 /// Runs a container until it exits, and returns its exit status and output. `arguments` follow `docker run`.
-pub(crate) fn one_off(arguments: &[&str]) -> (i32, String) {
+pub fn one_off(arguments: &[&str]) -> (i32, String) {
     let output = run_once(arguments);
     let text = format!(
         "{}{}",

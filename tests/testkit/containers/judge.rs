@@ -4,31 +4,31 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use howdah::types::Moment;
+use howdah_core::types::Moment;
 
 /// One acknowledged row.
 #[derive(Debug, Clone)]
-pub(crate) struct Ack {
-    pub(crate) id: u64,
+pub struct Ack {
+    pub id: u64,
     /// The host name that the server itself reported.
-    pub(crate) node: Arc<str>,
-    pub(crate) timeline: u32,
-    pub(crate) sent: Moment,
+    pub node: Arc<str>,
+    pub timeline: u32,
+    pub sent: Moment,
     /// The time at which the server had inserted the row but not yet committed it. All containers share one clock.
-    pub(crate) executed: Moment,
-    pub(crate) acknowledged: Moment,
+    pub executed: Moment,
+    pub acknowledged: Moment,
 }
 
 /// The rows that a server has, as sorted ranges of ids.
 #[derive(Debug, Default)]
-pub(crate) struct Rows(Vec<(u64, u64)>);
+pub struct Rows(Vec<(u64, u64)>);
 
 impl Rows {
     /// The query that returns a server's ranges.
-    pub(crate) const QUERY: &'static str = "select min(id) || ' ' || max(id) from \
+    pub const QUERY: &'static str = "select min(id) || ' ' || max(id) from \
         (select id, id - row_number() over (order by id) as gap from chaos) as s group by gap order by min(id)";
 
-    pub(crate) fn read(answer: &str) -> Rows {
+    pub fn read(answer: &str) -> Rows {
         let range = |line: &str| {
             let (low, high) = line.split_once(' ')?;
             Some((low.parse().ok()?, high.parse().ok()?))
@@ -36,13 +36,13 @@ impl Rows {
         Rows(answer.lines().map(|line| range(line).unwrap()).collect())
     }
 
-    pub(crate) fn has(&self, id: u64) -> bool {
+    pub fn has(&self, id: u64) -> bool {
         let after = self.0.partition_point(|(low, _)| *low <= id);
         after > 0 && self.0[after - 1].1 >= id
     }
 
     /// The ids that `other` does not have.
-    pub(crate) fn beyond(&self, other: &Rows) -> Vec<u64> {
+    pub fn beyond(&self, other: &Rows) -> Vec<u64> {
         self.0
             .iter()
             .flat_map(|(low, high)| *low..=*high)
@@ -52,20 +52,20 @@ impl Rows {
 }
 
 /// Acknowledged rows that a server does not have.
-pub(crate) fn missing<'a>(acks: impl Iterator<Item = &'a Ack>, rows: &Rows) -> Vec<&'a Ack> {
+pub fn missing<'a>(acks: impl Iterator<Item = &'a Ack>, rows: &Rows) -> Vec<&'a Ack> {
     acks.filter(|ack| !rows.has(ack.id)).collect()
 }
 
 /// The period in which one node accepted writes on one timeline.
 #[derive(Debug, Clone)]
-pub(crate) struct WritePeriod {
-    pub(crate) node: Arc<str>,
-    pub(crate) timeline: u32,
-    pub(crate) first: Moment,
-    pub(crate) last: Moment,
+pub struct WritePeriod {
+    pub node: Arc<str>,
+    pub timeline: u32,
+    pub first: Moment,
+    pub last: Moment,
 }
 
-pub(crate) fn write_periods<'a>(acks: impl Iterator<Item = &'a Ack>) -> Vec<WritePeriod> {
+pub fn write_periods<'a>(acks: impl Iterator<Item = &'a Ack>) -> Vec<WritePeriod> {
     let mut found: BTreeMap<(Arc<str>, u32), WritePeriod> = BTreeMap::new();
     for ack in acks {
         let period = found
@@ -86,7 +86,7 @@ pub(crate) fn write_periods<'a>(acks: impl Iterator<Item = &'a Ack>) -> Vec<Writ
 
 /// Finds two overlapping periods of different nodes. At both ends of a period the server inserted a row that was later acknowledged, so an overlap
 /// cannot be a measurement error.
-pub(crate) fn overlap(write_periods: &[WritePeriod]) -> Option<(&WritePeriod, &WritePeriod)> {
+pub fn overlap(write_periods: &[WritePeriod]) -> Option<(&WritePeriod, &WritePeriod)> {
     write_periods.iter().enumerate().find_map(|(at, early)| {
         let late = write_periods[at + 1..]
             .iter()
@@ -96,7 +96,7 @@ pub(crate) fn overlap(write_periods: &[WritePeriod]) -> Option<(&WritePeriod, &W
 }
 
 /// The longest gap between acknowledgements, from the last one before `from` until `to`. `acks` must be sorted by that time.
-pub(crate) fn outage(acks: &[Ack], from: Moment, to: Moment) -> Duration {
+pub fn outage(acks: &[Ack], from: Moment, to: Moment) -> Duration {
     let begin = acks
         .partition_point(|ack| ack.acknowledged <= from)
         .saturating_sub(1);

@@ -10,50 +10,34 @@ use tempfile::TempDir;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-use crate::disk::HungDisk;
+use super::disk::HungDisk;
 use crate::port::free_port;
-use crate::server::{Certificates, script};
+use super::server::{Certificates, script};
 
 /// How a cluster of etcd is started.
 #[derive(Default)]
-pub(crate) struct Options {
-    pub(crate) nodes: usize,
-    pub(crate) certificates: Option<Certificates>,
-    pub(crate) flags: Vec<&'static str>,
+pub struct Options {
+    pub nodes: usize,
+    pub certificates: Option<Certificates>,
+    pub flags: Vec<&'static str>,
     /// The etcd binary to run instead of the installed one.
-    pub(crate) program: Option<PathBuf>,
+    pub program: Option<PathBuf>,
 }
 
 /// Debian trixie's etcd 3.5; bookworm has 3.4.
-pub(crate) async fn newer() -> anyhow::Result<PathBuf> {
+pub async fn newer() -> anyhow::Result<PathBuf> {
     let folder = script("fetch.sh", &["trixie", "etcd-server"]).await?;
     Ok(folder.join("usr/bin/etcd"))
 }
 
 /// The newest available etcd, from Debian sid (3.5.30 or later).
-#[cfg(feature = "etcd3")]
-pub(crate) async fn newest() -> anyhow::Result<PathBuf> {
+pub async fn newest() -> anyhow::Result<PathBuf> {
     let folder = script("fetch.sh", &["sid", "etcd-server"]).await?;
     Ok(folder.join("usr/bin/etcd"))
 }
 
-/// The etcd section of a reloaded configuration, with these credentials.
-#[cfg(any(feature = "etcd", feature = "etcd3"))]
-pub(crate) fn reloaded(user: &str, password: &str) -> howdah::config::Etcd {
-    howdah::config::Etcd {
-        endpoints: vec!["http://elsewhere:2379".to_owned()],
-        srv: None,
-        srv_suffix: None,
-        https: false,
-        use_proxies: false,
-        username: Some(user.to_owned()),
-        password: Some(howdah::config::Secret::new(password)),
-        tls: howdah::config::TlsFiles::default(),
-    }
-}
-
 /// A cluster of etcd processes, which are killed when this is dropped.
-pub(crate) struct Etcd {
+pub struct Etcd {
     nodes: Vec<Node>,
     options: Options,
     directory: TempDir,
@@ -96,7 +80,7 @@ impl Drop for Node {
 }
 
 impl Etcd {
-    pub(crate) async fn start(options: Options) -> anyhow::Result<Self> {
+    pub async fn start(options: Options) -> anyhow::Result<Self> {
         let etcd = Self::prepare(options)?;
         for index in 0..etcd.nodes.len() {
             etcd.run(index)?;
@@ -106,7 +90,7 @@ impl Etcd {
     }
 
     /// Prepares the cluster without starting it.
-    pub(crate) fn prepare(options: Options) -> anyhow::Result<Self> {
+    pub fn prepare(options: Options) -> anyhow::Result<Self> {
         let nodes = (0..options.nodes.max(1)).map(|_| Node::new()).collect();
         Ok(Etcd {
             nodes,
@@ -115,7 +99,7 @@ impl Etcd {
         })
     }
 
-    pub(crate) fn run(&self, index: usize) -> anyhow::Result<()> {
+    pub fn run(&self, index: usize) -> anyhow::Result<()> {
         let node = &self.nodes[index];
         let scheme = if self.options.certificates.is_some() {
             "https"
@@ -173,7 +157,7 @@ impl Etcd {
     }
 
     /// Kills a node with SIGKILL.
-    pub(crate) fn kill(&self, index: usize) {
+    pub fn kill(&self, index: usize) {
         if let Some(mut process) = self.nodes[index].process.borrow_mut().take() {
             process.kill().unwrap();
             process.wait().unwrap();
@@ -181,36 +165,36 @@ impl Etcd {
     }
 
     /// The process ID of a running node.
-    pub(crate) fn id(&self, index: usize) -> anyhow::Result<u32> {
+    pub fn id(&self, index: usize) -> anyhow::Result<u32> {
         let process = self.nodes[index].process.borrow();
         Ok(process.as_ref().context("it does not run")?.id())
     }
 
     /// Makes a node's disk hang.
-    pub(crate) async fn hang(&self, index: usize) -> anyhow::Result<()> {
+    pub async fn hang(&self, index: usize) -> anyhow::Result<()> {
         let hung = HungDisk::of(self.id(index)?).await?;
         *self.nodes[index].hung.borrow_mut() = Some(hung);
         Ok(())
     }
 
     /// Unblocks a node's disk and waits until the node has caught up.
-    pub(crate) async fn mend(&self, index: usize) -> anyhow::Result<()> {
+    pub async fn mend(&self, index: usize) -> anyhow::Result<()> {
         drop(self.nodes[index].hung.take());
         self.ready().await
     }
 
     /// Removes a stopped node's data.
-    pub(crate) fn wipe(&self, index: usize) {
+    pub fn wipe(&self, index: usize) {
         std::fs::remove_dir_all(self.data(index)).unwrap();
     }
 
     /// The folder of a node's data.
-    pub(crate) fn data(&self, index: usize) -> PathBuf {
+    pub fn data(&self, index: usize) -> PathBuf {
         self.directory.path().join(format!("n{index}"))
     }
 
     /// Waits until every running node serves a linearizable read.
-    pub(crate) async fn ready(&self) -> anyhow::Result<()> {
+    pub async fn ready(&self) -> anyhow::Result<()> {
         for (index, node) in self.nodes.iter().enumerate() {
             if node.process.borrow().is_none() {
                 continue;
@@ -248,30 +232,28 @@ impl Etcd {
     }
 
     /// The binary that the nodes run, or `None` for the installed etcd.
-    #[cfg(feature = "etcd3")]
-    pub(crate) fn program(&self) -> Option<PathBuf> {
+    pub fn program(&self) -> Option<PathBuf> {
         self.options.program.clone()
     }
 
     /// `host:port` of a node for its clients.
-    pub(crate) fn address(&self, index: usize) -> String {
+    pub fn address(&self, index: usize) -> String {
         format!("127.0.0.1:{}", self.nodes[index].port)
     }
 
     /// `host:port` of a node without TLS.
-    pub(crate) fn admin_address(&self, index: usize) -> String {
+    pub fn admin_address(&self, index: usize) -> String {
         format!("127.0.0.1:{}", self.nodes[index].admin_port)
     }
 
-    pub(crate) fn addresses(&self) -> Vec<String> {
+    pub fn addresses(&self) -> Vec<String> {
         (0..self.nodes.len())
             .map(|index| self.address(index))
             .collect()
     }
 
     /// Adds a non-voting node and waits until the cluster knows its client URL.
-    #[cfg(feature = "etcd3")]
-    pub(crate) async fn add_learner(&mut self) -> anyhow::Result<()> {
+    pub async fn add_learner(&mut self) -> anyhow::Result<()> {
         let mut node = Node::new();
         node.joins = true;
         let mut members = self.admin_of(0).await?.cluster_client();
@@ -294,8 +276,7 @@ impl Etcd {
     }
 
     /// How often a gRPC method has been called on the first node, by any client.
-    #[cfg(feature = "etcd3")]
-    pub(crate) async fn calls(&self, method: &str) -> anyhow::Result<u32> {
+    pub async fn calls(&self, method: &str) -> anyhow::Result<u32> {
         let mut stream = TcpStream::connect(self.admin_address(0)).await?;
         stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").await?;
         let mut answer = String::new();
@@ -311,14 +292,12 @@ impl Etcd {
     }
 
     /// An etcd client that bypasses the code under test.
-    #[cfg(feature = "etcd3")]
-    pub(crate) async fn admin_of(&self, index: usize) -> anyhow::Result<etcd_client::Client> {
+    pub async fn admin_of(&self, index: usize) -> anyhow::Result<etcd_client::Client> {
         let url = format!("http://127.0.0.1:{}", self.nodes[index].admin_port);
         Ok(etcd_client::Client::connect([url], None).await?)
     }
 
-    #[cfg(feature = "etcd3")]
-    pub(crate) async fn admin_as(
+    pub async fn admin_as(
         &self,
         user: &str,
         password: &str,
@@ -330,12 +309,11 @@ impl Etcd {
         Ok(etcd_client::Client::connect([url], Some(options)).await?)
     }
 
-    pub(crate) fn certificate(&self, name: &str) -> Option<PathBuf> {
+    pub fn certificate(&self, name: &str) -> Option<PathBuf> {
         Some(self.options.certificates.as_ref()?.path(name))
     }
 
-    #[allow(dead_code, reason = "for looking at a failing case")]
-    pub(crate) fn directory(&self) -> &Path {
+    pub fn directory(&self) -> &Path {
         self.directory.path()
     }
 }

@@ -5,7 +5,7 @@ use std::process::{Child, Command};
 
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
-use crate::cluster::{TIMEOUT, wait_until};
+use super::cluster::{TIMEOUT, wait_until};
 
 /// A process that keeps a network namespace alive. It is killed on drop.
 struct Holder(Child);
@@ -18,7 +18,7 @@ impl Drop for Holder {
 }
 
 /// Moves this thread, and everything that it starts afterwards, into a new network namespace with only a loopback device.
-pub(crate) fn leave_the_network() {
+pub fn leave_the_network() {
     let holder = Command::new("unshare")
         .args(["--net", "sleep", "infinity"])
         .spawn();
@@ -34,7 +34,7 @@ pub(crate) fn leave_the_network() {
 }
 
 /// Runs `ip` with these space-separated arguments, and returns its output.
-pub(crate) fn ip(arguments: &str) -> String {
+pub fn ip(arguments: &str) -> String {
     let output = Command::new("ip")
         .args(arguments.split(' '))
         .output()
@@ -44,13 +44,13 @@ pub(crate) fn ip(arguments: &str) -> String {
 }
 
 /// A simulated host in the namespace of `leave_the_network`. It can vanish without closing its connections.
-pub(crate) struct Host;
+pub struct Host;
 
 impl Host {
-    pub(crate) const ADDRESS: &str = "10.77.1.9";
+    pub const ADDRESS: &str = "10.77.1.9";
 
     /// Makes `ADDRESS` a local address, so that this process can listen on it and be reached there.
-    pub(crate) fn appear() -> Host {
+    pub fn appear() -> Host {
         let address = Host::ADDRESS;
         ip("link add near type veth peer name far");
         ip("address add 10.77.1.1/24 dev near");
@@ -67,7 +67,7 @@ impl Host {
         Host
     }
 
-    pub(crate) fn vanish(self) {
+    pub fn vanish(self) {
         let address = Host::ADDRESS;
         ip(&format!("address delete {address}/32 dev lo"));
         let output = Command::new("ip")

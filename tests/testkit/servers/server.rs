@@ -10,12 +10,12 @@ use rcgen::{
 use tempfile::TempDir;
 
 /// A certificate authority with a server certificate, a client certificate and an expired one. The client's common name is `howdah`.
-pub(crate) struct Certificates {
+pub struct Certificates {
     directory: TempDir,
 }
 
 impl Certificates {
-    pub(crate) fn make() -> anyhow::Result<Self> {
+    pub fn make() -> anyhow::Result<Self> {
         let directory = TempDir::new()?;
         let mut params = CertificateParams::new(Vec::new())?;
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -55,14 +55,14 @@ impl Certificates {
         Ok(Certificates { directory })
     }
 
-    pub(crate) fn path(&self, name: &str) -> PathBuf {
+    pub fn path(&self, name: &str) -> PathBuf {
         self.directory.path().join(name)
     }
 }
 
 /// Runs a script in `tests/dcs` and returns the path that it prints. It is async so that a download does not block the thread that all stores share.
-pub(crate) async fn script(name: &str, arguments: &[&str]) -> anyhow::Result<PathBuf> {
-    let script = Path::new(env!("CARGO_MANIFEST_DIR"))
+pub async fn script(name: &str, arguments: &[&str]) -> anyhow::Result<PathBuf> {
+    let script = crate::repository()
         .join("tests/dcs")
         .join(name);
     let output = tokio::process::Command::new(&script)
@@ -77,19 +77,18 @@ pub(crate) async fn script(name: &str, arguments: &[&str]) -> anyhow::Result<Pat
 }
 
 /// A child process that is killed with SIGKILL when this is dropped.
-pub(crate) struct Process(Child);
+pub struct Process(Child);
 
 impl Process {
-    pub(crate) fn of(command: &mut Command) -> std::io::Result<Self> {
+    pub fn of(command: &mut Command) -> std::io::Result<Self> {
         command.spawn().map(Process)
     }
 
-    pub(crate) fn id(&self) -> u32 {
+    pub fn id(&self) -> u32 {
         self.0.id()
     }
 
-    #[cfg(any(feature = "consul", feature = "kubernetes", feature = "zookeeper"))]
-    pub(crate) fn signal(&self, signal: rustix::process::Signal) -> anyhow::Result<()> {
+    pub fn signal(&self, signal: rustix::process::Signal) -> anyhow::Result<()> {
         let id = rustix::process::Pid::from_child(&self.0);
         Ok(rustix::process::kill_process(id, signal)?)
     }

@@ -1,8 +1,6 @@
 //! A client that inserts rows continuously, and records which server acknowledged each one and when. It tries all members at once, so that a second
 //! primary cannot go unnoticed.
 
-#[path = "overlap.rs"]
-mod overlap;
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -11,12 +9,12 @@ use std::sync::mpsc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use howdah::clock;
-use howdah::types::Moment;
+use crate::clock;
+use howdah_core::types::Moment;
 use tokio_postgres::NoTls;
 
-use crate::cluster::{Cluster, Node, TIMEOUT};
-use overlap::Span;
+use super::cluster::{Cluster, Node, TIMEOUT};
+use crate::overlap::{self, Span};
 
 /// The delay between two rows. It leaves CPU time for the members and the other tests.
 const PAUSE: Duration = Duration::from_millis(8);
@@ -26,16 +24,16 @@ const RETRY_DELAY: Duration = Duration::from_millis(30);
 
 /// One acknowledged row.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Ack {
-    pub(crate) id: i64,
-    pub(crate) at: Moment,
-    pub(crate) port: u16,
+pub struct Ack {
+    pub id: i64,
+    pub at: Moment,
+    pub port: u16,
     sent: Moment,
     session: u64,
 }
 
 /// Writes until it is told to stop.
-pub(crate) struct Writer {
+pub struct Writer {
     stop: Arc<AtomicBool>,
     acks: mpsc::Receiver<Ack>,
     seen: Vec<Ack>,
@@ -44,7 +42,7 @@ pub(crate) struct Writer {
 
 impl Writer {
     /// Creates the table, starts writing, and waits for the first acknowledged row.
-    pub(crate) fn start(cluster: &Cluster) -> Writer {
+    pub fn start(cluster: &Cluster) -> Writer {
         let leader = &cluster.nodes[cluster.await_primary()];
         leader.query("CREATE TABLE written (id bigint PRIMARY KEY)");
         let ports: Vec<u16> = cluster.nodes.iter().map(|node| node.port).collect();
@@ -72,7 +70,7 @@ impl Writer {
 
     /// Waits for the first row that is acknowledged after `since`.
     #[track_caller]
-    pub(crate) fn await_write(&mut self, since: Moment, limit: Duration) -> Ack {
+    pub fn await_write(&mut self, since: Moment, limit: Duration) -> Ack {
         let began = clock::now();
         loop {
             let left = limit.saturating_sub(clock::now().since(began));
@@ -89,7 +87,7 @@ impl Writer {
     }
 
     /// Stops writing, and returns all acknowledged rows in order.
-    pub(crate) fn finish(mut self) -> Vec<Ack> {
+    pub fn finish(mut self) -> Vec<Ack> {
         self.stop.store(true, Ordering::SeqCst);
         self.thread.join().unwrap();
         self.seen.extend(self.acks.try_iter());
@@ -148,7 +146,7 @@ async fn session(
 }
 
 /// The longest time without an acknowledged row.
-pub(crate) fn longest_gap(acks: &[Ack]) -> Duration {
+pub fn longest_gap(acks: &[Ack]) -> Duration {
     acks.windows(2)
         .map(|pair| pair[1].at.since(pair[0].at))
         .max()
@@ -156,7 +154,7 @@ pub(crate) fn longest_gap(acks: &[Ack]) -> Duration {
 }
 
 /// Acknowledged rows that this node does not have.
-pub(crate) fn missing(acks: &[Ack], node: &Node) -> Vec<i64> {
+pub fn missing(acks: &[Ack], node: &Node) -> Vec<i64> {
     let kept: std::collections::BTreeSet<i64> = node
         .query("SELECT id FROM written")
         .lines()
@@ -170,7 +168,7 @@ pub(crate) fn missing(acks: &[Ack], node: &Node) -> Vec<i64> {
 
 /// Asserts that no two servers acknowledged rows during the same time.
 #[track_caller]
-pub(crate) fn assert_one_writer(acks: &[Ack]) {
+pub fn assert_one_writer(acks: &[Ack]) {
     let writes = acks.iter().map(|ack| Span {
         server: ack.port,
         session: ack.session,

@@ -5,8 +5,6 @@
 //! - `--watch-cache=false`, so that compaction takes effect. The cache keeps more history than etcd does.
 //! - `--min-request-timeout`, the minimum duration of a watch (30 minutes by default). A watch ends within twice that time.
 
-#[path = "api_server.rs"]
-mod api_server;
 
 use std::cell::RefCell;
 use std::path::{Path, PathBuf};
@@ -32,46 +30,46 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
-#[allow(unused_imports, reason = "the tier interop knows nothing of strangers")]
-pub(crate) use self::api_server::{ADMIN, STRANGER};
+use super::api_server;
+pub use super::api_server::{ADMIN, STRANGER};
 
-use crate::etcd_server::{self, Etcd};
+use super::etcd_server::{self, Etcd};
 use crate::port::free_port;
-use crate::server::{Certificates, Process, script};
+use super::server::{Certificates, Process, script};
 
 /// The service account of our manifests.
-pub(crate) const ACCOUNT: &str = "demo";
+pub const ACCOUNT: &str = "demo";
 
 /// The kind of object that holds the cluster's state. Each kind has its own overlay in the manifests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub enum Kind {
     ConfigMaps,
     Endpoints,
 }
 
 impl Kind {
     /// The resource name in API paths, which is also the name of the overlay.
-    pub(crate) fn plural(self) -> &'static str {
+    pub fn plural(self) -> &'static str {
         match self {
             Kind::ConfigMaps => "configmaps",
             Kind::Endpoints => "endpoints",
         }
     }
 
-    pub(crate) fn overlay(self) -> PathBuf {
+    pub fn overlay(self) -> PathBuf {
         manifests().join(self.plural())
     }
 }
 
 /// The folder of our manifests.
-pub(crate) fn manifests() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("compose/kubernetes")
+pub fn manifests() -> PathBuf {
+    crate::repository().join("compose/kubernetes")
 }
 
 /// How the servers are started.
-pub(crate) struct Options {
-    pub(crate) servers: usize,
-    pub(crate) flags: Vec<&'static str>,
+pub struct Options {
+    pub servers: usize,
+    pub flags: Vec<&'static str>,
 }
 
 impl Default for Options {
@@ -84,7 +82,7 @@ impl Default for Options {
 }
 
 /// API servers that keep their data across a restart. They are killed when this is dropped.
-pub(crate) struct Kubernetes {
+pub struct Kubernetes {
     servers: Vec<Server>,
     etcd: Etcd,
     certificates: Certificates,
@@ -102,15 +100,15 @@ struct Server {
 
 /// A response of the API server.
 #[derive(Debug)]
-pub(crate) struct Answer {
-    pub(crate) status: u16,
+pub struct Answer {
+    pub status: u16,
     /// The JSON body. A plain text body becomes a JSON string.
-    pub(crate) body: Value,
+    pub body: Value,
 }
 
 impl Answer {
     /// Returns the body, and fails unless the status is 2xx.
-    pub(crate) fn good(self) -> anyhow::Result<Value> {
+    pub fn good(self) -> anyhow::Result<Value> {
         ensure!((200..300).contains(&self.status), "{self:?}");
         Ok(self.body)
     }
@@ -118,7 +116,7 @@ impl Answer {
 
 impl Kubernetes {
     /// The server shared by all cases that do not need their own. It runs as long as any of them holds a reference.
-    pub(crate) async fn shared() -> anyhow::Result<Rc<Self>> {
+    pub async fn shared() -> anyhow::Result<Rc<Self>> {
         thread_local! {
             static SHARED: Rc<tokio::sync::Mutex<Weak<Kubernetes>>> = Rc::default();
         }
@@ -132,7 +130,7 @@ impl Kubernetes {
         Ok(kubernetes)
     }
 
-    pub(crate) async fn start(options: Options) -> anyhow::Result<Self> {
+    pub async fn start(options: Options) -> anyhow::Result<Self> {
         let certificates = Certificates::make()?;
         let directory = TempDir::new()?;
         api_server::prepare(&certificates)?;
@@ -171,7 +169,7 @@ impl Kubernetes {
         Ok(kubernetes)
     }
 
-    pub(crate) fn run(&self, index: usize) -> anyhow::Result<()> {
+    pub fn run(&self, index: usize) -> anyhow::Result<()> {
         let log = std::fs::File::create(self.log(index))?;
         let folder = self.certificates.path("");
         let etcd = format!("http://{}", self.etcd.address(0));
@@ -191,22 +189,22 @@ impl Kubernetes {
     }
 
     /// Kills a server with SIGKILL.
-    pub(crate) fn kill(&self, index: usize) {
+    pub fn kill(&self, index: usize) {
         self.servers[index].process.borrow_mut().take();
     }
 
     /// The process ID of a running server.
-    pub(crate) fn id(&self, index: usize) -> anyhow::Result<u32> {
+    pub fn id(&self, index: usize) -> anyhow::Result<u32> {
         let process = self.servers[index].process.borrow();
         Ok(process.as_ref().context("it does not run")?.id())
     }
 
     /// Freezes a server with SIGSTOP. Its connections stay open but get no answers.
-    pub(crate) fn pause(&self, index: usize) -> anyhow::Result<()> {
+    pub fn pause(&self, index: usize) -> anyhow::Result<()> {
         self.signal(index, rustix::process::Signal::STOP)
     }
 
-    pub(crate) fn resume(&self, index: usize) -> anyhow::Result<()> {
+    pub fn resume(&self, index: usize) -> anyhow::Result<()> {
         self.signal(index, rustix::process::Signal::CONT)
     }
 
@@ -220,7 +218,7 @@ impl Kubernetes {
     }
 
     /// Kills the servers and etcd, calls `meanwhile` with etcd's data directory, and restarts them.
-    pub(crate) async fn interrupt(
+    pub async fn interrupt(
         &self,
         meanwhile: impl AsyncFnOnce(&Path) -> anyhow::Result<()>,
     ) -> anyhow::Result<()> {
@@ -238,7 +236,7 @@ impl Kubernetes {
     }
 
     /// Waits until every running server is ready, its roles and namespaces included.
-    pub(crate) async fn ready(&self) -> anyhow::Result<()> {
+    pub async fn ready(&self) -> anyhow::Result<()> {
         for (index, server) in self.servers.iter().enumerate() {
             let mut tries = 0;
             while server.process.borrow().is_some() && !self.is_ready(index).await {
@@ -262,27 +260,27 @@ impl Kubernetes {
     }
 
     /// `https://host:port` of a server.
-    pub(crate) fn url(&self, index: usize) -> String {
+    pub fn url(&self, index: usize) -> String {
         format!("https://{}", self.address(index))
     }
 
-    pub(crate) fn address(&self, index: usize) -> String {
+    pub fn address(&self, index: usize) -> String {
         format!("127.0.0.1:{}", self.servers[index].port)
     }
 
-    pub(crate) fn addresses(&self) -> Vec<String> {
+    pub fn addresses(&self) -> Vec<String> {
         (0..self.servers.len())
             .map(|index| self.address(index))
             .collect()
     }
 
     /// The path of `ca.pem`, `client.pem` or `client.key`. The client certificate is for the user `howdah`, who has no permissions.
-    pub(crate) fn certificate(&self, name: &str) -> PathBuf {
+    pub fn certificate(&self, name: &str) -> PathBuf {
         self.certificates.path(name)
     }
 
     /// Sends a request to the first server, bypassing the code under test. `PATCH` uses a strategic merge patch.
-    pub(crate) async fn ask(
+    pub async fn ask(
         &self,
         token: &str,
         method: &str,
@@ -292,7 +290,7 @@ impl Kubernetes {
         self.ask_server(0, token, method, path, body).await
     }
 
-    pub(crate) async fn ask_server(
+    pub async fn ask_server(
         &self,
         index: usize,
         token: &str,
@@ -335,7 +333,7 @@ impl Kubernetes {
     }
 
     /// Opens a new connection to a server. It stays open while the sender or a response is in use.
-    pub(crate) async fn connect(&self, index: usize) -> anyhow::Result<SendRequest<Full<Bytes>>> {
+    pub async fn connect(&self, index: usize) -> anyhow::Result<SendRequest<Full<Bytes>>> {
         let stream = TcpStream::connect(self.address(index)).await?;
         let name = ServerName::try_from("127.0.0.1")?;
         let stream = TlsConnector::from(Arc::clone(&self.trust))
@@ -348,7 +346,7 @@ impl Kubernetes {
     }
 
     /// The first server's wall-clock time, from the `Date` header of a response.
-    pub(crate) async fn date(&self) -> anyhow::Result<String> {
+    pub async fn date(&self) -> anyhow::Result<String> {
         let request = Request::get("/").header("host", self.address(0));
         let request = request.body(Full::default())?;
         let answer = self.connect(0).await?.send_request(request).await?;
@@ -357,7 +355,7 @@ impl Kubernetes {
     }
 
     /// Creates a namespace unless it exists.
-    pub(crate) async fn namespace(&self, name: &str) -> anyhow::Result<()> {
+    pub async fn namespace(&self, name: &str) -> anyhow::Result<()> {
         let body = json!({ "metadata": { "name": name } });
         let answer = self
             .ask(ADMIN, "POST", "/api/v1/namespaces", Some(body))
@@ -367,7 +365,7 @@ impl Kubernetes {
     }
 
     /// Creates our manifests' service account, role and binding in this namespace. Returns a token with exactly those permissions.
-    pub(crate) async fn member(&self, namespace: &str, kind: Kind) -> anyhow::Result<String> {
+    pub async fn member(&self, namespace: &str, kind: Kind) -> anyhow::Result<String> {
         self.namespace(namespace).await?;
         let rights = "apis/rbac.authorization.k8s.io/v1";
         for (group, plural, file) in [
@@ -403,7 +401,7 @@ impl Kubernetes {
     }
 
     /// Creates a token for the members' service account. If it is bound to an object, deleting that object revokes it.
-    pub(crate) async fn token(
+    pub async fn token(
         &self,
         namespace: &str,
         while_there_is: Option<Value>,
@@ -420,7 +418,7 @@ impl Kubernetes {
     }
 
     /// Creates a pod object that no node runs. With an address, its status is set to `Running`.
-    pub(crate) async fn pod(
+    pub async fn pod(
         &self,
         namespace: &str,
         name: &str,
@@ -445,7 +443,7 @@ impl Kubernetes {
     }
 
     /// Runs `kubectl` as the administrator, as a user of our manifests would. Returns its output.
-    pub(crate) async fn kubectl(&self, arguments: &[&str]) -> anyhow::Result<String> {
+    pub async fn kubectl(&self, arguments: &[&str]) -> anyhow::Result<String> {
         let output = tokio::process::Command::new(&self.kubectl)
             .args(["--server", &self.url(0), "--token", ADMIN])
             .arg("--certificate-authority")
@@ -478,7 +476,7 @@ impl Kubernetes {
     }
 
     /// Lists these addresses as the API servers in the Endpoints `default/kubernetes`.
-    pub(crate) async fn publish(&self, addresses: &[String]) -> anyhow::Result<()> {
+    pub async fn publish(&self, addresses: &[String]) -> anyhow::Result<()> {
         let subsets = addresses
             .iter()
             .map(|address| {
@@ -509,7 +507,7 @@ impl Kubernetes {
     }
 
     /// Compacts etcd, so that no watch can start from before the last change of an object.
-    pub(crate) async fn compact(&self) -> anyhow::Result<()> {
+    pub async fn compact(&self) -> anyhow::Result<()> {
         // Compact one revision past that change. At the change's own revision, its event could not be reported with the previous value.
         let put = json!({ "key": BASE64.encode("/compaction"), "value": "" });
         let answer = self.ask_etcd("/v3/kv/put", &put).await?;

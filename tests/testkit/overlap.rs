@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use howdah::types::Moment;
+use howdah_core::types::Moment;
 
 /// One acknowledged write, or the time that the writes of one session span.
 #[derive(Debug, Clone, Copy)]

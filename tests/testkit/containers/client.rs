@@ -1,7 +1,5 @@
 //! Clients of the cluster: plain HTTP, SQL, and a recorder that writes continuously and records what was acknowledged.
 
-#[path = "../agent/overlap.rs"]
-mod overlap;
 
 use std::collections::BTreeSet;
 use std::io::{Read, Write};
@@ -11,15 +9,15 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use howdah::clock;
-use howdah::types::Moment;
+use crate::clock;
+use howdah_core::types::Moment;
 use tokio_postgres::{Client, Config, NoTls, SimpleQueryMessage};
 
-use crate::cluster::Node;
-use overlap::Span;
+use super::cluster::Node;
+use crate::overlap::{self, Span};
 
 /// Sends one request to the REST API. Returns `None` if there is no HTTP response in time: one second for a GET, otherwise 30.
-pub(crate) fn http(ip: IpAddr, method: &str, path: &str, body: &str) -> Option<(u16, String)> {
+pub fn http(ip: IpAddr, method: &str, path: &str, body: &str) -> Option<(u16, String)> {
     let wait = Duration::from_secs(if method == "GET" { 1 } else { 30 });
     let mut stream =
         TcpStream::connect_timeout(&SocketAddr::new(ip, 8008), Duration::from_secs(1)).ok()?;
@@ -41,7 +39,7 @@ pub(crate) fn http(ip: IpAddr, method: &str, path: &str, body: &str) -> Option<(
 }
 
 /// Runs one future on a runtime of its own.
-pub(crate) fn block_on<F: Future>(future: F) -> F::Output {
+pub fn block_on<F: Future>(future: F) -> F::Output {
     tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
@@ -49,7 +47,7 @@ pub(crate) fn block_on<F: Future>(future: F) -> F::Output {
         .block_on(future)
 }
 
-pub(crate) async fn connect(
+pub async fn connect(
     address: SocketAddr,
     password: &str,
     options: &str,
@@ -69,10 +67,10 @@ pub(crate) async fn connect(
 }
 
 /// The error of [`query`] when a server or proxy accepts the connection but never answers.
-pub(crate) const SILENCE: &str = "no answer in 10 s";
+pub const SILENCE: &str = "no answer in 10 s";
 
 /// Runs `sql` and returns the first column of every row, one per line.
-pub(crate) fn query(address: SocketAddr, password: &str, sql: &str) -> Result<String, String> {
+pub fn query(address: SocketAddr, password: &str, sql: &str) -> Result<String, String> {
     let said = |error: tokio_postgres::Error| match error.as_db_error() {
         Some(error) => format!("{}: {}", error.code().code(), error.message()),
         None => error.to_string(),
@@ -95,11 +93,11 @@ pub(crate) fn query(address: SocketAddr, password: &str, sql: &str) -> Result<St
 
 /// One acknowledged write.
 #[derive(Debug, Clone)]
-pub(crate) struct Ack {
-    pub(crate) node: String,
-    pub(crate) value: u64,
-    pub(crate) sent: Moment,
-    pub(crate) acknowledged: Moment,
+pub struct Ack {
+    pub node: String,
+    pub value: u64,
+    pub sent: Moment,
+    pub acknowledged: Moment,
     /// Counts the connections to this node.
     session: u64,
 }
@@ -111,7 +109,7 @@ const SILENT: &str = "-c log_min_messages=fatal";
 const PAUSE: Duration = Duration::from_millis(10);
 
 /// Writes to all nodes in parallel, with one connection each, and records the writes that succeed. Each value is sent only once.
-pub(crate) struct Recorder {
+pub struct Recorder {
     stop: Arc<AtomicBool>,
     acks: Arc<Mutex<Vec<Ack>>>,
     threads: Vec<JoinHandle<()>>,
@@ -119,12 +117,12 @@ pub(crate) struct Recorder {
 
 impl Recorder {
     /// Creates the table on the primary and starts writing.
-    pub(crate) fn start(primary: &Node, nodes: &[&Node]) -> Recorder {
+    pub fn start(primary: &Node, nodes: &[&Node]) -> Recorder {
         Recorder::every(PAUSE, primary, nodes)
     }
 
     /// Like `start`, but with another pause between the writes.
-    pub(crate) fn every(pause: Duration, primary: &Node, nodes: &[&Node]) -> Recorder {
+    pub fn every(pause: Duration, primary: &Node, nodes: &[&Node]) -> Recorder {
         primary
             .sql("create table if not exists recorded (value bigint primary key, node text)")
             .unwrap();
@@ -148,13 +146,12 @@ impl Recorder {
         }
     }
 
-    pub(crate) fn count(&self) -> usize {
+    pub fn count(&self) -> usize {
         self.acks.lock().unwrap().len()
     }
 
     /// The acknowledgements between `from` and `to`, sorted by time and preceded by the last one before `from`.
-    #[allow(dead_code, reason = "the bench looks while it records")]
-    pub(crate) fn between(&self, from: Moment, to: Moment) -> Vec<Ack> {
+    pub fn between(&self, from: Moment, to: Moment) -> Vec<Ack> {
         let mut acks = self.acks.lock().unwrap().clone();
         acks.sort_by_key(|ack| ack.acknowledged);
         let first = acks.partition_point(|ack| ack.acknowledged < from);
@@ -163,7 +160,7 @@ impl Recorder {
     }
 
     /// Stops writing and returns all acknowledgements, sorted by time.
-    pub(crate) fn finish(mut self) -> Vec<Ack> {
+    pub fn finish(mut self) -> Vec<Ack> {
         self.stop.store(true, Ordering::Relaxed);
         for thread in self.threads.drain(..) {
             thread.join().unwrap();
@@ -174,18 +171,18 @@ impl Recorder {
     }
 
     /// Waits until a write that was sent after `moment` has been acknowledged, and returns its acknowledgement.
-    pub(crate) fn written_after(&self, moment: Moment, limit: Duration) -> Ack {
+    pub fn written_after(&self, moment: Moment, limit: Duration) -> Ack {
         self.written("a write is acknowledged", limit, |ack| ack.sent > moment)
     }
 
     /// Waits for an acknowledgement that satisfies `wanted`, and returns the latest one.
-    pub(crate) fn written(
+    pub fn written(
         &self,
         what: &str,
         limit: Duration,
         wanted: impl Fn(&Ack) -> bool,
     ) -> Ack {
-        crate::docker::wait_for(what, limit, || {
+        super::docker::wait_for(what, limit, || {
             let acks = self.acks.lock().unwrap();
             acks.iter().rev().find(|ack| wanted(ack)).cloned()
         })
@@ -265,7 +262,7 @@ async fn write(
 }
 
 /// The longest gap between two acknowledgements. `acks` must be sorted by that time.
-pub(crate) fn longest_gap(acks: &[Ack]) -> Duration {
+pub fn longest_gap(acks: &[Ack]) -> Duration {
     let gaps = acks
         .windows(2)
         .map(|pair| pair[1].acknowledged.since(pair[0].acknowledged));
@@ -273,7 +270,7 @@ pub(crate) fn longest_gap(acks: &[Ack]) -> Duration {
 }
 
 /// Acknowledged values that the primary does not have.
-pub(crate) fn missing(acks: &[Ack], primary: &Node) -> Vec<u64> {
+pub fn missing(acks: &[Ack], primary: &Node) -> Vec<u64> {
     let there: BTreeSet<u64> = primary
         .sql("select value from recorded")
         .unwrap()
@@ -287,7 +284,7 @@ pub(crate) fn missing(acks: &[Ack], primary: &Node) -> Vec<u64> {
 }
 
 /// Asserts that no two nodes acknowledged writes during the same time, and that the writer changed at most six times. `acks` must be sorted by time.
-pub(crate) fn assert_one_writer(acks: &[Ack]) {
+pub fn assert_one_writer(acks: &[Ack]) {
     let writes = acks.iter().map(|ack| Span {
         server: ack.node.as_str(),
         session: ack.session,

@@ -7,16 +7,16 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
-use howdah::clock;
-use howdah::types::Moment;
+use crate::clock;
+use howdah_core::types::Moment;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::{AsyncMessage, Client, Config, NoTls, SimpleQueryMessage};
 
-use crate::client::block_on;
-use crate::judge::Ack;
+use super::client::block_on;
+use super::judge::Ack;
 
 /// The members' current addresses.
-pub(crate) type Addresses = Arc<Mutex<Vec<IpAddr>>>;
+pub type Addresses = Arc<Mutex<Vec<IpAddr>>>;
 
 /// The number of writers that move to whichever member is writable, like an application. Each member also has a pinned writer, which would detect two
 /// primaries at once.
@@ -26,7 +26,7 @@ const PINNED_TIMEOUT: Duration = Duration::from_secs(15);
 const ROAMING_TIMEOUT: Duration = Duration::from_secs(3);
 const PAUSE: Duration = Duration::from_millis(10);
 
-pub(crate) struct Recorder {
+pub struct Recorder {
     shared: Arc<Shared>,
     threads: Vec<JoinHandle<()>>,
 }
@@ -41,7 +41,7 @@ struct Shared {
 
 impl Recorder {
     /// Starts the writers. The table `chaos (id bigint primary key, node text)` must exist.
-    pub(crate) fn start(addresses: Addresses, password: &str) -> Recorder {
+    pub fn start(addresses: Addresses, password: &str) -> Recorder {
         let members = addresses.lock().unwrap().len();
         let shared = Arc::new(Shared {
             stop: AtomicBool::new(false),
@@ -61,14 +61,14 @@ impl Recorder {
     }
 
     /// Removes and returns the acknowledgements recorded since the last call, sorted by time.
-    pub(crate) fn take(&self) -> Vec<Ack> {
+    pub fn take(&self) -> Vec<Ack> {
         let mut acks = std::mem::take(&mut *self.shared.acks.lock().unwrap());
         acks.sort_by_key(|ack| ack.acknowledged);
         acks
     }
 
     /// Whether a row that was sent after `moment` has been acknowledged.
-    pub(crate) fn wrote_after(&self, moment: Moment) -> bool {
+    pub fn wrote_after(&self, moment: Moment) -> bool {
         let acks = self.shared.acks.lock().unwrap();
         acks.iter().rev().any(|ack| ack.sent > moment)
     }

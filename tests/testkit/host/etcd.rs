@@ -7,23 +7,23 @@ use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, Condvar, Mutex};
 use std::time::Duration;
 
-use crate::cluster::{TIMEOUT, wait_until};
+use super::cluster::{TIMEOUT, wait_until};
 use crate::port::free_port;
 
 /// An etcd process that is killed on drop.
-pub(crate) struct Etcd {
+pub struct Etcd {
     process: Child,
-    pub(crate) port: u16,
+    pub port: u16,
     _dir: tempfile::TempDir,
 }
 
 impl Etcd {
-    pub(crate) fn start() -> Etcd {
+    pub fn start() -> Etcd {
         Etcd::start_with(&[])
     }
 
     /// Like `start`, but with extra command-line options.
-    pub(crate) fn start_with(options: &[&str]) -> Etcd {
+    pub fn start_with(options: &[&str]) -> Etcd {
         let dir = tempfile::Builder::new()
             .prefix("howdah-etcd-")
             .tempdir()
@@ -58,7 +58,7 @@ impl Etcd {
     }
 
     /// Writes a key directly, bypassing the members.
-    pub(crate) fn put(&self, key: &str, value: &str) {
+    pub fn put(&self, key: &str, value: &str) {
         let body = format!(
             r#"{{"key": "{}", "value": "{}"}}"#,
             coded(key),
@@ -68,7 +68,7 @@ impl Etcd {
     }
 
     /// Deletes a key directly, bypassing the members.
-    pub(crate) fn delete(&self, key: &str) {
+    pub fn delete(&self, key: &str) {
         self.post(
             "/v3/kv/deleterange",
             &format!(r#"{{"key": "{}"}}"#, coded(key)),
@@ -76,7 +76,7 @@ impl Etcd {
     }
 
     /// Deletes every key that starts with `prefix`, which must end in `/`.
-    pub(crate) fn wipe(&self, prefix: &str) {
+    pub fn wipe(&self, prefix: &str) {
         // The range ends at the first key after the prefix: `0` follows `/` in ASCII.
         let end = prefix.strip_suffix('/').expect("a folder").to_owned() + "0";
         let (key, end) = (coded(prefix), coded(&end));
@@ -85,12 +85,12 @@ impl Etcd {
     }
 
     /// Enables authentication, with `root` as the only user.
-    pub(crate) fn protect(&self, password: &str) {
+    pub fn protect(&self, password: &str) {
         self.admit(&[], password);
     }
 
     /// Enables authentication for `root` and `users`. They all have every permission and the same `password`.
-    pub(crate) fn admit(&self, users: &[&str], password: &str) {
+    pub fn admit(&self, users: &[&str], password: &str) {
         self.post("/v3/auth/role/add", r#"{"name": "root"}"#);
         for user in users.iter().chain(&["root"]) {
             let added = format!(r#"{{"name": "{user}", "password": "{password}"}}"#);
@@ -102,7 +102,7 @@ impl Etcd {
     }
 
     /// Deletes `user` from an etcd with authentication. `password` is that of `root`.
-    pub(crate) fn delete_user(&self, user: &str, password: &str) {
+    pub fn delete_user(&self, user: &str, password: &str) {
         let login = format!(r#"{{"name": "root", "password": "{password}"}}"#);
         let said = self.post("/v3/auth/authenticate", &login);
         let (_, body) = said.split_once("\r\n\r\n").expect("a body");
@@ -113,7 +113,7 @@ impl Etcd {
     }
 
     /// Calls etcd's JSON gateway and returns the whole HTTP response.
-    pub(crate) fn post(&self, path: &str, body: &str) -> String {
+    pub fn post(&self, path: &str, body: &str) -> String {
         self.post_as(None, path, body)
     }
 
@@ -133,7 +133,7 @@ impl Etcd {
     }
 
     /// Starts a proxy to this etcd for one member.
-    pub(crate) fn wire(&self) -> Wire {
+    pub fn wire(&self) -> Wire {
         Wire::new(self.port)
     }
 }
@@ -155,8 +155,8 @@ impl Drop for Etcd {
 }
 
 /// A TCP proxy that forwards nothing while it is cut. Connections that were open during a cut are closed by `mend`.
-pub(crate) struct Wire {
-    pub(crate) port: u16,
+pub struct Wire {
+    pub port: u16,
     state: Arc<State>,
 }
 
@@ -192,7 +192,7 @@ impl Wire {
     }
 
     /// Forwards the local `port` to `target`. Port 0 picks any free port.
-    pub(crate) fn at(port: u16, target: u16) -> Wire {
+    pub fn at(port: u16, target: u16) -> Wire {
         let listener = TcpListener::bind(("127.0.0.1", port)).unwrap();
         let port = listener.local_addr().unwrap().port();
         let state = Arc::new(State::default());
@@ -208,11 +208,11 @@ impl Wire {
         Wire { port, state }
     }
 
-    pub(crate) fn cut(&self) {
+    pub fn cut(&self) {
         self.state.set(|state| state.cut = true);
     }
 
-    pub(crate) fn mend(&self) {
+    pub fn mend(&self) {
         self.state.set(|state| {
             state.cut = false;
             state.mended += 1;
@@ -220,7 +220,7 @@ impl Wire {
     }
 
     /// Silently drops all further traffic on the existing connections, like a NAT that has lost its table.
-    pub(crate) fn forget(&self) {
+    pub fn forget(&self) {
         self.state.set(|state| state.forgotten += 1);
     }
 }
@@ -268,6 +268,6 @@ fn pump(mut from: &TcpStream, mut to: &TcpStream, state: &State, born: Cut) {
 }
 
 /// Encodes a key or value in Base64, as etcd's gateway requires.
-pub(crate) fn coded(text: &str) -> String {
+pub fn coded(text: &str) -> String {
     base64::engine::general_purpose::STANDARD.encode(text)
 }

@@ -15,17 +15,17 @@ use std::path::Path;
 
 use rcgen::{KeyPair, PKCS_ECDSA_P256_SHA256};
 
-use super::Certificates;
+use super::server::Certificates;
 
 /// Token of the administrator.
-pub(crate) const ADMIN: &str = "administrator";
+pub const ADMIN: &str = "administrator";
 /// Token of an authenticated user without any permissions.
-pub(crate) const STRANGER: &str = "stranger";
+pub const STRANGER: &str = "stranger";
 /// Token of the service account of our manifests in the namespace `default`.
-pub(crate) const MEMBER: &str = "member";
+pub const MEMBER: &str = "member";
 
 /// Writes the token file and the service account keys into the folder of the certificates.
-pub(crate) fn prepare(certificates: &Certificates) -> anyhow::Result<()> {
+pub fn prepare(certificates: &Certificates) -> anyhow::Result<()> {
     let tokens = format!(
         "{ADMIN},administrator,1,\"system:masters\"\n{STRANGER},stranger,2\n{MEMBER},system:serviceaccount:default:demo,3\n"
     );
@@ -37,7 +37,7 @@ pub(crate) fn prepare(certificates: &Certificates) -> anyhow::Result<()> {
 }
 
 /// The flags for a server whose certificates, keys and token file are in `folder`.
-pub(crate) fn flags(folder: &Path, etcd: &str, port: u16) -> Vec<String> {
+pub fn flags(folder: &Path, etcd: &str, port: u16) -> Vec<String> {
     let file = |name: &str, file: &str| format!("--{name}={}", folder.join(file).display());
     vec![
         format!("--etcd-servers={etcd}"),

@@ -12,28 +12,28 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::Duration;
 
-use howdah::clock;
+use crate::clock;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-use crate::etcd::{Etcd, Wire};
+use super::etcd::{Etcd, Wire};
 use crate::port::free_port;
 
 /// The directory of PostgreSQL's programs.
-pub(crate) const PROGRAMS: &str = "/usr/lib/postgresql/15/bin";
+pub const PROGRAMS: &str = "/usr/lib/postgresql/15/bin";
 
 /// The timeout for any wait whose duration the test does not measure.
-pub(crate) const TIMEOUT: Duration = Duration::from_secs(45);
+pub const TIMEOUT: Duration = Duration::from_secs(45);
 
 /// The `ttl` in `TIMINGS`. The timings are short, but keep the rule `loop_wait + 2 * retry_timeout <= ttl`.
-pub(crate) const TTL: Duration = Duration::from_secs(5);
+pub const TTL: Duration = Duration::from_secs(5);
 /// The time allowed from the end of a lost leader's lease until the first write.
-pub(crate) const ELECTION: Duration = Duration::from_millis(2000);
+pub const ELECTION: Duration = Duration::from_millis(2000);
 const TIMINGS: &str = "{ttl: 5, loop_wait: 1, retry_timeout: 2, maximum_lag_on_failover: 1048576, postgresql: {use_pg_rewind: true}}";
 
 /// Polls `condition` until it holds, and panics after `limit`. Tests use this instead of sleeping.
 #[track_caller]
-pub(crate) fn wait_until(what: &str, limit: Duration, mut condition: impl FnMut() -> bool) {
+pub fn wait_until(what: &str, limit: Duration, mut condition: impl FnMut() -> bool) {
     let end = clock::now() + limit;
     loop {
         let asked = clock::now();
@@ -49,7 +49,7 @@ pub(crate) fn wait_until(what: &str, limit: Duration, mut condition: impl FnMut(
 }
 
 /// The user and group ID of `postgres`, if this process runs as root.
-pub(crate) fn database_user() -> Option<(u32, u32)> {
+pub fn database_user() -> Option<(u32, u32)> {
     if !rustix::process::geteuid().is_root() {
         return None;
     }
@@ -63,13 +63,13 @@ pub(crate) fn database_user() -> Option<(u32, u32)> {
 }
 
 /// Makes the user that the daemons run as the owner of `path`.
-pub(crate) fn give(path: &Path) {
+pub fn give(path: &Path) {
     if let Some((uid, gid)) = database_user() {
         std::os::unix::fs::chown(path, Some(uid), Some(gid)).unwrap();
     }
 }
 
-pub(crate) fn as_database_user(command: &mut Command) -> &mut Command {
+pub fn as_database_user(command: &mut Command) -> &mut Command {
     if let Some((uid, gid)) = database_user() {
         command.uid(uid).gid(gid);
     }
@@ -77,17 +77,17 @@ pub(crate) fn as_database_user(command: &mut Command) -> &mut Command {
 }
 
 /// One member: its ports and directories, and its daemon while it runs.
-pub(crate) struct Node {
-    pub(crate) name: String,
-    pub(crate) dir: PathBuf,
-    pub(crate) port: u16,
-    pub(crate) rest: u16,
-    pub(crate) raft: u16,
-    pub(crate) environment: BTreeMap<String, String>,
+pub struct Node {
+    pub name: String,
+    pub dir: PathBuf,
+    pub port: u16,
+    pub rest: u16,
+    pub raft: u16,
+    pub environment: BTreeMap<String, String>,
     /// A configuration file to use in addition to the variables.
-    pub(crate) file: Option<PathBuf>,
+    pub file: Option<PathBuf>,
     /// A command line to run instead of the default one. It gets only `environment`, without the defaults from `variables`.
-    pub(crate) program: Option<Vec<PathBuf>>,
+    pub program: Option<Vec<PathBuf>>,
     daemon: Option<Child>,
 }
 
@@ -110,12 +110,12 @@ impl Node {
         }
     }
 
-    pub(crate) fn data(&self) -> PathBuf {
+    pub fn data(&self) -> PathBuf {
         self.dir.join("data")
     }
 
     /// The environment variables that the daemon is started with, as a user would set them.
-    pub(crate) fn variables(&self) -> BTreeMap<String, String> {
+    pub fn variables(&self) -> BTreeMap<String, String> {
         let local = |port: u16| format!("127.0.0.1:{port}");
         let dir = self.dir.display();
         let mut variables: BTreeMap<String, String> = [
@@ -149,7 +149,7 @@ impl Node {
         variables
     }
 
-    pub(crate) fn start(&mut self) {
+    pub fn start(&mut self) {
         assert!(self.daemon.is_none(), "{} is already started", self.name);
         let log = fs::OpenOptions::new()
             .create(true)
@@ -159,7 +159,7 @@ impl Node {
         let (program, variables) = match &self.program {
             Some(program) => (program.clone(), self.environment.clone()),
             None => {
-                let howdah = PathBuf::from(env!("CARGO_BIN_EXE_howdah"));
+                let howdah = crate::program();
                 let program = std::iter::once(howdah).chain(self.file.clone());
                 (program.collect(), self.variables())
             }
@@ -181,12 +181,12 @@ impl Node {
         self.dir.join("log")
     }
 
-    pub(crate) fn log(&self) -> String {
+    pub fn log(&self) -> String {
         fs::read_to_string(self.log_path()).unwrap_or_default()
     }
 
     #[track_caller]
-    pub(crate) fn await_log(&self, text: &str) {
+    pub fn await_log(&self, text: &str) {
         wait_until(
             &format!("the log of {} says {text:?}", self.name),
             TIMEOUT,
@@ -200,21 +200,21 @@ impl Node {
     }
 
     /// Signals the process that was started: the agent itself, or its init.
-    pub(crate) fn signal(&self, signal: Signal) {
+    pub fn signal(&self, signal: Signal) {
         kill_process(self.pid(), signal).unwrap();
     }
 
     /// The agent process of a member that runs under init.
-    pub(crate) fn guarded_agent(&self) -> Pid {
+    pub fn guarded_agent(&self) -> Pid {
         self.find_guarded_agent().expect("init has an agent")
     }
 
-    pub(crate) fn find_guarded_agent(&self) -> Option<Pid> {
+    pub fn find_guarded_agent(&self) -> Option<Pid> {
         self.child_that(|words| words.get(1) != Some(&"router"))
     }
 
     /// The child of init that was started with the subcommand `word`.
-    pub(crate) fn child(&self, word: &str) -> Option<Pid> {
+    pub fn child(&self, word: &str) -> Option<Pid> {
         self.child_that(|words| words.get(1) == Some(&word))
     }
 
@@ -232,7 +232,7 @@ impl Node {
         Pid::from_raw(found?)
     }
 
-    pub(crate) fn postmaster(&self) -> Option<Pid> {
+    pub fn postmaster(&self) -> Option<Pid> {
         let file = fs::read_to_string(self.data().join("postmaster.pid")).ok()?;
         let pid = file.lines().next()?.trim().parse().ok()?;
         fs::exists(format!("/proc/{pid}")).ok()?.then_some(())?;
@@ -240,7 +240,7 @@ impl Node {
     }
 
     /// PostgreSQL's processes of this kind. A backend has the word `startup` later in its title, while its client connects.
-    pub(crate) fn server_processes(&self, word: &str) -> Vec<Pid> {
+    pub fn server_processes(&self, word: &str) -> Vec<Pid> {
         let Some(postmaster) = self.postmaster() else {
             return Vec::new();
         };
@@ -259,7 +259,7 @@ impl Node {
 
     /// Waits for the daemon to exit, without signalling it.
     #[track_caller]
-    pub(crate) fn ended(&mut self, limit: Duration) -> ExitStatus {
+    pub fn ended(&mut self, limit: Duration) -> ExitStatus {
         let name = self.name.clone();
         let daemon = self.daemon.as_mut().expect("the daemon was started");
         wait_until(&format!("{name} ends"), limit, || {
@@ -271,20 +271,20 @@ impl Node {
     }
 
     /// Whether the daemon has exited. [`Node::ended`] returns its exit status.
-    pub(crate) fn has_ended(&mut self) -> bool {
+    pub fn has_ended(&mut self) -> bool {
         let daemon = self.daemon.as_mut();
         daemon.is_some_and(|daemon| daemon.try_wait().unwrap().is_some())
     }
 
     /// Sends SIGTERM, waits for the daemon to exit, and returns its exit status.
     #[track_caller]
-    pub(crate) fn stop(&mut self) -> ExitStatus {
+    pub fn stop(&mut self) -> ExitStatus {
         self.signal(Signal::TERM);
         self.ended(TIMEOUT)
     }
 
     /// Kills every process of this node, as if its machine had failed.
-    pub(crate) fn kill(&mut self) {
+    pub fn kill(&mut self) {
         if let Some(mut daemon) = self.daemon.take() {
             let _ = daemon.kill();
             let _ = daemon.wait();
@@ -299,7 +299,7 @@ impl Node {
     }
 
     /// Signals every process of this node, and returns how many there are.
-    pub(crate) fn signal_all(&self, signal: Signal) -> usize {
+    pub fn signal_all(&self, signal: Signal) -> usize {
         let dir = fs::canonicalize(&self.dir).unwrap_or(self.dir.clone());
         let everything: Vec<i32> = fs::read_dir("/proc")
             .unwrap()
@@ -315,12 +315,12 @@ impl Node {
     }
 
     /// Sends one request to the REST API. Returns the status and body, or `None` if there is no response.
-    pub(crate) fn ask(&self, method: &str, path: &str, body: &str) -> Option<(u16, String)> {
+    pub fn ask(&self, method: &str, path: &str, body: &str) -> Option<(u16, String)> {
         self.ask_with("", method, path, body)
     }
 
     /// Like `ask`, but with extra header lines. Each line must end in CRLF.
-    pub(crate) fn ask_with(
+    pub fn ask_with(
         &self,
         headers: &str,
         method: &str,
@@ -345,12 +345,12 @@ impl Node {
         Some((status, body.to_owned()))
     }
 
-    pub(crate) fn status_of(&self, path: &str) -> Option<u16> {
+    pub fn status_of(&self, path: &str) -> Option<u16> {
         self.ask("GET", path, "").map(|(status, _)| status)
     }
 
     /// The value of a metric in `GET /metrics`.
-    pub(crate) fn metric(&self, name: &str) -> Option<f64> {
+    pub fn metric(&self, name: &str) -> Option<f64> {
         let (_, page) = self.ask("GET", "/metrics", "")?;
         let line = page
             .lines()
@@ -360,7 +360,7 @@ impl Node {
 
     /// Sends SIGSTOP to PostgreSQL's process of this kind, so that it hangs.
     #[track_caller]
-    pub(crate) fn freeze(&self, word: &str) -> Pid {
+    pub fn freeze(&self, word: &str) -> Pid {
         wait_until(&format!("{} has a {word}", self.name), TIMEOUT, || {
             !self.server_processes(word).is_empty()
         });
@@ -369,12 +369,12 @@ impl Node {
         pid
     }
 
-    pub(crate) fn is_primary(&self) -> bool {
+    pub fn is_primary(&self) -> bool {
         self.status_of("/primary") == Some(200)
     }
 
     /// `GET /patroni`.
-    pub(crate) fn about(&self) -> Value {
+    pub fn about(&self) -> Value {
         let answer = self.ask("GET", "/patroni", "");
         answer
             .and_then(|(_, body)| serde_json::from_str(&body).ok())
@@ -382,28 +382,28 @@ impl Node {
     }
 
     /// Runs SQL as superuser. On failure, returns psql's error output.
-    pub(crate) fn sql(&self, statement: &str) -> Result<String, String> {
+    pub fn sql(&self, statement: &str) -> Result<String, String> {
         self.session().run(statement)
     }
 
     /// Like `sql`, but in `database`.
-    pub(crate) fn sql_in(&self, database: &str, statement: &str) -> Result<String, String> {
+    pub fn sql_in(&self, database: &str, statement: &str) -> Result<String, String> {
         self.session().run_in(database, statement)
     }
 
     /// A handle for running SQL on this member, which can be moved to another thread.
-    pub(crate) fn session(&self) -> Session {
+    pub fn session(&self) -> Session {
         Session { port: self.port }
     }
 
     #[track_caller]
-    pub(crate) fn query(&self, statement: &str) -> String {
+    pub fn query(&self, statement: &str) -> String {
         self.sql(statement)
             .unwrap_or_else(|error| panic!("{}: {statement}: {error}", self.name))
     }
 
     /// Whether the member streams and reports its state as `running`. Patroni ignores a changed setting until it has seen the start finish.
-    pub(crate) fn streams(&self) -> bool {
+    pub fn streams(&self) -> bool {
         let about = self.about();
         about["role"] == "replica"
             && about["replication_state"] == "streaming"
@@ -412,23 +412,23 @@ impl Node {
 }
 
 /// Runs SQL on one member as superuser.
-pub(crate) struct Session {
+pub struct Session {
     port: u16,
 }
 
 impl Session {
     /// Runs `statement` on a new connection. On failure, returns psql's error output.
-    pub(crate) fn run(&self, statement: &str) -> Result<String, String> {
+    pub fn run(&self, statement: &str) -> Result<String, String> {
         self.run_in("postgres", statement)
     }
 
     /// Like `run`, but in `database`.
-    pub(crate) fn run_in(&self, database: &str, statement: &str) -> Result<String, String> {
+    pub fn run_in(&self, database: &str, statement: &str) -> Result<String, String> {
         self.run_with("", database, statement)
     }
 
     /// Like `run_in`, but with `options` as `PGOPTIONS`, which override the database's settings.
-    pub(crate) fn run_with(
+    pub fn run_with(
         &self,
         options: &str,
         database: &str,
@@ -454,16 +454,16 @@ impl Session {
 }
 
 /// Members of one scope.
-pub(crate) struct Cluster {
-    pub(crate) nodes: Vec<Node>,
+pub struct Cluster {
+    pub nodes: Vec<Node>,
     /// Mounted file systems. They are dropped after the members are killed and before the directory is removed.
-    pub(crate) mounted: Vec<Box<dyn std::any::Any>>,
+    pub mounted: Vec<Box<dyn std::any::Any>>,
     _dir: tempfile::TempDir,
 }
 
 impl Cluster {
     /// Creates the members and their directories without starting them.
-    pub(crate) fn prepare(count: usize) -> Cluster {
+    pub fn prepare(count: usize) -> Cluster {
         let dir = tempfile::Builder::new()
             .prefix("howdah-agent-")
             .tempdir()
@@ -493,12 +493,12 @@ impl Cluster {
     }
 
     /// Starts a cluster and waits until it is healthy.
-    pub(crate) fn start(count: usize) -> Cluster {
+    pub fn start(count: usize) -> Cluster {
         Cluster::start_with(count, &[])
     }
 
     /// Like `start`, but with more variables for each member.
-    pub(crate) fn start_with(count: usize, variables: &[(&str, &str)]) -> Cluster {
+    pub fn start_with(count: usize, variables: &[(&str, &str)]) -> Cluster {
         let mut cluster = Cluster::prepare(count);
         for node in &mut cluster.nodes {
             for (name, value) in variables {
@@ -512,7 +512,7 @@ impl Cluster {
     }
 
     /// Like `prepare`, but each member reaches etcd through its own `Wire`.
-    pub(crate) fn prepare_over(etcd: &Etcd, count: usize) -> (Cluster, Vec<Wire>) {
+    pub fn prepare_over(etcd: &Etcd, count: usize) -> (Cluster, Vec<Wire>) {
         let mut cluster = Cluster::prepare(count);
         let wires: Vec<Wire> = (0..count).map(|_| etcd.wire()).collect();
         for (node, wire) in cluster.nodes.iter_mut().zip(&wires) {
@@ -524,7 +524,7 @@ impl Cluster {
     }
 
     /// Like `start_with`, but each member reaches etcd through its own `Wire`.
-    pub(crate) fn start_over(
+    pub fn start_over(
         etcd: &Etcd,
         count: usize,
         variables: &[(&str, &str)],
@@ -542,13 +542,13 @@ impl Cluster {
     }
 
     /// The index of the member that reports itself as primary. Stopped members are skipped, because another server may answer at their address.
-    pub(crate) fn primary(&self) -> Option<usize> {
+    pub fn primary(&self) -> Option<usize> {
         let leads = |node: &Node| node.daemon.is_some() && node.is_primary();
         self.nodes.iter().position(leads)
     }
 
     #[track_caller]
-    pub(crate) fn await_primary(&self) -> usize {
+    pub fn await_primary(&self) -> usize {
         let mut leader = None;
         wait_until("somebody leads", TIMEOUT, || {
             leader = self.primary();
@@ -559,7 +559,7 @@ impl Cluster {
 
     /// Waits until a member other than `old` leads, and returns its index.
     #[track_caller]
-    pub(crate) fn await_other(&self, old: usize, limit: Duration) -> usize {
+    pub fn await_other(&self, old: usize, limit: Duration) -> usize {
         let mut new = old;
         wait_until("somebody else leads", limit, || {
             let found = (0..self.nodes.len()).find(|at| *at != old && self.nodes[*at].is_primary());
@@ -571,7 +571,7 @@ impl Cluster {
 
     /// Waits until one member is the primary and all other started members stream.
     #[track_caller]
-    pub(crate) fn await_healthy(&self) {
+    pub fn await_healthy(&self) {
         let running: Vec<usize> = (0..self.nodes.len())
             .filter(|at| self.nodes[*at].daemon.is_some())
             .collect();
@@ -588,7 +588,7 @@ impl Cluster {
     }
 
     /// Starts two members and returns the cluster with the index of the leader and of the standby. `settings` is applied with `PATCH /config`.
-    pub(crate) fn pair(settings: &str) -> (Cluster, usize, usize) {
+    pub fn pair(settings: &str) -> (Cluster, usize, usize) {
         let cluster = Cluster::start(2);
         if settings != "{}" {
             cluster.configure(settings);
@@ -597,13 +597,13 @@ impl Cluster {
         (cluster, leader, 1 - leader)
     }
 
-    pub(crate) fn others(&self, than: usize) -> Vec<usize> {
+    pub fn others(&self, than: usize) -> Vec<usize> {
         (0..self.nodes.len()).filter(|at| *at != than).collect()
     }
 
     /// Sends `POST /switchover` to the leader, asserts that it succeeds, and returns the response body.
     #[track_caller]
-    pub(crate) fn switchover(&self, to: usize) -> String {
+    pub fn switchover(&self, to: usize) -> String {
         let leader = &self.nodes[self.await_primary()];
         let body = format!(
             r#"{{"leader": "{}", "candidate": "{}"}}"#,
@@ -617,13 +617,13 @@ impl Cluster {
 
     /// `PATCH /config`.
     #[track_caller]
-    pub(crate) fn configure(&self, change: &str) {
+    pub fn configure(&self, change: &str) {
         self.configure_at(self.await_primary(), change);
     }
 
     /// Like `configure`, but sends the request to the member `at`.
     #[track_caller]
-    pub(crate) fn configure_at(&self, at: usize, change: &str) {
+    pub fn configure_at(&self, at: usize, change: &str) {
         let answer = self.nodes[at].ask("PATCH", "/config", change);
         let (status, body) = answer.expect("an answer");
         assert_eq!(status, 200, "{body}");

@@ -15,7 +15,7 @@ const DELAY: &str = "inject=fdatasync,fsync:delay_enter=3000000000";
 const ATTACHING: Duration = Duration::from_secs(20);
 
 /// A disk that hangs until this is dropped. The blocked flushes then continue.
-pub(crate) struct HungDisk {
+pub struct HungDisk {
     _tracer: Child,
     /// Kept open because `strace` reports each new thread here, and would exit if the pipe were closed.
     _said: Lines<BufReader<ChildStderr>>,
@@ -23,7 +23,7 @@ pub(crate) struct HungDisk {
 
 impl HungDisk {
     /// Attaches to the process. Every flush that starts after this returns will block.
-    pub(crate) async fn of(process: u32) -> anyhow::Result<Self> {
+    pub async fn of(process: u32) -> anyhow::Result<Self> {
         let mut tracer = Command::new("strace")
             .args(["-f", "-o", "/dev/null", "-e", "trace=fdatasync,fsync"])
             .args(["-e", DELAY, "-p", &process.to_string()])

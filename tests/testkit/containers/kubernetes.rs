@@ -1,10 +1,7 @@
 //! A Kubernetes API server for members that run in plain containers. Each member gets the server's address and a service account, as a pod would.
 //! There is no kubelet, so the pods exist only as API objects.
 
-#[path = "../dcs/api_server.rs"]
-mod api_server;
 #[path = "../dcs/server.rs"]
-#[allow(dead_code, reason = "only certificates are needed here")]
 mod server;
 
 use std::fs;
@@ -14,22 +11,23 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use self::server::Certificates;
-use super::TIMEOUT;
-use crate::docker::{Lab, etcd_image, wait_until};
+use crate::servers::api_server;
+use crate::servers::server::Certificates;
+use super::cluster::TIMEOUT;
+use super::docker::{Lab, etcd_image, wait_until};
 
 /// The number of pod objects. No test has this many members.
 const PODS: usize = 5;
 
 /// A running API server. Its files and the members' service account are deleted when this is dropped.
-pub(crate) struct Kubernetes {
+pub struct Kubernetes {
     certificates: Certificates,
     address: IpAddr,
 }
 
 /// Runs a script in `tests/dcs` and returns the path that it prints.
 fn script(line: &str) -> PathBuf {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let folder = crate::repository();
     let mut command = Command::new("sh");
     command.args(["-c", &format!("tests/dcs/{line}")]);
     let output = command.current_dir(folder).output().unwrap();
@@ -40,7 +38,7 @@ fn script(line: &str) -> PathBuf {
 
 impl Kubernetes {
     /// Starts one API server and one etcd. The members get the permissions from Howdah's manifests for `ConfigMaps`.
-    pub(crate) fn start(lab: &Lab) -> Kubernetes {
+    pub fn start(lab: &Lab) -> Kubernetes {
         let certificates = Certificates::make().unwrap();
         api_server::prepare(&certificates).unwrap();
         // These are the service account files that a pod would have.
@@ -75,7 +73,7 @@ impl Kubernetes {
         wait_until("the API server is ready", TIMEOUT, || {
             server.ask(&["get", "--raw", "/readyz"], "").is_ok()
         });
-        let manifests = Path::new(env!("CARGO_MANIFEST_DIR")).join("compose/kubernetes");
+        let manifests = crate::repository().join("compose/kubernetes");
         let read = |file: &str| fs::read_to_string(manifests.join(file)).unwrap();
         let mut objects = vec![
             read("base/serviceaccount.yaml"),
@@ -122,12 +120,12 @@ impl Kubernetes {
     }
 
     /// The API server's metrics.
-    pub(crate) fn metrics(&self) -> String {
+    pub fn metrics(&self) -> String {
         self.ask(&["get", "--raw", "/metrics"], "").unwrap()
     }
 
     /// The volume option that mounts the service account where Kubernetes would.
-    pub(crate) fn account(&self) -> String {
+    pub fn account(&self) -> String {
         let folder = self.certificates.path("");
         format!(
             "{}:/var/run/secrets/kubernetes.io/serviceaccount:ro",

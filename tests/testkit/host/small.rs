@@ -3,14 +3,14 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::cluster::give;
+use super::cluster::give;
 
 /// A tmpfs that is unmounted on drop.
-pub(crate) struct Small(PathBuf);
+pub struct Small(PathBuf);
 
 impl Small {
     #[track_caller]
-    pub(crate) fn mount(place: &Path, options: &str) -> Small {
+    pub fn mount(place: &Path, options: &str) -> Small {
         let mounting = Command::new("mount")
             .args(["-t", "tmpfs", "-o", options, "tmpfs"])
             .arg(place)

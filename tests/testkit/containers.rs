@@ -1,0 +1,8 @@
+//! Members in Docker containers.
+
+pub mod client;
+pub mod cluster;
+pub mod docker;
+pub mod judge;
+pub mod kubernetes;
+pub mod recorder;

@@ -1,0 +1,29 @@
+//! The harness for tests with real members and stores.
+//!
+//! It depends on the core alone, so that a change to the program does not compile it again.
+
+#![allow(
+    clippy::unwrap_used,
+    clippy::print_stdout,
+    reason = "a test may panic, and prints the logs of what failed"
+)]
+
+mod clock;
+pub mod containers;
+pub mod host;
+mod overlap;
+pub mod port;
+pub mod servers;
+
+use std::path::{Path, PathBuf};
+
+/// The root of the repository.
+fn repository() -> &'static Path {
+    Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).unwrap()
+}
+
+/// The `howdah` that cargo built for the running test, which is in `deps/` beside it.
+fn program() -> PathBuf {
+    let test = std::env::current_exe().unwrap();
+    test.parent().unwrap().with_file_name("howdah")
+}

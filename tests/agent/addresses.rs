@@ -3,7 +3,7 @@
 use howdah::clock;
 use howdah::postgres::directory::former_primary;
 
-use crate::cluster::{Cluster, ELECTION, Node, TIMEOUT, TTL};
+use crate::cluster::{Cluster, Node, TIMEOUT, short_lease};
 use crate::etcd::Wire;
 use crate::port::free_port;
 
@@ -26,6 +26,7 @@ fn timeline(node: &Node) -> u64 {
 
 #[test]
 fn a_member_that_comes_back_under_another_name_keeps_its_data() {
+    short_lease();
     let foreign = foreign();
     let mut cluster = Cluster::start(1);
     let node = &mut cluster.nodes[0];
@@ -76,13 +77,14 @@ fn the_data_records_who_opened_a_timeline_before_the_store_does() {
 
 #[test]
 fn a_primary_of_another_cluster_does_not_keep_the_members_from_electing_one() {
+    short_lease();
     let foreign = foreign();
     let mut cluster = Cluster::start(3);
     let old = cluster.await_primary();
     cluster.nodes[old].query("CREATE TABLE orders ()");
     cluster.nodes[old].kill();
     hand_over(&cluster.nodes[old], &foreign.nodes[0]);
-    let new = cluster.await_other(old, TTL + ELECTION + TIMEOUT / 4);
+    let new = cluster.await_other(old, TIMEOUT);
     cluster.await_healthy();
     let node = &cluster.nodes[new];
     let tables = "SELECT count(*) FROM pg_class WHERE relname IN ('orders', 'theirs')";

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use rustix::process::Signal;
 
-use crate::cluster::{Cluster, Node, TIMEOUT, give, wait_until};
+use crate::cluster::{Cluster, Node, TIMEOUT, give, short_lease, wait_until};
 use crate::etcd::Etcd;
 use crate::failures::part;
 
@@ -23,6 +23,7 @@ fn settings(archive: &Path) -> String {
 /// The leader fails with commits that its standby lacks. The standby is promoted, archives its timeline history, and is then lost for good.
 #[test]
 fn the_last_member_leads_again_although_the_archive_knows_a_newer_timeline() {
+    short_lease();
     let archive = tempfile::tempdir().unwrap();
     give(archive.path());
     let (_etcd, mut cluster, old, new) = part(&settings(archive.path()), |node| {

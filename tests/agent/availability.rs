@@ -7,7 +7,7 @@ use std::time::Duration;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-use crate::cluster::{Cluster, Node, TIMEOUT, give, wait_until};
+use crate::cluster::{Cluster, Node, TIMEOUT, give, short_lease, wait_until};
 use crate::etcd::Etcd;
 use crate::restore::ctl;
 use crate::serving::sentence;
@@ -31,6 +31,7 @@ fn crash_backend(node: &Node) {
 
 #[test]
 fn a_leader_that_refuses_new_connections_says_so_and_hands_over() {
+    short_lease();
     let (cluster, leader, standby) = Cluster::pair(r#"{"primary_answer_timeout": 6}"#);
     let node = &cluster.nodes[leader];
     assert_eq!(node.metric("howdah_serving"), Some(1.0));
@@ -61,6 +62,7 @@ fn a_leader_that_refuses_new_connections_says_so_and_hands_over() {
 
 #[test]
 fn a_leader_whose_commits_hang_says_so_and_hands_over() {
+    short_lease();
     // Without `fsync`, PostgreSQL ignores `commit_delay`.
     let parameters = (
         "PATRONI_POSTGRESQL_LOCAL_PARAMETERS",
@@ -102,6 +104,7 @@ fn a_leader_whose_commits_hang_says_so_and_hands_over() {
 
 #[test]
 fn a_crash_recovery_that_does_not_end_costs_the_leader_its_key() {
+    short_lease();
     let (cluster, leader, standby) = Cluster::pair(r#"{"primary_start_timeout": 2}"#);
     let node = &cluster.nodes[leader];
     // The postmaster waits five seconds for a process that does not exit. After that, the recovery itself is frozen.
@@ -167,6 +170,7 @@ impl Drop for SmallVolume {
 
 #[test]
 fn a_leader_whose_tablespace_has_no_inodes_or_no_space_hands_over() {
+    short_lease();
     let mut cluster = Cluster::prepare(2);
     let volume = SmallVolume::mount(&cluster.nodes[0], "size=200M,nr_inodes=100,mode=700");
     let (place, elsewhere) = (volume.0.clone(), cluster.nodes[1].dir.join("space"));
@@ -216,6 +220,7 @@ fn a_leader_whose_tablespace_has_no_inodes_or_no_space_hands_over() {
 
 #[test]
 fn a_synchronous_standby_that_confirms_nothing_is_replaced_within_seconds() {
+    short_lease();
     let cluster = Cluster::start(3);
     cluster.configure(r#"{"synchronous_mode": true}"#);
     let leader = &cluster.nodes[cluster.await_primary()];
@@ -246,6 +251,7 @@ fn a_synchronous_standby_that_confirms_nothing_is_replaced_within_seconds() {
 
 #[test]
 fn a_standby_whose_replay_is_stuck_says_so_and_is_restarted() {
+    short_lease();
     let (cluster, leader, standby) = Cluster::pair(r#"{"primary_answer_timeout": 6}"#);
     let node = &cluster.nodes[standby];
     node.freeze("startup");
@@ -259,6 +265,7 @@ fn a_standby_whose_replay_is_stuck_says_so_and_is_restarted() {
 
 #[test]
 fn a_standby_that_never_starts_another_wal_receiver_is_restarted() {
+    short_lease();
     let (cluster, leader, standby) = Cluster::pair(
         r#"{"primary_answer_timeout": 4, "postgresql": {"parameters": {"wal_retrieve_retry_interval": 500}}}"#,
     );

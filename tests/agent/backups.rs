@@ -9,10 +9,9 @@ use std::time::Duration;
 use serde_json::Value;
 use testkit::host::backups::BACKUP_TIMEOUT;
 
-use crate::cluster::{Cluster, Node, TIMEOUT, give, wait_until};
+use crate::cluster::{Cluster, Node, TIMEOUT, give, short_lease, wait_until};
 use crate::etcd::Etcd;
 use crate::small::Small;
-
 
 /// A directory that the members may write to.
 pub(crate) fn repository() -> tempfile::TempDir {
@@ -255,6 +254,7 @@ fn a_disk_that_was_filled_by_waiting_wal_goes_on_with_more_room() {
 /// A backup is due every minute. The next leader reads the time of the last backup from the repository.
 #[test]
 fn a_leader_that_is_killed_in_the_middle_of_a_backup_leaves_it_to_the_next_one() {
+    short_lease();
     let dir = repository();
     let mut cluster = Cluster::prepare(3);
     for node in &mut cluster.nodes {
@@ -340,6 +340,7 @@ fn a_restore_is_tried_and_tells_a_good_backup_from_a_damaged_one() {
 /// A network mount hangs like this when its server is gone.
 #[test]
 fn a_repository_that_hangs_does_not_block_the_loop() {
+    short_lease();
     let dir = repository();
     let (variable, path) = at(dir.path());
     let mut cluster = Cluster::prepare(1);

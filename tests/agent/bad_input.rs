@@ -9,7 +9,7 @@ use std::time::Duration;
 use howdah::clock;
 use rustix::process::{Signal, kill_process};
 
-use crate::cluster::{Cluster, Node, PROGRAMS, TIMEOUT, wait_until};
+use crate::cluster::{Cluster, Node, PROGRAMS, TIMEOUT, short_lease, wait_until};
 use crate::etcd::Etcd;
 
 /// How often `text` occurs in `log`.
@@ -240,6 +240,7 @@ fn a_setting_that_postgresql_cannot_start_with_is_taken_back_without_a_restart_o
 /// the user has chosen for PostgreSQL's messages.
 #[test]
 fn a_value_that_postgresql_refuses_is_told_at_once_and_keeps_no_server_from_starting() {
+    short_lease();
     let mut cluster = Cluster::start_with(2, &[("LANGUAGE", "de")]);
     cluster.configure(r#"{"postgresql": {"parameters": {"lc_messages": "C.UTF-8"}}}"#);
     for node in &cluster.nodes {
@@ -305,6 +306,7 @@ fn a_place_for_data_that_cannot_be_written_is_named_and_waited_for() {
 
 #[test]
 fn initial_settings_that_come_too_late_are_told() {
+    short_lease();
     let mut cluster = Cluster::start(1);
     assert!(cluster.nodes[0].stop().success());
     let late = "{ttl: 9, loop_wait: 1, retry_timeout: 2, synchronus_mode: on}";
@@ -338,6 +340,7 @@ fn a_document_that_cannot_be_understood_is_named() {
 /// Both nodes check whether the name is free before either has written its member key.
 #[test]
 fn of_two_nodes_with_one_name_that_start_together_one_gives_way() {
+    short_lease();
     let mut cluster = Cluster::prepare(3);
     cluster.nodes[1]
         .environment

@@ -12,7 +12,7 @@ use rustls::pki_types::PrivateKeyDer;
 use tokio_rustls::TlsAcceptor;
 
 use crate::backups::repository;
-use crate::cluster::{Cluster, TIMEOUT, wait_until};
+use crate::cluster::{Cluster, TIMEOUT, short_lease, wait_until};
 use crate::port::free_port;
 
 /// The path of the S3 server, which `tests/interop/fetch.sh s3` installs.
@@ -212,6 +212,7 @@ fn wrong_keys_and_an_expired_certificate_are_told_and_stop_nobody() {
 /// A single outage takes down both the leader and the archive.
 #[test]
 fn a_standby_is_promoted_although_the_bucket_hangs() {
+    short_lease();
     let bucket = Bucket::start(2100, true);
     let mut cluster = bucket.members(3, &[]);
     let leader = cluster.await_primary();

@@ -2,7 +2,7 @@
 
 use rustix::process::{Signal, kill_process};
 
-use crate::cluster::{Cluster, Node, TIMEOUT, wait_until};
+use crate::cluster::{Cluster, Node, TIMEOUT, short_lease, wait_until};
 use crate::restore::ctl;
 
 /// Writes about 100 MB of WAL.
@@ -55,6 +55,7 @@ fn a_crashed_quorum_primary_fails_over_only_if_that_is_sooner() {
 
 #[test]
 fn a_leader_that_is_shut_down_serves_during_its_checkpoint_for_a_limited_time() {
+    short_lease();
     let mut cluster = Cluster::start(3);
     cluster.configure(r#"{"shutdown_checkpoint_timeout": 4}"#);
     let leader = cluster.await_primary();
@@ -157,6 +158,7 @@ fn a_clone_shows_its_progress_and_the_time_left() {
 
 #[test]
 fn a_recovery_shows_its_progress() {
+    short_lease();
     let (cluster, leader, standby) = Cluster::pair("{}");
     let node = &cluster.nodes[leader];
     node.query(MUCH_WAL);

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use howdah::clock;
 
-use crate::cluster::{Cluster, Node, PROGRAMS, TIMEOUT, wait_until};
+use crate::cluster::{Cluster, Node, PROGRAMS, TIMEOUT, short_lease, wait_until};
 use crate::owners::{assert_uncalled, plant};
 
 /// Session options that override the database's `search_path`.
@@ -218,6 +218,7 @@ fn write_through(coordinator_port: u16) -> String {
 
 #[test]
 fn a_worker_group_with_a_stub_in_place_of_citus() {
+    short_lease();
     let mut groups = Groups::start();
     what_bootstrap_leaves(&groups);
     let (old, new) = groups.leader_first();

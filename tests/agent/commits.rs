@@ -8,7 +8,7 @@ use rustix::process::{Signal, kill_process};
 
 use crate::cluster::{Cluster, TIMEOUT, wait_until};
 use crate::synchronous::await_sync_standbys;
-use crate::writer::{Writer, assert_one_writer, longest_gap, missing};
+use crate::writer::{Writer, assert_one_writer, await_kept, longest_gap};
 
 /// The default timings. They are long enough to expose any wait for a turn of the loop or for the lease.
 const SETTINGS: (&str, &str) = (
@@ -59,9 +59,7 @@ fn a_killed_postmaster_costs_commits_no_more_than_its_restart() {
     let acks = writer.finish();
     assert_one_writer(&acks);
     for node in &cluster.nodes {
-        wait_until("every acknowledged row is there", TIMEOUT, || {
-            missing(&acks, node).is_empty()
-        });
+        await_kept(&acks, node);
     }
 }
 
@@ -117,9 +115,7 @@ fn the_other_standby_follows_the_next_leader_before_its_promotion() {
     );
     assert_one_writer(&acks);
     for node in &cluster.nodes {
-        wait_until("every acknowledged row is there", TIMEOUT, || {
-            missing(&acks, node).is_empty()
-        });
+        await_kept(&acks, node);
     }
 }
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 use howdah::clock;
 use rustix::process::{Signal, kill_process};
 
-use crate::cluster::{Cluster, Node, TIMEOUT, give, wait_until};
+use crate::cluster::{Cluster, Node, TIMEOUT, give, short_lease, wait_until};
 use crate::etcd::Etcd;
 
 /// Enough for a small cluster and its WAL. The image file is sparse.
@@ -121,6 +121,7 @@ fn others_take_over_and_its_api_answers(cluster: &Cluster) {
 
 #[test]
 fn a_leader_whose_disk_hangs_makes_way_and_comes_back_by_itself() {
+    short_lease();
     let etcd = Etcd::start();
     let (cluster, volume) = led_from_a_volume(&etcd);
     let [old, new] = [&cluster.nodes[0], &cluster.nodes[1]];
@@ -152,6 +153,7 @@ fn a_leader_whose_disk_hangs_makes_way_and_comes_back_by_itself() {
 /// When the postmaster dies, the loop, the jobs and init must not block on the frozen disk.
 #[test]
 fn a_postmaster_that_dies_over_a_disk_that_hangs_stops_nobody_else() {
+    short_lease();
     let etcd = Etcd::start();
     let (cluster, volume) = led_from_a_volume(&etcd);
     let old = &cluster.nodes[0];

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use howdah::clock;
 
-use crate::cluster::{Cluster, Node, PROGRAMS, TIMEOUT, TTL, wait_until};
+use crate::cluster::{Cluster, Node, PROGRAMS, TIMEOUT, TTL, short_lease, wait_until};
 use crate::etcd::{Etcd, Wire};
-use crate::writer::{Writer, assert_one_writer, longest_gap, missing};
+use crate::writer::{Writer, assert_one_writer, await_kept, longest_gap};
 
 /// Starts three members in failsafe mode, and waits until each of them knows the member list.
 fn failsafe(etcd: &Etcd) -> (Cluster, Vec<Wire>) {
@@ -87,27 +87,28 @@ fn survives(cut: impl Fn(usize, usize) -> bool) {
     assert_one_writer(&acks);
     let gap = longest_gap(&acks);
     println!("longest time without a row: {} ms", gap.as_millis());
-    assert!(gap < Duration::from_secs(2), "no row for {gap:?}");
+    assert!(gap < TTL, "no row for {gap:?}");
     for node in &cluster.nodes {
-        wait_until("every acknowledged row is there", TIMEOUT, || {
-            missing(&acks, node).is_empty()
-        });
+        await_kept(&acks, node);
         assert!(!node.log().contains("demoting self"));
     }
 }
 
 #[test]
 fn a_leader_cut_off_from_the_store_goes_on_while_every_member_agrees() {
+    short_lease();
     survives(|at, leader| at == leader);
 }
 
 #[test]
 fn a_store_that_is_away_for_everybody_stops_nobody() {
+    short_lease();
     survives(|_, _| true);
 }
 
 #[test]
 fn without_one_members_word_the_leader_stops_in_time_and_another_follows() {
+    short_lease();
     let etcd = Etcd::start();
     let (mut cluster, wires) = failsafe(&etcd);
     let old = cluster.await_primary();
@@ -157,6 +158,7 @@ fn with_users(etcd: &Etcd, users: [&str; 3]) -> Cluster {
 
 #[test]
 fn a_leader_whose_user_is_removed_from_the_store_makes_way() {
+    short_lease();
     let etcd = with_quick_logins();
     let users = ["first", "second", "third"];
     let cluster = with_users(&etcd, users);
@@ -174,13 +176,12 @@ fn a_leader_whose_user_is_removed_from_the_store_makes_way() {
     cluster.nodes[old].await_log("the store answers and refuses this member");
     let acks = writer.finish();
     assert_one_writer(&acks);
-    wait_until("every acknowledged row is there", TIMEOUT, || {
-        missing(&acks, &cluster.nodes[new]).is_empty()
-    });
+    await_kept(&acks, &cluster.nodes[new]);
 }
 
 #[test]
 fn one_user_that_all_members_share_is_removed_and_the_leader_goes_on() {
+    short_lease();
     let etcd = with_quick_logins();
     let cluster = with_users(&etcd, ["all"; 3]);
     let leader = cluster.await_primary();
@@ -192,6 +193,7 @@ fn one_user_that_all_members_share_is_removed_and_the_leader_goes_on() {
 
 #[test]
 fn a_leader_that_is_stopped_without_the_store_releases_the_others() {
+    short_lease();
     let etcd = Etcd::start();
     let (mut cluster, wires) = failsafe(&etcd);
     let old = cluster.await_primary();
@@ -214,6 +216,7 @@ fn a_leader_that_is_stopped_without_the_store_releases_the_others() {
 
 #[test]
 fn promises_end_with_the_leaders_lease_after_ttl_was_lowered() {
+    short_lease();
     let etcd = Etcd::start();
     let (cluster, wires) = Cluster::start_over(&etcd, 3, &[]);
     // The mode changes in the same document as `ttl`, so its metric shows that a member has seen both.
@@ -259,6 +262,7 @@ fn make_holdable(node: &mut Node) {
 /// A member was down while the last leader took writes, and is back before that leader's PostgreSQL has started.
 #[test]
 fn a_member_that_had_no_say_lets_the_last_leader_go_first() {
+    short_lease();
     let etcd = Etcd::start();
     let (mut cluster, _wires) = Cluster::prepare_over(&etcd, 2);
     for node in &mut cluster.nodes {

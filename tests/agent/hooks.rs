@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use crate::cluster::{Cluster, TIMEOUT, wait_until};
+use crate::cluster::{Cluster, TIMEOUT, short_lease, wait_until};
 
 /// A `before_stop` command that appends a line to the file `stops` on each run.
 const MARK: &str = "/bin/sh -c 'echo ran >> stops'";
@@ -12,6 +12,7 @@ const PREPARE: &str = "/bin/sh -c 'echo ran >> promotions; test ! -e unprepared'
 
 #[test]
 fn a_member_that_cannot_be_prepared_is_not_promoted_and_another_leads() {
+    short_lease();
     let cluster = Cluster::start_with(3, &[("PATRONI_POSTGRESQL_PRE_PROMOTE", PREPARE)]);
     let old = cluster.await_primary();
     let unprepared = &cluster.nodes[cluster.others(old)[0]];
@@ -39,6 +40,7 @@ fn a_member_that_cannot_be_prepared_is_not_promoted_and_another_leads() {
 /// The lease is renewed while the hook runs, so without a timeout no other member could ever lead.
 #[test]
 fn a_member_whose_preparation_hangs_makes_way_for_another() {
+    short_lease();
     let hangs = "/bin/sh -c 'test ! -e hangs || sleep 1000'";
     let cluster = Cluster::start_with(2, &[("PATRONI_POSTGRESQL_PRE_PROMOTE", hangs)]);
     cluster.configure(r#"{"primary_start_timeout": 2}"#);
@@ -58,6 +60,7 @@ fn a_member_whose_preparation_hangs_makes_way_for_another() {
 
 #[test]
 fn the_operators_script_runs_once_before_every_stop_that_can_wait() {
+    short_lease();
     let mut cluster = Cluster::start_with(2, &[("PATRONI_POSTGRESQL_BEFORE_STOP", MARK)]);
     let first = cluster.await_primary();
     let second = cluster.others(first)[0];

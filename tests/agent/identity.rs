@@ -6,7 +6,7 @@ use std::process::Command;
 
 use rustix::process::Signal;
 
-use crate::cluster::{Cluster, Node, TIMEOUT, wait_until};
+use crate::cluster::{Cluster, Node, TIMEOUT, short_lease, wait_until};
 use crate::etcd::Etcd;
 use crate::synchronous::await_sync_standbys;
 
@@ -54,6 +54,7 @@ fn start_from(node: &mut Node, snapshot: &Path) {
 
 #[test]
 fn a_member_that_missed_a_timeline_does_not_use_its_number_again() {
+    short_lease();
     let etcd = Etcd::start();
     let (mut cluster, first, second) = pair(&etcd, &[]);
     cluster.nodes[first].kill();
@@ -81,6 +82,7 @@ fn a_member_that_missed_a_timeline_does_not_use_its_number_again() {
 /// A standby fetches the history file of a promotion before any of its WAL, and then waits for that timeline alone.
 #[test]
 fn a_standby_that_has_heard_of_an_abandoned_timeline_follows_the_next() {
+    short_lease();
     let etcd = Etcd::start();
     let (mut cluster, first, second) = pair(&etcd, &[]);
     cluster.nodes[first].stop();
@@ -114,6 +116,7 @@ fn a_standby_that_has_heard_of_an_abandoned_timeline_follows_the_next() {
 
 #[test]
 fn a_former_leader_that_is_reverted_gets_the_commits_since_its_snapshot() {
+    short_lease();
     let etcd = Etcd::start();
     let (mut cluster, old, new) = pair(&etcd, &[]);
     // With archiving, each shutdown begins a new segment, so the checkpoints of two histories stand in the same place.
@@ -159,6 +162,7 @@ fn a_leader_that_is_reverted_within_its_lease_does_not_lead_with_old_data() {
 
 #[test]
 fn a_member_that_is_made_from_a_copy_of_the_primarys_disk_follows() {
+    short_lease();
     let etcd = Etcd::start();
     let (mut cluster, leader, other) = pair(&etcd, &[]);
     cluster.nodes[other].stop();
@@ -182,6 +186,7 @@ fn start_slow_clone(node: &mut Node) {
 
 #[test]
 fn a_member_that_is_killed_early_in_a_clone_clones_again() {
+    short_lease();
     let etcd = Etcd::start();
     let (mut cluster, _, other) = pair(&etcd, &[]);
     let node = &mut cluster.nodes[other];
@@ -201,6 +206,7 @@ fn a_member_that_is_killed_early_in_a_clone_clones_again() {
 
 #[test]
 fn a_clone_is_no_synchronous_standby() {
+    short_lease();
     let etcd = Etcd::start();
     let (mut cluster, leader, other) = pair(&etcd, &[]);
     cluster.configure(r#"{"synchronous_mode": "quorum", "synchronous_mode_strict": true}"#);

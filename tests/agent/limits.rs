@@ -1,11 +1,12 @@
 //! Jobs and waits that would keep a cluster without a primary for ever.
 
-use crate::cluster::{Cluster, TIMEOUT, wait_until};
+use crate::cluster::{Cluster, TIMEOUT, short_lease, wait_until};
 use crate::etcd::Etcd;
 use crate::restore::ctl;
 
 #[test]
 fn a_promotion_that_hangs_is_given_up() {
+    short_lease();
     let etcd = Etcd::start();
     let (mut cluster, _wires) = Cluster::start_over(&etcd, 3, &[]);
     let leader = cluster.await_primary();
@@ -30,6 +31,7 @@ fn a_promotion_that_hangs_is_given_up() {
 
 #[test]
 fn a_switchover_ends_although_a_helper_process_does_not_stop() {
+    short_lease();
     let (cluster, leader, standby) = Cluster::pair("{}");
     cluster.nodes[leader].query("CREATE TABLE t AS SELECT 1 AS x");
     cluster.nodes[leader].freeze("logical replication launcher");
@@ -84,6 +86,7 @@ fn await_write(cluster: &Cluster, at: usize) {
 
 #[test]
 fn the_wal_of_a_standby_that_cannot_reach_the_store_is_fetched_from_it() {
+    short_lease();
     let etcd = Etcd::start();
     let (mut cluster, wires) = Cluster::start_over(&etcd, 3, &[]);
     let leader = cluster.await_primary();

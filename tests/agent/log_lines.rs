@@ -3,7 +3,7 @@
 
 use rustix::process::{Signal, kill_process};
 
-use crate::cluster::{Cluster, Node, TIMEOUT, wait_until};
+use crate::cluster::{Cluster, Node, TIMEOUT, short_lease, wait_until};
 use crate::etcd::Etcd;
 
 /// How many log lines at `level` contain `text`.
@@ -24,6 +24,7 @@ fn says(node: &Node, lines: &[(&str, &str)]) {
 
 #[test]
 fn tools_find_the_lines_that_they_look_for() {
+    short_lease();
     let etcd = Etcd::start();
     let (cluster, wires) = Cluster::start_over(&etcd, 2, &[("PATRONI_LOG_LEVEL", "DEBUG")]);
     let old = cluster.await_primary();

@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use crate::backups::{at, repository};
 use crate::bucket::Bucket;
-use crate::cluster::{Cluster, Node, TIMEOUT, wait_until};
+use crate::cluster::{Cluster, Node, TIMEOUT, short_lease, wait_until};
 use crate::copies::{archive_everything, copy_of};
 use crate::etcd::Etcd;
 
@@ -35,6 +35,7 @@ fn configuration(node: &Node) -> Value {
 /// The harness gives the timings as a variable, and no other setting.
 #[test]
 fn the_same_members_bring_rows_and_settings_back_twice() {
+    short_lease();
     let bucket = Bucket::start(2100, true);
     let mut cluster = bucket.members(
         3,
@@ -93,6 +94,7 @@ fn the_same_members_bring_rows_and_settings_back_twice() {
 
 #[test]
 fn neither_an_empty_cluster_nor_an_older_source_takes_the_place_of_the_backups() {
+    short_lease();
     let dir = repository();
     let source = Cluster::start_with(1, &[at(dir.path())]);
     source.nodes[0].await_backups(&["full"]);
@@ -126,6 +128,7 @@ fn neither_an_empty_cluster_nor_an_older_source_takes_the_place_of_the_backups()
 
 #[test]
 fn a_member_that_returns_after_the_restore_keeps_its_unarchived_commits() {
+    short_lease();
     let (dir, etcd) = (repository(), Etcd::start());
     let settings = [at(dir.path()), ("PATRONI_BACKUP_RESTORE_IF_LOST", "on")];
     let (mut cluster, _wires) = Cluster::prepare_over(&etcd, 2);

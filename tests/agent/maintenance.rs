@@ -2,7 +2,7 @@
 
 use rustix::process::{Signal, kill_process};
 
-use crate::cluster::{Cluster, Node, TIMEOUT, wait_until};
+use crate::cluster::{Cluster, Node, TIMEOUT, short_lease, wait_until};
 
 fn pause(cluster: &Cluster) {
     cluster.configure(r#"{"pause": true}"#);
@@ -26,6 +26,7 @@ fn restart(node: &Node) -> (u16, String) {
 
 #[test]
 fn a_restart_starts_what_is_down_in_a_pause() {
+    short_lease();
     let cluster = Cluster::start(2);
     let leader = cluster.await_primary();
     let replica = cluster.others(leader)[0];
@@ -52,6 +53,7 @@ fn a_restart_starts_what_is_down_in_a_pause() {
 
 #[test]
 fn with_another_leader_a_former_primary_follows_or_stays_down_untouched() {
+    short_lease();
     let cluster = Cluster::start(2);
     let old = cluster.await_primary();
     let new = cluster.others(old)[0];

@@ -6,12 +6,12 @@ use std::time::Duration;
 use howdah::clock;
 use rustix::process::{Signal, kill_process};
 
-use crate::cluster::{Cluster, TIMEOUT, give, wait_until};
+use crate::cluster::{Cluster, LONG_TTL, TIMEOUT, give, wait_until};
 use crate::etcd::Etcd;
-use crate::writer::{Writer, assert_one_writer, longest_gap, missing};
+use crate::writer::{Writer, assert_kept, assert_one_writer, longest_gap};
 
 #[test]
-fn a_planned_change_of_the_leader_loses_nothing_and_hardly_any_time() {
+fn a_planned_change_of_the_leader_loses_nothing_and_waits_for_no_lease() {
     let cluster = Cluster::start(3);
     let mut writer = Writer::start(&cluster);
     for _ in 0..2 {
@@ -25,10 +25,10 @@ fn a_planned_change_of_the_leader_loses_nothing_and_hardly_any_time() {
     let acks = writer.finish();
     let gap = longest_gap(&acks);
     println!("switchover: no writes for {} ms", gap.as_millis());
-    assert!(gap < Duration::from_millis(2500), "no writes for {gap:?}");
+    assert!(gap < LONG_TTL / 2, "nobody waits for the lease: {gap:?}");
     assert_one_writer(&acks);
     let leader = cluster.await_primary();
-    assert_eq!(missing(&acks, &cluster.nodes[leader]), Vec::<i64>::new());
+    assert_kept(&acks, &cluster.nodes[leader]);
     // A switchover needs no rewind and no new copy.
     for node in &cluster.nodes {
         assert!(
@@ -116,9 +116,9 @@ fn a_switchover_begins_when_its_candidate_is_connected() {
     let acks = writer.finish();
     let gap = longest_gap(&acks);
     println!("switchover: no writes for {} ms", gap.as_millis());
-    assert!(gap < Duration::from_millis(2500), "no writes for {gap:?}");
+    assert!(gap < LONG_TTL / 2, "nobody waits for the lease: {gap:?}");
     assert_one_writer(&acks);
-    assert_eq!(missing(&acks, candidate), Vec::<i64>::new());
+    assert_kept(&acks, candidate);
     assert!(!leader.log().contains("pg_rewind"), "it was rewound");
 }
 

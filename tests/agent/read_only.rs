@@ -5,9 +5,9 @@ use std::fs;
 use howdah::clock;
 use rustix::process::{Signal, kill_process};
 
-use crate::cluster::{Cluster, Node, TIMEOUT, TTL, wait_until};
+use crate::cluster::{Cluster, Node, TIMEOUT, TTL, short_lease, wait_until};
 use crate::etcd::Etcd;
-use crate::writer::{Writer, assert_one_writer, missing};
+use crate::writer::{Writer, assert_one_writer, await_kept};
 
 /// A callback that appends the new role to the file `roles`.
 const TOLD: &str = "/bin/sh -c 'echo $1 >> roles'";
@@ -33,6 +33,7 @@ pub(crate) fn await_reads(node: &Node) {
 
 #[test]
 fn without_its_store_a_leader_is_read_whatever_happens_to_its_agent() {
+    short_lease();
     let etcd = Etcd::start();
     let variables = [
         ("PATRONI_GUARD", "on"),
@@ -90,15 +91,14 @@ fn without_its_store_a_leader_is_read_whatever_happens_to_its_agent() {
     let acks = writer.finish();
     assert_one_writer(&acks);
     for node in &cluster.nodes {
-        wait_until("every acknowledged row is there", TIMEOUT, || {
-            missing(&acks, node).is_empty()
-        });
+        await_kept(&acks, node);
     }
 }
 
 /// On a host, PostgreSQL outlives init, and the service manager starts a new one.
 #[test]
 fn a_new_init_does_not_leave_an_inherited_primary_running_without_the_store() {
+    short_lease();
     let etcd = Etcd::start();
     let (mut cluster, wires) = Cluster::start_over(&etcd, 1, &[("PATRONI_GUARD", "on")]);
     let node = &mut cluster.nodes[0];
@@ -116,6 +116,7 @@ fn a_new_init_does_not_leave_an_inherited_primary_running_without_the_store() {
 
 #[test]
 fn the_last_member_of_the_embedded_store_is_read() {
+    short_lease();
     let mut cluster = Cluster::start(3);
     let leader = cluster.await_primary();
     cluster.nodes[leader].query("CREATE TABLE t AS SELECT 1 AS id");

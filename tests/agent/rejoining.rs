@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::{PermissionsExt as _, symlink};
 use std::os::unix::net::UnixListener;
 
-use crate::cluster::{Cluster, Node, TIMEOUT, give, wait_until};
+use crate::cluster::{Cluster, Node, TIMEOUT, give, short_lease, wait_until};
 use crate::etcd::Etcd;
 
 /// Kills the leader of two members, lets the other take over, calls `mess` with the old and the new leader, and waits until the old one streams
@@ -24,6 +24,7 @@ fn rejoin_after(cluster: &mut Cluster, mess: impl FnOnce(&Node, &Node)) -> usize
 
 #[test]
 fn empty_lock_files_do_not_keep_a_former_leader_down() {
+    short_lease();
     let etcd = Etcd::start();
     let (mut cluster, _wires) = Cluster::start_over(&etcd, 2, &[]);
     rejoin_after(&mut cluster, |node, _| {

@@ -9,9 +9,8 @@ use rustix::process::{Pid, Signal, kill_process};
 use testkit::host::backups::BACKUP_TIMEOUT;
 
 use crate::backups::{at, repository};
-use crate::cluster::{Cluster, Node, TIMEOUT, wait_until};
+use crate::cluster::{Cluster, Node, TIMEOUT, short_lease, wait_until};
 use crate::port::free_port;
-
 
 /// Starts a cluster that is configured to take backups from a replica.
 fn start(count: usize, dir: &Path, variables: &[(&str, &str)]) -> Cluster {
@@ -85,6 +84,7 @@ fn a_replica_makes_the_backups_and_they_can_be_restored() {
 /// A replica's backup hangs, and then that replica is promoted.
 #[test]
 fn a_switchover_ends_a_backup_by_a_replica_and_the_next_leader_has_one_made() {
+    short_lease();
     let (dir, second) = (repository(), repository());
     let variables = [
         ("PATRONI_BACKUP_PASSPHRASE", "correct horse"),

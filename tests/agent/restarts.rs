@@ -8,7 +8,7 @@ use std::time::Duration;
 use howdah::clock;
 use rustix::process::{Signal, kill_process};
 
-use crate::cluster::{Cluster, Node, TIMEOUT, wait_until};
+use crate::cluster::{Cluster, Node, TIMEOUT, short_lease, wait_until};
 
 /// A `before_stop` command. If the file `slow` exists in the member's directory, it replaces `pg_hba.conf` with a named pipe. The next start then
 /// blocks until something is written to the pipe, and reacts to no signal except SIGKILL.
@@ -39,6 +39,7 @@ fn let_go(node: &Node) {
 
 #[test]
 fn a_leader_that_is_not_back_in_time_from_a_restart_is_replaced() {
+    short_lease();
     let cluster = Cluster::start_with(2, &[("PATRONI_POSTGRESQL_BEFORE_STOP", SLOW)]);
     let old = cluster.await_primary();
     let node = &cluster.nodes[old];
@@ -67,6 +68,7 @@ const WAITS: &str = "/bin/sh -c 'test ! -e waits || { rm waits; echo > stops; un
 /// The agent restarts the standby on its own, because the primary's `max_connections` was raised.
 #[test]
 fn who_asks_for_a_restart_that_is_under_way_gets_that_one() {
+    short_lease();
     let cluster = Cluster::start_with(2, &[("PATRONI_POSTGRESQL_BEFORE_STOP", WAITS)]);
     let leader = cluster.await_primary();
     cluster.await_healthy();
@@ -98,6 +100,7 @@ fn who_asks_for_a_restart_that_is_under_way_gets_that_one() {
 /// The agent resumes its restart job after another member has become the leader.
 #[test]
 fn a_leader_that_was_frozen_in_the_middle_of_a_restart_does_not_start_as_a_primary() {
+    short_lease();
     let variables = [
         ("PATRONI_GUARD", "on"),
         ("PATRONI_POSTGRESQL_BEFORE_STOP", WAITS),
@@ -133,6 +136,7 @@ fn a_leader_that_was_frozen_in_the_middle_of_a_restart_does_not_start_as_a_prima
 /// A syntax error in `postgresql.auto.conf` makes every start and every crash recovery fail at once.
 #[test]
 fn what_fails_at_once_is_tried_less_and_less_often() {
+    short_lease();
     let mut cluster = Cluster::start(3);
     let old = cluster.await_primary();
     cluster.nodes[old].kill();
@@ -163,6 +167,7 @@ fn what_fails_at_once_is_tried_less_and_less_often() {
 
 #[test]
 fn a_leader_that_nobody_can_replace_has_all_the_time_it_needs() {
+    short_lease();
     let cluster = Cluster::start_with(1, &[("PATRONI_POSTGRESQL_BEFORE_STOP", SLOW)]);
     let node = &cluster.nodes[cluster.await_primary()];
     slow_down(node);
@@ -177,6 +182,7 @@ fn a_leader_that_nobody_can_replace_has_all_the_time_it_needs() {
 
 #[test]
 fn a_scheduled_restart_whose_condition_does_not_hold_is_dropped_when_its_time_comes() {
+    short_lease();
     let cluster = Cluster::start(1);
     let node = &cluster.nodes[cluster.await_primary()];
     let server = node.postmaster();

@@ -10,7 +10,7 @@ use howdah::clock;
 use rustix::process::{Signal, kill_process};
 
 use crate::backups::{at, repository};
-use crate::cluster::{Cluster, Node, TIMEOUT, wait_until};
+use crate::cluster::{Cluster, Node, TIMEOUT, short_lease, wait_until};
 
 /// The recovery lasts longer than the timeout of an ordinary start. PostgreSQL accepts no connections until it has replayed the archived WAL.
 #[test]
@@ -138,6 +138,7 @@ fn a_running_cluster_goes_back_to_an_earlier_moment_with_all_its_members() {
 /// A caller that has given up does not expect to lose commits later.
 #[test]
 fn a_restore_whose_request_is_abandoned_does_not_begin() {
+    short_lease();
     let dir = repository();
     let cluster = Cluster::start_with(1, &[at(dir.path())]);
     let node = &cluster.nodes[0];
@@ -286,6 +287,7 @@ fn a_cluster_whose_commits_wait_for_a_quorum_goes_back_as_well() {
 /// The cluster keeps all of its data, and the unfinished restore is removed.
 #[test]
 fn a_leader_that_is_killed_during_a_restore_leaves_the_cluster_where_it_was() {
+    short_lease();
     let dir = repository();
     let mut cluster = Cluster::start_with(3, &[at(dir.path())]);
     let leader = cluster.await_primary();

@@ -1,6 +1,6 @@
 //! A pause ends, or is overruled, while the leader cannot learn of it. There is never a second primary without an operator's word.
 
-use crate::cluster::{Cluster, TIMEOUT, wait_until};
+use crate::cluster::{Cluster, TIMEOUT, short_lease, wait_until};
 use crate::etcd::{Etcd, Wire};
 use crate::writer::{Writer, assert_one_writer};
 
@@ -20,6 +20,7 @@ fn paused_and_cut_off(etcd: &Etcd) -> (Cluster, Vec<Wire>, usize) {
 
 #[test]
 fn nobody_is_elected_while_the_paused_leader_is_silent() {
+    short_lease();
     let etcd = Etcd::start();
     let (cluster, wires, old) = paused_and_cut_off(&etcd);
     let (leader, standby) = (&cluster.nodes[old], &cluster.nodes[1 - old]);
@@ -37,6 +38,7 @@ fn nobody_is_elected_while_the_paused_leader_is_silent() {
 
 #[test]
 fn a_manual_failover_in_a_pause_stops_the_old_primary_first() {
+    short_lease();
     let etcd = Etcd::start();
     let (cluster, _wires, old) = paused_and_cut_off(&etcd);
     let (leader, standby) = (&cluster.nodes[old], &cluster.nodes[1 - old]);
@@ -54,6 +56,7 @@ fn a_manual_failover_in_a_pause_stops_the_old_primary_first() {
 
 #[test]
 fn a_paused_leader_that_does_not_reach_the_store_is_replaced_once_it_has_stopped() {
+    short_lease();
     let etcd = Etcd::start();
     let (cluster, wires) = Cluster::start_over(&etcd, 2, &[]);
     let old = cluster.await_primary();

@@ -10,7 +10,7 @@ use std::time::Duration;
 use howdah::clock;
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::cluster::{Cluster, ELECTION, Node, PROGRAMS, TIMEOUT, TTL, give, wait_until};
+use crate::cluster::{Cluster, Node, PROGRAMS, TIMEOUT, give, short_lease, wait_until};
 use crate::etcd::Etcd;
 use crate::network::{Host, leave_the_network};
 use crate::port::free_port;
@@ -183,6 +183,7 @@ fn every_member_leads_to_the_primary_and_to_the_replicas() {
 
 #[test]
 fn a_failover_ends_old_sessions_and_new_ones_wait_for_it() {
+    short_lease();
     let (cluster, ports) = start(3);
     let old = cluster.await_primary();
     let at = ports[cluster.others(old)[0]].primary;
@@ -191,7 +192,7 @@ fn a_failover_ends_old_sessions_and_new_ones_wait_for_it() {
     cluster.nodes[old].signal_all(Signal::STOP);
     let asked = clock::now();
     let waiting = psql(at, "", "SHOW port");
-    let new = cluster.await_other(old, TTL + ELECTION + TIMEOUT);
+    let new = cluster.await_other(old, TIMEOUT);
     let leads = clock::now();
     let text = said(session);
     println!(
@@ -220,6 +221,7 @@ fn startup() -> Vec<u8> {
 /// The error code is `57P03`, which drivers take to mean that the server may be available soon.
 #[test]
 fn without_a_primary_clients_hear_postgresqls_own_error() {
+    short_lease();
     let (mut cluster, ports) = start(2);
     let leader = cluster.await_primary();
     cluster.nodes[leader].kill();
@@ -507,6 +509,7 @@ fn a_router_of_its_own_finds_the_cluster_by_its_store_or_by_a_member() {
 /// In the demo the router serves the status page, so a user who kills the leader can still see the cluster.
 #[test]
 fn a_router_of_its_own_shows_the_cluster_whichever_member_is_lost() {
+    short_lease();
     let mut cluster = Cluster::start(3);
     let members: Vec<String> = (cluster.nodes.iter())
         .map(|node| format!("127.0.0.1:{}", node.rest))

@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt as _;
 
 use serde_json::Value;
 
-use crate::cluster::{Cluster, Node, TIMEOUT, wait_until};
+use crate::cluster::{Cluster, Node, TIMEOUT, short_lease, wait_until};
 
 /// The row for `member` in the response of `node` to `GET /explain`.
 fn explained(node: &Node, member: &str) -> Option<Value> {
@@ -24,6 +24,7 @@ pub(crate) fn sentence(node: &Node, member: &str) -> String {
 
 #[test]
 fn members_explain_themselves_and_an_ailing_leader_hands_over() {
+    short_lease();
     let cluster = Cluster::start(2);
     let leader = cluster.await_primary();
     cluster.await_healthy();

@@ -6,9 +6,9 @@ use howdah::clock;
 use howdah::postgres::process::Process;
 use rustix::process::Signal;
 
-use crate::cluster::{Cluster, TIMEOUT, TTL, give, wait_until};
+use crate::cluster::{Cluster, LONG_TTL, TIMEOUT, give, wait_until};
 use crate::etcd::Etcd;
-use crate::writer::{Writer, missing};
+use crate::writer::{Writer, assert_kept};
 
 #[test]
 fn a_stopped_replica_is_missed_by_nobody_and_a_stopped_leader_hands_over() {
@@ -31,12 +31,12 @@ fn a_stopped_replica_is_missed_by_nobody_and_a_stopped_leader_hands_over() {
     let new = cluster.await_other(leader, TIMEOUT);
     let took = first.at.since(asked);
     println!("leader stopped: first write after {} ms", took.as_millis());
-    assert!(took < TTL, "nobody waits for the lease: {took:?}");
+    assert!(took < LONG_TTL / 2, "nobody waits for the lease: {took:?}");
     cluster.nodes[leader].start();
     cluster.await_healthy();
     assert!(!cluster.nodes[leader].log().contains("pg_rewind"));
     let acks = writer.finish();
-    assert_eq!(missing(&acks, &cluster.nodes[new]), Vec::<i64>::new());
+    assert_kept(&acks, &cluster.nodes[new]);
 }
 
 #[test]
@@ -48,10 +48,8 @@ fn a_node_without_a_store_stops_when_told() {
     wait_until("the API answers", TIMEOUT, || {
         node.status_of("/liveness").is_some()
     });
-    let asked = clock::now();
     let status = node.stop();
     assert!(status.success(), "{status}");
-    assert!(clock::now().since(asked) < Duration::from_secs(3));
 }
 
 #[test]

@@ -194,7 +194,8 @@ fn a_logical_slot_is_not_put_in_place_ahead_of_the_replay() {
     let session = standby.session();
     let long =
         std::thread::spawn(move || session.run("SELECT count(*) FROM held; SELECT pg_sleep(600)"));
-    let holder = "SELECT coalesce(max(pid), 0) FROM pg_locks WHERE relation = 'held'::regclass AND pid <> pg_backend_pid()";
+    // The mode leaves out the startup process, which waits for a lock on the same table.
+    let holder = "SELECT coalesce(max(pid), 0) FROM pg_locks WHERE relation = 'held'::regclass AND mode = 'AccessShareLock' AND pid <> pg_backend_pid()";
     wait_until("it holds its lock", TIMEOUT, || {
         standby.query(holder) != "0"
     });

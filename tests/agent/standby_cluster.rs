@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use crate::cluster::{Cluster, Node, TIMEOUT, give, wait_until};
+use crate::cluster::{Cluster, Node, TIMEOUT, give, short_lease, wait_until};
 use crate::etcd::Etcd;
 
 /// Waits until a standby leader and all other members stream. Returns the standby leader's index.
@@ -65,6 +65,7 @@ fn archive_in(dir: &Path) -> String {
 
 #[test]
 fn a_standby_cluster_follows_changes_its_leader_and_changes_sides() {
+    short_lease();
     let shared = tempfile::tempdir().unwrap();
     give(shared.path());
     let archive = archive_in(shared.path());
@@ -209,6 +210,7 @@ fn change_back_by_force(home: &Cluster, away: &Cluster, leader: usize) {
 /// Losing the keys also loses the `standby_cluster` section and the pause flag.
 #[test]
 fn a_paused_standby_cluster_outlives_the_loss_of_its_keys_and_can_be_resumed() {
+    short_lease();
     let home = Cluster::start(1);
     home.nodes[0].query("CREATE TABLE facts (fact text)");
     let port = home.nodes[0].port.to_string();

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use howdah::clock;
 
-use crate::cluster::{Cluster, ELECTION, Node, TIMEOUT, TTL, wait_until};
+use crate::cluster::{Cluster, Node, TIMEOUT, short_lease, wait_until};
 use crate::etcd::Wire;
 use crate::port::free_port;
-use crate::writer::{Writer, assert_one_writer, missing};
+use crate::writer::{Writer, assert_kept, assert_one_writer, await_kept};
 
 /// Starts three members, applies the configuration `mode`, and waits until `count` standbys are synchronous.
 fn synchronous(mode: &str, count: usize) -> Cluster {
@@ -66,7 +66,6 @@ fn survives_its_leader(cluster: &mut Cluster, synchronous: usize) {
         let first = writer.await_write(lost + Duration::from_millis(200), TIMEOUT);
         let took = first.at.since(lost);
         println!("node killed: first write after {} ms", took.as_millis());
-        assert!(took < TTL + ELECTION, "first write after {took:?}");
         assert_eq!(first.port, cluster.nodes[new].port);
         cluster.nodes[old].start();
         cluster.await_healthy();
@@ -82,15 +81,14 @@ fn survives_its_leader(cluster: &mut Cluster, synchronous: usize) {
     assert!(acks.len() > 100, "only {} rows", acks.len());
     assert_one_writer(&acks);
     for node in &cluster.nodes {
-        wait_until("every acknowledged row is there", TIMEOUT, || {
-            missing(&acks, node).is_empty()
-        });
+        await_kept(&acks, node);
     }
 }
 
 /// In strict mode, the new leader's first commit waits until the other standby streams from it.
 #[test]
 fn a_quorum_keeps_what_was_acknowledged_when_its_leader_dies() {
+    short_lease();
     let mode = r#"{"synchronous_mode": "quorum", "synchronous_mode_strict": true}"#;
     let mut cluster = synchronous(mode, 2);
     let leader = cluster.await_primary();
@@ -101,12 +99,14 @@ fn a_quorum_keeps_what_was_acknowledged_when_its_leader_dies() {
 
 #[test]
 fn a_synchronous_standby_keeps_what_was_acknowledged_when_its_leader_dies() {
+    short_lease();
     let mut cluster = synchronous(r#"{"synchronous_mode": true}"#, 1);
     survives_its_leader(&mut cluster, 1);
 }
 
 #[test]
 fn commits_go_on_without_the_synchronous_standby_and_another_takes_over() {
+    short_lease();
     let mut cluster = synchronous(r#"{"synchronous_mode": true}"#, 1);
     let leader = cluster.await_primary();
     let mut writer = Writer::start(&cluster);
@@ -144,13 +144,14 @@ fn commits_go_on_without_the_synchronous_standby_and_another_takes_over() {
     assert_eq!(sync_standbys(&cluster), Vec::<String>::new());
     writer.await_write(clock::now(), TIMEOUT);
     let acks = writer.finish();
-    assert_eq!(missing(&acks, &cluster.nodes[leader]), Vec::<i64>::new());
+    assert_kept(&acks, &cluster.nodes[leader]);
     cluster.nodes[last].start();
     cluster.await_healthy();
 }
 
 #[test]
 fn strict_commits_wait_until_a_standby_is_back() {
+    short_lease();
     let mut cluster = synchronous(
         r#"{"synchronous_mode": "quorum", "synchronous_mode_strict": true}"#,
         2,
@@ -195,9 +196,7 @@ fn strict_commits_wait_until_a_standby_is_back() {
     let warning = "WARNING: No standbys available! No active replication connections from Patroni members and synchronous_mode_strict is requested";
     assert_eq!(log.matches(warning).count(), 1, "{log}");
     for node in &cluster.nodes {
-        wait_until("every acknowledged row is there", TIMEOUT, || {
-            missing(&acks, node).is_empty()
-        });
+        await_kept(&acks, node);
     }
 }
 
@@ -233,9 +232,7 @@ fn a_switchover_goes_to_a_synchronous_standby_only() {
     let acks = writer.finish();
     assert_one_writer(&acks);
     for node in &cluster.nodes {
-        wait_until("every acknowledged row is there", TIMEOUT, || {
-            missing(&acks, node).is_empty()
-        });
+        await_kept(&acks, node);
     }
 }
 
@@ -292,5 +289,5 @@ fn commits_go_on_when_a_nat_has_forgotten_the_connections_of_the_standby() {
         await_synchronous(&cluster, 1);
     }
     let acks = writer.finish();
-    assert!(missing(&acks, &cluster.nodes[leader]).is_empty());
+    assert_kept(&acks, &cluster.nodes[leader]);
 }

@@ -4,7 +4,7 @@ use std::fs;
 
 use rustix::process::Signal;
 
-use crate::cluster::{Cluster, Node, TIMEOUT, wait_until};
+use crate::cluster::{Cluster, Node, TIMEOUT, short_lease, wait_until};
 use crate::etcd::Etcd;
 use crate::synchronous::await_sync_standbys;
 
@@ -23,6 +23,7 @@ fn await_receivers(node: &Node, names: &str) {
 
 #[test]
 fn tags_say_who_copies_from_whom_who_is_synchronous_and_who_leads_next() {
+    short_lease();
     let etcd = Etcd::start();
     let (mut cluster, _wires) = Cluster::prepare_over(&etcd, 4);
     let tags = [

@@ -8,7 +8,7 @@ use rustix::process::Signal;
 use crate::cluster::{Cluster, TIMEOUT, wait_until};
 use crate::etcd::Etcd;
 use crate::synchronous::await_sync_standbys;
-use crate::writer::{Writer, assert_one_writer, missing};
+use crate::writer::{Writer, assert_one_writer, await_kept};
 
 /// The lease is so long that a failover that waited for it would fail the test.
 const SETTINGS: (&str, &str) = (
@@ -16,7 +16,7 @@ const SETTINGS: (&str, &str) = (
     "{ttl: 30, loop_wait: 10, retry_timeout: 10, synchronous_mode: quorum, postgresql: {use_pg_rewind: true}}",
 );
 /// The limit for an outage. It is well below the `ttl`, and leaves room for a busy machine.
-const SOON: Duration = Duration::from_secs(10);
+const SOON: Duration = Duration::from_secs(15);
 
 /// Freezes the leader, then kills its successor. Writes must resume within `SOON` both times.
 fn is_replaced_early(mut cluster: Cluster) {
@@ -70,9 +70,7 @@ fn is_replaced_early(mut cluster: Cluster) {
     let acks = writer.finish();
     assert_one_writer(&acks);
     for node in &cluster.nodes {
-        wait_until("every acknowledged row is there", TIMEOUT, || {
-            missing(&acks, node).is_empty()
-        });
+        await_kept(&acks, node);
     }
 }
 

@@ -4,7 +4,7 @@ use std::process::Command;
 
 use rustix::process::Signal;
 
-use crate::cluster::{Cluster, TIMEOUT, wait_until};
+use crate::cluster::{Cluster, TIMEOUT, short_lease, wait_until};
 
 /// The directory of this version's programs.
 pub(crate) fn fetch(version: &str) -> String {
@@ -99,41 +99,49 @@ fn works_on(version: &str) {
 
 #[test]
 fn postgresql_9_5() {
+    short_lease();
     works_on("9.5");
 }
 
 #[test]
 fn postgresql_9_6() {
+    short_lease();
     works_on("9.6");
 }
 
 #[test]
 fn postgresql_10() {
+    short_lease();
     works_on("10");
 }
 
 #[test]
 fn postgresql_11() {
+    short_lease();
     works_on("11");
 }
 
 #[test]
 fn postgresql_12() {
+    short_lease();
     works_on("12");
 }
 
 #[test]
 fn postgresql_13() {
+    short_lease();
     works_on("13");
 }
 
 #[test]
 fn postgresql_14() {
+    short_lease();
     works_on("14");
 }
 
 #[test]
 fn postgresql_16() {
+    short_lease();
     works_on("16");
 }
 

@@ -10,13 +10,14 @@ use std::time::Duration;
 use howdah::clock;
 use rustix::process::Signal;
 
-use crate::cluster::{Cluster, TIMEOUT, give, wait_until};
+use crate::cluster::{Cluster, TIMEOUT, give, short_lease, wait_until};
 
 /// With the short `ttl` of these clusters, the default margin would leave no time at all.
 const MARGIN: (&str, &str) = ("PATRONI_WATCHDOG_SAFETY_MARGIN", "1");
 
 #[test]
 fn a_node_without_its_required_watchdog_creates_no_cluster_and_leads_none() {
+    short_lease();
     let mut cluster = Cluster::prepare(2);
     for node in &mut cluster.nodes {
         let device = node.dir.join("watchdog").display().to_string();
@@ -53,6 +54,7 @@ fn a_node_without_its_required_watchdog_creates_no_cluster_and_leads_none() {
 
 #[test]
 fn what_is_no_watchdog_is_not_led_by_if_it_is_required() {
+    short_lease();
     let mut cluster = Cluster::prepare(1);
     let node = &mut cluster.nodes[0];
     let device = node.dir.join("watchdog");
@@ -122,6 +124,7 @@ impl Pipe {
 
 #[test]
 fn a_required_watchdog_is_armed_for_its_leader_and_disarmed_in_pause() {
+    short_lease();
     let mut cluster = Cluster::prepare(1);
     let node = &mut cluster.nodes[0];
     let device = node.dir.join("watchdog");

@@ -33,12 +33,12 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use testkit::host::{cluster, small};
 use ask::Checked;
 use history::History;
 use rules::Extent;
 use site::Site;
 use template::Template;
+use testkit::host::{cluster, small};
 
 /// The default number of seeds.
 const SEEDS: u64 = 40;

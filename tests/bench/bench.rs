@@ -17,7 +17,6 @@
     reason = "how long a part took is not in the table"
 )]
 
-
 mod cache;
 mod commits;
 mod crowd;

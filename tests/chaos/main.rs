@@ -30,8 +30,8 @@ mod summary;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::time::Duration;
 
-use testkit::containers::{client, cluster, docker, judge, recorder};
 use howdah::clock;
+use testkit::containers::{client, cluster, docker, judge, recorder};
 
 use field::Field;
 use rounds::Run;

@@ -19,9 +19,9 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
 use crate::etcd_server::{Etcd, Options};
-use crate::harness::{reloaded, 
+use crate::harness::{
     Backend, Case, Cut, Ensemble, Harness, acquired, document, done, eventually, latest, name,
-    one_leads, own, refused, rejects_certificate,
+    one_leads, own, refused, rejects_certificate, reloaded,
 };
 use crate::proxy::{Proxies, Proxy, each_goes_silent};
 use crate::server::Certificates;

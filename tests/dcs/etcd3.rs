@@ -17,9 +17,9 @@ use tokio::time::Instant;
 
 use crate::etcd_front::Front;
 use crate::etcd_server::{Etcd, Options, newer, newest};
-use crate::harness::{reloaded, 
+use crate::harness::{
     Backend, Case, Cut, Ensemble, Harness, acquired, document, done, eventually, latest, name,
-    one_leads, own, refused, rejects_certificate,
+    one_leads, own, refused, rejects_certificate, reloaded,
 };
 use crate::proxy::{Proxies, Proxy, each_goes_silent};
 use crate::server::Certificates;

@@ -387,4 +387,3 @@ pub(crate) fn reloaded(user: &str, password: &str) -> howdah::config::Etcd {
         tls: howdah::config::TlsFiles::default(),
     }
 }
-

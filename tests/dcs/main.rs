@@ -59,12 +59,12 @@ use std::process::ExitCode;
 use std::rc::Rc;
 use std::time::Duration;
 
-use testkit::port;
-use testkit::servers::{disk, etcd_server, kubernetes_server, server};
 use anyhow::Context as _;
 use futures_util::future::join_all;
 use harness::{Backend, Case, Needs};
 use table::{Line, Verdict};
+use testkit::port;
+use testkit::servers::{disk, etcd_server, kubernetes_server, server};
 use tokio::sync::Semaphore;
 use watch::Running;
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use howdah::clock;
 
-use crate::client::{Recorder, missing};
+use crate::client::{Recorder, assert_kept};
 use crate::cluster::{Cluster, Store, TIMEOUT};
 use crate::docker::wait_until;
 
@@ -53,7 +53,7 @@ fn frozen(story: &str, store: Store) {
         .filter(|ack| ack.node == new.name())
         .cloned()
         .collect();
-    assert_eq!(missing(&by_new, &new), Vec::<u64>::new());
+    assert_kept(&by_new, &new);
 }
 
 #[test]

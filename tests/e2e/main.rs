@@ -9,7 +9,6 @@
     reason = "the log of a failing story goes to standard output, as the harness expects"
 )]
 
-
 mod backups;
 mod bad_input;
 mod bootstrap_single;

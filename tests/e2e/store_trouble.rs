@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use howdah::clock;
 
-use crate::client::{Ack, Recorder, assert_one_writer, longest_gap, missing};
+use crate::client::{Ack, Recorder, assert_kept, assert_one_writer, longest_gap, missing};
 use crate::cluster::{Cluster, Node, Store, TIMEOUT};
 use crate::docker::wait_until;
 use crate::slow_network::DelayProxy;
@@ -76,7 +76,7 @@ fn a_slow_store_at_the_start_and_later() {
     let early = lost
         .iter()
         .find(|value| !is_of_the_last_moment(&acks, **value));
-    assert_eq!(early, None, "{lost:?}");
+    assert_eq!(early, None, "acknowledged and lost: {lost:?}");
     for node in &cluster.nodes {
         assert!(!node.container.logs().contains("panicked"));
     }
@@ -111,5 +111,5 @@ fn a_store_that_is_restarted() {
     let acks = recorder.finish();
     println!("restarted-store: no writes for {:?}", longest_gap(&acks));
     assert_one_writer(&acks);
-    assert_eq!(missing(&acks, cluster.primary()), Vec::<u64>::new());
+    assert_kept(&acks, cluster.primary());
 }

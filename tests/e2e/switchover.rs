@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use howdah::clock;
 
-use crate::client::{Recorder, assert_one_writer, longest_gap, missing};
+use crate::client::{Recorder, assert_kept, assert_one_writer, longest_gap};
 use crate::cluster::{Cluster, Node, Store, TIMEOUT};
 
 /// Switches over twice under load. `ask` requests a switchover from its first argument to its second.
@@ -26,11 +26,7 @@ fn switchover(story: &str, store: Store, members: usize, ask: impl Fn(&Node, &No
     println!("{story}: no writes for {} ms", gap.as_millis());
     assert!(gap < Duration::from_secs(10), "a switchover took {gap:?}");
     assert_one_writer(&acks);
-    assert_eq!(
-        missing(&acks, cluster.primary()),
-        Vec::<u64>::new(),
-        "a planned change loses nothing"
-    );
+    assert_kept(&acks, cluster.primary());
     cluster
 }
 

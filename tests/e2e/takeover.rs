@@ -131,7 +131,10 @@ impl Trial {
                 let rows = Rows::read(&node.sql(Rows::QUERY).ok()?);
                 missing(self.acks.iter(), &rows).is_empty().then_some(())
             };
-            let everything = format!("{} has every acknowledged row after: {what}", node.name());
+            let everything = format!(
+                "no row is acknowledged and lost on {} after: {what}",
+                node.name()
+            );
             wait_for(&everything, Duration::from_secs(20), lacks_nothing);
         }
     }

@@ -102,7 +102,12 @@ fn every_fault_has_its_effect_and_loses_nothing() {
 
     let acks = recorder.take();
     let rows = Rows::read(&db.sql(Rows::QUERY).unwrap());
-    assert_eq!(missing(acks.iter(), &rows).len(), 0, "of {}", acks.len());
+    assert_eq!(
+        missing(acks.iter(), &rows).len(),
+        0,
+        "acknowledged and lost, of {}",
+        acks.len()
+    );
     assert!(overlap(&write_periods(acks.iter())).is_none());
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use howdah::clock;
 use serde_json::Value;
 
-use crate::client::{Recorder, assert_one_writer, longest_gap, missing};
+use crate::client::{Recorder, assert_kept, assert_one_writer, longest_gap};
 use crate::cluster::{Cluster, Node, Store, TIMEOUT, await_quorum};
 use crate::docker::{Lab, docker, image_of_major, image_with_older, wait_until};
 
@@ -123,7 +123,7 @@ fn clients_miss_a_moment_and_no_data() {
     );
     assert!(longest_gap(&acks) < LIMIT);
     assert_one_writer(&acks);
-    assert_eq!(missing(&acks, leader), Vec::<u64>::new());
+    assert_kept(&acks, leader);
     for node in &cluster.nodes {
         assert_eq!(major(node), 17, "{}", node.name());
         wait_until("everything is there", TIMEOUT, || {

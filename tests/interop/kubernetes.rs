@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use crate::cluster::{Cluster, Node, TIMEOUT, give, wait_until};
 use crate::kubernetes_server::{Kind, Kubernetes, Options};
 use crate::members::{self, Kind::Howdah, Kind::Patroni};
-use crate::writer::{Writer, assert_one_writer, missing};
+use crate::writer::{Writer, assert_kept, assert_one_writer, await_kept};
 
 /// The `ttl` of these clusters plus the time for an election.
 const ELECTION: Duration = Duration::from_secs(35);
@@ -79,7 +79,7 @@ fn mixed(kind: Kind) {
     let acks = writer.finish();
     assert_one_writer(&acks);
     let leader = cluster.await_primary();
-    assert_eq!(missing(&acks, &cluster.nodes[leader]), Vec::<i64>::new());
+    assert_kept(&acks, &cluster.nodes[leader]);
 }
 
 /// Waits until the leader reports both replicas as quorum standbys.
@@ -286,9 +286,7 @@ fn members_start_while_the_api_server_is_away() {
     let acks = writer.finish();
     assert_one_writer(&acks);
     for node in &cluster.nodes {
-        wait_until("every acknowledged row is there", TIMEOUT, || {
-            missing(&acks, node).is_empty()
-        });
+        await_kept(&acks, node);
     }
 }
 

@@ -10,7 +10,6 @@
     reason = "a test may panic, and prints what it measured"
 )]
 
-
 mod beside;
 mod commands;
 mod kubernetes;

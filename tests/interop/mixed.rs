@@ -10,7 +10,7 @@ use crate::cluster::{Cluster, TIMEOUT, wait_until};
 use crate::etcd::Etcd;
 use crate::members::{self, Kind};
 use crate::tools::Tools;
-use crate::writer::{Writer, assert_one_writer, longest_gap, missing};
+use crate::writer::{Writer, assert_kept, assert_one_writer, longest_gap};
 
 use Kind::{Howdah, Patroni};
 
@@ -128,7 +128,7 @@ fn mixed(kinds: [Kind; 3]) {
         longest_gap(&acks).as_millis()
     );
     let leader = cluster.await_primary();
-    assert_eq!(missing(&acks, &cluster.nodes[leader]), Vec::<i64>::new());
+    assert_kept(&acks, &cluster.nodes[leader]);
 }
 
 /// Waits until every member reports a failsafe topology with all three members.

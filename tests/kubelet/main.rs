@@ -7,14 +7,13 @@
     reason = "a test may panic, and prints what it measured"
 )]
 
-
 mod machines;
 mod writer;
 
 use std::time::Duration;
 
-use testkit::containers::docker;
 use howdah::clock;
+use testkit::containers::docker;
 
 use docker::{setting, wait_until};
 use machines::{Kubernetes, Leader, TIMEOUT};

@@ -2,7 +2,10 @@
 //!
 //! The first argument selects this binary's role: `init` or `agent`. Otherwise it runs the tests.
 
-#![allow(clippy::print_stdout, reason = "the fake agents report on standard output")]
+#![allow(
+    clippy::print_stdout,
+    reason = "the fake agents report on standard output"
+)]
 #![allow(clippy::unwrap_used, reason = "a failed expectation is a failed story")]
 
 mod agent;
@@ -23,7 +26,10 @@ fn main() -> ExitCode {
 }
 
 fn trials() -> Vec<Trial> {
-    let stages = [("namespace", stage::Kind::Namespace), ("subreaper", stage::Kind::Subreaper)];
+    let stages = [
+        ("namespace", stage::Kind::Namespace),
+        ("subreaper", stage::Kind::Subreaper),
+    ];
     let trials = stories::ALL.into_iter().flat_map(|(name, story)| {
         stages.map(|(place, stage)| {
             Trial::test(format!("{place}::{name}"), move || {

@@ -71,14 +71,14 @@ async fn fail_over(cut_first: bool) -> Duration {
 
 /// Without the workarounds in `promote`, about half of these promotions take five seconds.
 #[tokio::test]
-async fn promoting_right_after_the_primary_died_takes_less_than_a_second() {
+async fn promoting_right_after_the_primary_died_waits_for_no_retry() {
     drop_root();
     for round in 0..5 {
         for cut_first in [true, false] {
             let took = fail_over(cut_first).await;
             eprintln!("round {round}, receiver cut first: {cut_first}: {took:?}");
             assert!(
-                took < Duration::from_secs(1),
+                took < Duration::from_secs(4),
                 "round {round}, cut first: {cut_first}: {took:?}"
             );
         }

@@ -302,3 +302,10 @@ pub fn assert_one_writer(acks: &[Ack]) {
         finished.len()
     );
 }
+
+/// Asserts that `node` has every acknowledged row.
+#[track_caller]
+pub fn assert_kept(acks: &[Ack], node: &Node) {
+    let lost = missing(acks, node);
+    assert!(lost.is_empty(), "acknowledged and lost: {lost:?}");
+}

@@ -3,6 +3,7 @@
 //! PostgreSQL refuses to run as root, so the daemons run as `postgres` when the tests run as root. All files of a cluster are below one temporary
 //! directory. Cleanup finds the cluster's processes by that directory.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::{Read as _, Write as _};
@@ -25,11 +26,24 @@ pub const PROGRAMS: &str = "/usr/lib/postgresql/15/bin";
 /// The timeout for any wait whose duration the test does not measure.
 pub const TIMEOUT: Duration = Duration::from_secs(45);
 
-/// The `ttl` in `TIMINGS`. The timings are short, but keep the rule `loop_wait + 2 * retry_timeout <= ttl`.
+/// The `ttl` after [`short_lease`]. It keeps the rule `loop_wait + 2 * retry_timeout <= ttl`.
 pub const TTL: Duration = Duration::from_secs(5);
-/// The time allowed from the end of a lost leader's lease until the first write.
-pub const ELECTION: Duration = Duration::from_millis(2000);
-const TIMINGS: &str = "{ttl: 5, loop_wait: 1, retry_timeout: 2, maximum_lag_on_failover: 1048576, postgresql: {use_pg_rewind: true}}";
+/// The `ttl` of all other clusters. A busy machine does not cost their leader its lease.
+pub const LONG_TTL: Duration = Duration::from_secs(20);
+
+thread_local! {
+    static TTL_OF_TEST: Cell<Duration> = const { Cell::new(LONG_TTL) };
+}
+
+/// Gives this test's clusters the short [`TTL`]. It is for tests that wait for a key to expire, or for a limit that depends on `ttl`.
+pub fn short_lease() {
+    TTL_OF_TEST.set(TTL);
+}
+
+fn initial_settings() -> String {
+    let ttl = TTL_OF_TEST.get().as_secs();
+    format!("{{ttl: {ttl}, loop_wait: 1, retry_timeout: 2, maximum_lag_on_failover: 1048576, postgresql: {{use_pg_rewind: true}}}}")
+}
 
 /// Polls `condition` until it holds, and panics after `limit`. Tests use this instead of sleeping.
 #[track_caller]
@@ -137,7 +151,7 @@ impl Node {
             ("RAFT_PASSWORD", "raft".to_owned()),
             ("SUPERUSER_PASSWORD", "super".to_owned()),
             ("REPLICATION_PASSWORD", "replication".to_owned()),
-            ("BOOTSTRAP_DCS", TIMINGS.to_owned()),
+            ("BOOTSTRAP_DCS", initial_settings()),
         ]
         .into_iter()
         .map(|(name, value)| (format!("PATRONI_{name}"), value))

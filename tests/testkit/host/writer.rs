@@ -13,7 +13,7 @@ use crate::clock;
 use howdah_core::types::Moment;
 use tokio_postgres::NoTls;
 
-use super::cluster::{Cluster, Node, TIMEOUT};
+use super::cluster::{Cluster, Node, TIMEOUT, wait_until};
 use crate::overlap::{self, Span};
 
 /// The delay between two rows. It leaves CPU time for the members and the other tests.
@@ -177,4 +177,17 @@ pub fn assert_one_writer(acks: &[Ack]) {
     });
     let found = overlap::two_primaries(writes);
     assert!(found.is_none(), "two primaries at once: {found:?}");
+}
+
+/// Asserts that `node` has every acknowledged row.
+#[track_caller]
+pub fn assert_kept(acks: &[Ack], node: &Node) {
+    let lost = missing(acks, node);
+    assert!(lost.is_empty(), "acknowledged and lost: {lost:?}");
+}
+
+/// Like `assert_kept`, for a member that may still be replaying.
+#[track_caller]
+pub fn await_kept(acks: &[Ack], node: &Node) {
+    wait_until("no row is acknowledged and lost", TIMEOUT, || missing(acks, node).is_empty());
 }

@@ -5,7 +5,7 @@ PG_MAJOR ?= 17
 DEMO ?= raft
 export PG_MAJOR
 
-.PHONY: help deb image images stores demo demo-down test features bench chaos kubelet sim archive fmt lint readme binary
+.PHONY: help deb image images stores demo demo-down test features bench chaos kubelet sim planted archive fmt lint readme binary
 
 help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-10s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -45,6 +45,9 @@ test: ## Run the tests that a change is most likely to break; CI=true runs every
 sim: ## Run only the simulator; SEEDS=N sets the number of histories
 	@HOWDAH_SIM_SEEDS=$(SEEDS) cargo test --locked --profile sim --package howdah-sim
 
+planted: ## Put faults that were fixed back in, one at a time, and check that the tests find each; ONLY=NAME selects some
+	@tests/planted.sh $(ONLY)
+
 archive: ## Restore offered targets after random backups, restores and failovers; SEEDS=N runs N histories, SEED=N one, EVERYTHING=1 tries every target
 	@TIERS=archive FOLLOW=1 HOWDAH_ARCHIVE_SEEDS=$(SEEDS) HOWDAH_ARCHIVE_SEED=$(SEED) HOWDAH_ARCHIVE_EVERYTHING=$(EVERYTHING) tests/run.sh
 
@@ -72,8 +75,9 @@ readme: ## Regenerate the table of variables in docs/settings.md
 	@HOWDAH_UPDATE=1 cargo test --quiet --test tidy the_settings_page_has
 
 fmt: ## Format the code
-	@cargo fmt
+	@cargo fmt --all
 
-lint: ## Check the formatting and run clippy
-	@cargo fmt --check
-	@cargo clippy --all-targets --locked -- -D warnings
+lint: ## Check the formatting, run clippy and lint the scripts
+	@cargo fmt --all --check
+	@cargo clippy --workspace --all-targets --locked -- -D warnings
+	@tests/scripts.sh

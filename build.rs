@@ -1,4 +1,4 @@
-//! Sets the linker options of the release binary that `Cargo.toml` cannot express.
+//! Sets the linker options of the binary that `Cargo.toml` cannot express.
 
 use std::env::var_os;
 
@@ -7,7 +7,7 @@ fn main() {
     println!("cargo::rerun-if-env-changed=HOWDAH_GLIBC");
     // Cargo passes its settings to build scripts in environment variables.
     let is = |name: &str, value: &str| var_os(name).is_some_and(|found| found == value);
-    if !is("PROFILE", "release") || !is("CARGO_CFG_TARGET_ENV", "gnu") {
+    if !is("CARGO_CFG_TARGET_ENV", "gnu") {
         return;
     }
     let older = var_os("HOWDAH_GLIBC").filter(|directory| !directory.is_empty());
@@ -17,7 +17,7 @@ fn main() {
         for option in ["-B", "-L"] {
             println!("cargo::rustc-link-arg-bins={option}{}", directory.display());
         }
-    } else {
+    } else if is("PROFILE", "release") {
         // Packed relocations take only five kilobytes, but need glibc 2.36 at run time.
         println!("cargo::rustc-link-arg-bins=-Wl,-z,pack-relative-relocs");
     }

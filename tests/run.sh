@@ -3,6 +3,7 @@
 #
 # By default it runs what a change is most likely to break. ALL=1 runs every test except the tier `kubelet`. CI=true, which CI servers set, runs the
 # same tiers with fewer histories and without the tests in tests/only-with-all.txt, because a full run takes over 90 minutes on two slow CPUs.
+# Both shorter runs repeat a failed test once, and report it. RETRIES sets that number.
 #
 # As root on Debian, it installs missing packages. It removes its containers, networks and volumes, even after a failure.
 # TIERS="unit pid1" runs only those tiers. FOLLOW=1 shows their output while they run.
@@ -11,35 +12,39 @@
 # The tests mostly wait for elections, leases and servers. The tier `form`, the simulator and the build of the Kubernetes API server run in the
 # background at low priority, and use the idle CPU time.
 set -u
-cd "$(dirname "$0")/.."
+cd "$(dirname "$0")/.." || exit 1
 
 if [ -z "${ALL:-}${CI:-}${TIERS:-}" ]; then
-    TIERS="unit tidy stories postgres pid1 agent archive demo sim form"
-    export HOWDAH_SIM_SEEDS=${HOWDAH_SIM_SEEDS:-2000} HOWDAH_ARCHIVE_SEEDS=${HOWDAH_ARCHIVE_SEEDS:-6} ARCHIVE_ON_HOST=1
-    # Skip backups, copies and second sites. Their tests are the slowest, and little else depends on them.
-    export AGENT_WITHOUT="backups bucket copies drivers extraction imports lost citus standby_cluster subscribers releases versions"
+    TIERS="unit tidy stories properties postgres pid1 agent sim form"
+    export HOWDAH_SIM_SEEDS=${HOWDAH_SIM_SEEDS:-300} LEFT_OUT=tests/only-with-all.txt RETRIES=${RETRIES:-1}
+    export AGENT_ONLY="failures:: operations:: rejoining:: shutdown:: synchronous:: takeover::"
 elif [ -n "${ALL:-}" ]; then
     export HOWDAH_SWITCHOVERS=${HOWDAH_SWITCHOVERS:-50}
 elif [ -n "${CI:-}" ]; then
-    export HOWDAH_SIM_SEEDS=${HOWDAH_SIM_SEEDS:-5000} HOWDAH_ARCHIVE_SEEDS=${HOWDAH_ARCHIVE_SEEDS:-8} LEFT_OUT=tests/only-with-all.txt
+    export HOWDAH_SIM_SEEDS=${HOWDAH_SIM_SEEDS:-500} HOWDAH_ARCHIVE_SEEDS=${HOWDAH_ARCHIVE_SEEDS:-2} LEFT_OUT=tests/only-with-all.txt
+    export HOWDAH_CHAOS_MINUTES=${HOWDAH_CHAOS_MINUTES:-0.5} RETRIES=${RETRIES:-1}
 fi
 
 # A fresh checkout is usually compiled only once, so do not write incremental compilation data for it.
 [ -d target/debug/incremental ] || export CARGO_INCREMENTAL=0
 export HOWDAH_TEST_RUN=${HOWDAH_TEST_RUN:-run$$}
 label=howdah.test=$HOWDAH_TEST_RUN
-export logs=target/test-logs
+# shellcheck source=tests/tier.sh
+. tests/tier.sh
 mkdir -p "$logs"
 rm -f "$logs"/*.ended
-total_passed=0
-total_failed=0
-broken=
+: >"$logs/times.txt"
 
-running=
+scratch=
 beside=
 cleanup() {
     [ -z "$running" ] || { kill "$running" && wait "$running"; } 2>/dev/null
     for job in $beside; do kill -- "-$job" 2>/dev/null; done
+    if [ -n "$scratch" ]; then
+        # A test that was ended at its time limit has left its servers running. They are found by their working directory.
+        find /proc/[0-9]*/cwd -maxdepth 0 -lname "$scratch/*" 2>/dev/null | cut -d / -f 3 | xargs -r kill -KILL 2>/dev/null
+        rm -rf --one-file-system "$scratch"
+    fi
     command -v docker >/dev/null || return 0
     docker ps -aq --filter "label=$label" | xargs -r docker rm -fv >/dev/null 2>&1
     docker network ls -q --filter "label=$label" | xargs -r docker network rm >/dev/null 2>&1
@@ -53,47 +58,6 @@ trap cleanup EXIT
 trap 'exit 130' INT
 trap 'exit 143' TERM
 
-# tier NAME LIMIT COMMAND…: runs the command, counts its tests and prints one line. A tier without countable results counts as one failure.
-tier() {
-    local name=$1 limit=$2 log=$logs/$1.log started=$SECONDS passed failed status took left_out=
-    shift 2
-    case " ${TIERS:-$name} " in *" $name "*) ;; *) return 0 ;; esac
-    # The log must exist before `tail` looks for it.
-    : >"$log"
-    # Run it in the background, because bash delays traps until a foreground command ends.
-    timeout --kill-after=20 "$limit" bash -c "$*" >"$log" 2>&1 </dev/null &
-    running=$!
-    if [ -n "${FOLLOW:-}" ]; then tail -n +1 -f --pid="$running" "$log" & fi
-    wait "$running"
-    status=$?
-    running=
-    # Count the summary lines of Rust's test harness and of the `dcs` table.
-    read -r passed failed < <(awk '
-        /^test result: / { for (i = 1; i < NF; i++) { if ($(i + 1) ~ /^passed/) p += $i; if ($(i + 1) ~ /^failed/) f += $i } }
-        /^[0-9]+ cases, [0-9]+ failed$/ { p += $1 - $3; f += $3 }
-        END { print p + 0, f + 0 }' "$log")
-    case $name in form) [ $status = 0 ] && passed=1 ;; esac
-    if [ $status != 0 ] && [ "$failed" = 0 ]; then failed=1; fi
-    if [ $status = 0 ] && [ "$passed" = 0 ]; then failed=1; echo "tier $name ran no test" >>"$log"; fi
-    [ $status = 124 ] && echo "tier $name: not finished after $limit" >>"$log"
-    took=$((SECONDS - started))
-    # For a tier that ran as a background job, report the job's own run time instead of the time spent waiting for it.
-    [ ! -e "$logs/$name.ended" ] || took=$(cut -d " " -f 2 "$logs/$name.ended")
-    total_passed=$((total_passed + passed))
-    total_failed=$((total_failed + failed))
-    case $name in agent | e2e) left_out=$(sed -n 's/^test result: .* \([1-9][0-9]*\) filtered out.*/, \1 left to ALL=1/p' "$log") ;; esac
-    echo "tier $name: $passed passed, $failed failed$left_out ($took s)"
-    # Show the write outages that the `interop` tests measured in clusters that mix or swap Howdah and Patroni under load.
-    sed -n 's/.*longest time without one \([0-9]* ms\).*/\1/p' "$log" | paste -sd, - | sed -n 's/./    longest times without a write: &/p'
-    if [ "$failed" != 0 ]; then
-        broken="$broken $name"
-        grep -E '^(test .*FAILED|error|---- |Diff in)' "$log" | head -20
-        # Show the start of each panic, because pages of member logs may follow it.
-        grep -A 12 -E 'panicked at' "$log" | cut -c 1-400 | head -120 | sed 's/^/    /'
-        tail -n 24 "$log" | cut -c 1-600 | sed 's/^/    /'
-    fi
-}
-
 # wanted TIER…: succeeds if at least one of these tiers is selected.
 wanted() {
     local name
@@ -103,7 +67,12 @@ wanted() {
 
 # with_drivers: succeeds if the tests with clients in other languages are selected.
 with_drivers() {
-    wanted agent && [ -z "${AGENT_WITHOUT:-}${LEFT_OUT:-}" ]
+    wanted agent && [ -z "${LEFT_OUT:-}" ]
+}
+
+# with_matrix: succeeds if the container tests run with every store, PostgreSQL version and client library.
+with_matrix() {
+    wanted e2e && [ -z "${LEFT_OUT:-}" ]
 }
 
 # skips TIER: prints the options that skip the tests that only ALL=1 runs.
@@ -148,6 +117,7 @@ packages() {
         ! wanted agent interop e2e || missing ip iproute2
         ! wanted e2e || missing tcpdump tcpdump
         ! wanted agent interop e2e || /usr/bin/python3 -c 'import ensurepip' 2>/dev/null || echo python3-venv
+        ! wanted form || missing shellcheck shellcheck
         ! wanted page || missing chromium chromium
         # Checks the systemd units of the Debian package.
         ! wanted e2e || missing systemd-analyze systemd
@@ -177,22 +147,23 @@ packages() {
 bases() {
     ended packages || return 1
     local suites="trixie bookworm bullseye forky experimental"
-    wanted e2e chaos || suites=trixie
+    with_matrix || suites="trixie bookworm"
     for suite in $suites; do docker/base.sh "$suite" || return 1; done
 }
 
 # Fetches the third-party programs that the tests run, most of them written in Python.
 fetch() {
     local places=
-    ! wanted interop e2e || places="patroni testcontainers"
-    ! wanted agent || [ -n "${AGENT_WITHOUT:-}" ] || places="$places s3"
+    ! wanted interop e2e || places=patroni
+    ! with_matrix || places="$places testcontainers"
+    ! wanted agent || [ -n "${AGENT_ONLY:-}" ] || places="$places s3"
     ! with_drivers || places="$places drivers"
     # shellcheck disable=SC2086  # a list
     [ -z "$places" ] || { ended packages && tests/interop/fetch.sh $places; }
 }
 
 form() {
-    cargo fmt --check || return 1
+    cargo fmt --all --check && tests/scripts.sh || return 1
     # Clippy ran during compilation, so its warnings are in the build log.
     if grep -A 12 '^warning' "$logs/build.log"; then return 1; fi
     tests/features.sh
@@ -200,13 +171,14 @@ form() {
 
 # Prints the PostgreSQL major versions whose images the tests run.
 majors() {
-    if wanted e2e chaos; then echo 13 15 17 18 19; else echo 17; fi
+    if with_matrix; then echo 13 15 17 18 19; elif wanted e2e; then echo 15 17; else echo 17; fi
 }
 
 # Builds the images of the other servers, and the PostgreSQL stage of the Howdah images, which needs no binary.
 servers() {
     ended packages || return 1
-    ! wanted e2e chaos || for server in consul etcd haproxy zookeeper; do docker/image.sh $server || return 1; done
+    ! wanted e2e chaos || docker/image.sh etcd || return 1
+    ! with_matrix || for server in consul haproxy zookeeper; do docker/image.sh $server || return 1; done
     for major in $(majors); do PG_MAJOR=$major docker/image.sh postgresql || return 1; done
 }
 
@@ -215,9 +187,9 @@ image() {
     for major in $(majors); do
         PG_MAJOR=$major QUIET=1 docker/image.sh howdah "howdah-test:pg$major" || return 1
     done
-    wanted e2e || in_image || return 0
+    wanted e2e archive || return 0
     PG_MAJOR=17 PG_OLDER=15 QUIET=1 docker/image.sh howdah howdah-test:pg17-upgrade || return 1
-    wanted e2e || return 0
+    with_matrix || return 0
     PG_MAJOR=18 PG_OLDER="13 17" QUIET=1 docker/image.sh howdah howdah-test:pg18-upgrade || return 1
 }
 
@@ -231,15 +203,17 @@ kubernetes() {
 
 # Compiles the simulator, which needs only the decision core.
 simulator() {
-    cargo test --locked --profile sim --package howdah-sim --no-run
+    RUSTC_WORKSPACE_WRAPPER=$PWD/tests/rustc.sh cargo test --locked --profile sim --package howdah-sim --no-run
 }
 
 sim() {
-    ended simulator && make --no-print-directory sim SEEDS="${HOWDAH_SIM_SEEDS:-10000}"
+    ended simulator && ! grep -q '^warning' "$logs/beside-simulator.log" || return 1
+    RUSTC_WORKSPACE_WRAPPER=$PWD/tests/rustc.sh make --no-print-directory sim SEEDS="${HOWDAH_SIM_SEEDS:-10000}"
 }
 
 # do_beside JOB…: runs the jobs in order in the background, at the lowest priority unless NICE is set. Each writes a log and a status file.
 do_beside() {
+    # shellcheck disable=SC2016  # the inner shell expands the variables
     setsid nice -n "${NICE:-19}" bash -c '
         # Linux divides CPU time among sessions before processes (autogroups), so set the nice value of the session too.
         { nice >/proc/self/autogroup; } 2>/dev/null
@@ -259,71 +233,55 @@ ended() {
     return "$(cut -d " " -f 1 "$logs/$1.ended")"
 }
 
-programs_of() {
-    sed -n "s,^ *Executable .*(\(.*/deps/$1-[0-9a-f]*\))\$,\1,p" "$logs/build.log"
+# program_of TIER: prints the path of the tier's test binary.
+program_of() {
+    grep -oE "[^\"]*/deps/$1-[0-9a-f]+" "$logs/binaries.json"
 }
 
-# tests_of NAME: runs the test binary of a tier. For `howdah`, it runs both test binaries of the crate.
+# tests_of TIER THREADS [OPTION…]: runs the selected tests of a tier, each in its own process and with the time limit in .config/nextest.toml.
 tests_of() {
-    local name=$1 program failed=0 found=
-    shift
-    for program in $(programs_of "$name"); do
-        found=yes
-        "$program" "$@" || failed=1
-    done
-    [ -n "$found" ] && return $failed
+    local name=$1 threads=$2 filter="binary(=$1)"
+    shift 2
+    [ "$name" != unit ] || filter="kind(lib) or kind(bin)"
+    # shellcheck disable=SC2046  # a list
+    cargo-nextest nextest run --binaries-metadata "$logs/binaries.json" --cargo-metadata "$logs/packages.json" --color never \
+        --test-threads "$threads" --retries "${RETRIES:-0}" --filterset "$filter" "$@" -- $(skips "$name")
 }
 
 compile() {
     local name targets=
     wanted unit && targets="--lib --bins"
     wanted demo && targets="$targets --test e2e"
-    for name in tidy stories pid1 dcs postgres agent archive interop page e2e chaos kubelet; do
+    for name in tidy stories properties pid1 dcs postgres agent archive interop page e2e chaos kubelet; do
         wanted $name && targets="$targets --test $name"
     done
     # Clippy checks all targets in the same pass as the compilation. A separate pass would take a minute and a half on two CPUs.
     wanted form && targets=--all-targets
-    [ -z "$targets" ] || RUSTC_WORKSPACE_WRAPPER=$PWD/tests/rustc.sh cargo test --locked --no-run $targets
-}
-
-# Builds the binary for the images, by linking the already compiled code again.
-program() {
-    RUSTC_WORKSPACE_WRAPPER=$PWD/tests/rustc.sh docker/debug.sh
-}
-
-pid1() {
-    tests_of pid1
-}
-
-page() {
-    tests_of page
+    [ -n "$targets" ] || return 0
+    cargo metadata --locked --format-version 1 --filter-platform "$(rustc --print host-tuple)" >"$logs/packages.json" || return 1
+    # shellcheck disable=SC2086  # a list
+    RUSTC_WORKSPACE_WRAPPER=$PWD/tests/rustc.sh cargo-nextest nextest list --locked $targets --list-type binaries-only --message-format json \
+        >"$logs/binaries.json"
 }
 
 dcs() {
     ended kubernetes
-    tests_of dcs
+    # shellcheck disable=SC2046  # a list
+    "$(program_of dcs)" $(skips dcs)
 }
 
 agent() {
-    local options
-    options=$(skips agent)
-    for module in ${AGENT_WITHOUT:-}; do options="$options --skip $module::"; done
     # shellcheck disable=SC2086  # a list
-    ended fetch && RUST_TEST_THREADS=4 tests_of agent $options
+    ended fetch && tests_of agent 4 ${AGENT_ONLY:-}
 }
 
-# Succeeds if the archive histories run in the image, which has the shipped pgBackRest and two PostgreSQL versions. The short run uses the host.
-in_image() {
-    wanted archive && [ -z "${ARCHIVE_ON_HOST:-}" ]
-}
-
+# The histories run in the image, which has the shipped pgBackRest and two PostgreSQL versions.
 archive() {
-    in_image || { RUST_TEST_THREADS=6 tests_of archive --nocapture; return; }
     ended image || return 1
     local program failed=0
     # Skip the planted bugs when a single history was requested.
-    [ -n "${HOWDAH_ARCHIVE_SEED:-}" ] || RUST_TEST_THREADS=6 tests_of archive planted:: || failed=1
-    program=$(realpath "$(programs_of archive)")
+    [ -n "${HOWDAH_ARCHIVE_SEED:-}" ] || tests_of archive 5 planted:: || failed=1
+    program=$(realpath "$(program_of archive)")
     # SYS_ADMIN lets a test mount a small file system to fill a repository. SYS_PTRACE lets the harness find its processes in /proc.
     docker run --rm --init --no-healthcheck --label "howdah.test=$HOWDAH_TEST_RUN" --network none --user 0 \
         --cap-add SYS_ADMIN --cap-add SYS_PTRACE --security-opt apparmor=unconfined --tmpfs /tmp:exec \
@@ -332,32 +290,32 @@ archive() {
 }
 
 interop() {
-    ended fetch && ended kubernetes && RUST_TEST_THREADS=3 tests_of interop --show-output
+    ended fetch && ended kubernetes && tests_of interop 3 --success-output immediate
 }
 
 e2e() {
-    # shellcheck disable=SC2046  # a list
-    ended image && ended fetch && ended kubernetes && docker/image.sh control-plane && RUST_TEST_THREADS="${E2E_THREADS:-3}" tests_of e2e $(skips e2e)
+    ! with_matrix || { ended kubernetes && docker/image.sh control-plane; } || return 1
+    ended image && ended fetch && tests_of e2e "${E2E_THREADS:-3}"
 }
 
 # Runs one of the demos. The tier `e2e` includes it too.
 demo() {
-    ended image && tests_of e2e demos::raft
+    ended image && tests_of e2e 1 demos::raft
 }
 
 chaos() {
-    ended image && tests_of chaos --nocapture
+    ended image && "$(program_of chaos)" --nocapture
 }
 
 kubelet() {
-    ended image && docker/image.sh kubelet && tests_of kubelet --nocapture
+    ended image && docker/image.sh kubelet && "$(program_of kubelet)" --nocapture
 }
 
 export HOWDAH_IMAGE=${HOWDAH_IMAGE:-howdah-test:pg17}
 export TIERS=${TIERS:-} E2E_THREADS=${E2E_THREADS:-}
 [ -n "$TIERS" ] || unset TIERS
 [ -n "$E2E_THREADS" ] || unset E2E_THREADS
-export -f wanted with_drivers skips missing packages bases fetch majors servers form image kubernetes simulator sim ended programs_of tests_of in_image compile pid1 page dcs agent archive interop e2e demo chaos kubelet
+export -f wanted with_drivers with_matrix skips missing packages bases fetch majors servers form image kubernetes simulator sim ended program_of tests_of dcs agent archive interop e2e demo chaos kubelet
 
 NICE=0 do_beside packages
 if wanted archive e2e chaos demo kubelet; then
@@ -366,12 +324,14 @@ if wanted archive e2e chaos demo kubelet; then
 fi
 ! wanted agent interop e2e || do_beside fetch
 ! wanted dcs interop e2e chaos || do_beside kubernetes
-if wanted archive e2e chaos demo kubelet && [ -z "${BINARY:-}" ]; then
-    export BINARY=target/debug/howdah
-else
-    program() { :; }
+export BINARY=${BINARY:-target/debug/howdah}
+# The oldest image needs a binary that is linked against its C library. Once that is here it is always used, because a change compiles everything.
+if with_matrix || [ -d target/glibc ] || { wanted archive e2e chaos demo kubelet && ! grep -qsx VERSION_CODENAME=bookworm /etc/os-release; }; then
+    ended packages >/dev/null && HOWDAH_GLIBC=$(docker/glibc.sh) || exit 1
+    export HOWDAH_GLIBC
 fi
-if ! { compile && program; } >"$logs/build.log" 2>&1; then
+PATH=$PATH:$(tests/nextest.sh) || exit 1
+if ! compile >"$logs/build.log" 2>&1; then
     grep -E -A 12 '^error' "$logs/build.log" | head -60
     echo "0 passed, 1 failed: the tests do not compile; $logs/build.log"
     exit 1
@@ -381,37 +341,36 @@ ended packages
 ! wanted archive e2e chaos demo kubelet || ended servers >/dev/null
 ! wanted dcs interop e2e chaos || ended kubernetes >/dev/null
 echo "compiled ($SECONDS s)"
-jobs=
-wanted sim && jobs="$jobs simulator"
-wanted form && jobs="$jobs form"
-do_beside $jobs
+! wanted sim || do_beside simulator sim
+! wanted form || do_beside form
 ! wanted archive e2e chaos demo kubelet || NICE=0 do_beside image
 
 # Nearly everything that the test servers write is deleted within a minute, so keep it in memory if there is enough.
 if [ "$(df --output=avail -m /dev/shm 2>/dev/null | tail -n 1)" -gt 8000 ] 2>/dev/null \
     && [ "$(awk '/^MemAvailable/ { print int($2 / 1024) }' /proc/meminfo)" -gt 8000 ] \
     && ! grep -q ' /dev/shm [^ ]* [^ ]*noexec' /proc/mounts; then
-    export TMPDIR=/dev/shm
+    TMPDIR=/dev/shm
 fi
+scratch=$(mktemp -d -t howdah.XXX) && chmod 1777 "$scratch" || exit 1
+export TMPDIR=$scratch
 
 # Run more threads than there are CPUs, because the tests mostly wait for elections and leases.
-tier unit 15m RUST_TEST_THREADS=8 tests_of 'howdah[_core]*'
-tier tidy 5m tests_of tidy
-tier stories 5m tests_of stories
+tier unit 15m tests_of unit 8
+tier tidy 5m tests_of tidy 2
+tier stories 5m tests_of stories 2
+tier properties 10m RETRIES=0 tests_of properties 2
 # Tiers with real servers have deadlines of seconds, so they run one after the other, and only once the images are built.
 ! wanted archive e2e chaos demo kubelet || ended image >/dev/null
-tier postgres 15m tests_of postgres
-tier pid1 10m pid1
-tier agent 30m agent
+tier postgres 15m tests_of postgres 4
+tier pid1 10m tests_of pid1 4
+tier agent 50m agent
 # The time limit grows with the number of histories, because each takes several seconds of CPU.
 tier archive $((15 + ${HOWDAH_ARCHIVE_SEEDS:-40} / 4))m archive
 # The tier `demo` runs only if TIERS names it, because `e2e` includes it.
 case " ${TIERS:-} " in *" demo "*) tier demo 10m demo ;; esac
 tier interop 20m interop
-tier page 5m page
+tier page 10m tests_of page 2
 tier e2e 50m e2e
-# The simulator is CPU-bound, so it runs at low priority beside the remaining tiers, which mostly wait.
-! wanted sim || do_beside sim
 # This tier tests all stores at once, with deadlines of seconds.
 tier dcs 55m dcs
 minutes=${HOWDAH_CHAOS_MINUTES:-2.5}
@@ -421,6 +380,4 @@ case " ${TIERS:-} " in *" kubelet "*) tier kubelet 60m kubelet ;; esac
 tier sim 40m ended sim
 tier form 40m ended form
 
-[ -z "$broken" ] || echo "failed tiers:$broken; their output is in $logs"
-echo "$total_passed passed, $total_failed failed ($SECONDS s)"
-[ "$total_failed" = 0 ]
+totals

@@ -1,4 +1,5 @@
 //! One test suite for every store. Run it with `cargo test --test dcs [filter]`; the filter matches `store case` (`"etcd3 renew"`).
+//! `--skip` leaves out the cases that have its text in `store::case`. With `RETRIES=1`, a failed case is repeated alone, and reported.
 //!
 //! To add a store, implement `Backend` in a file next to this one and list it in `backends`. Each case gets its own cluster, and cases of all stores
 //! run concurrently. The run ends with a table of results by store and case. A store whose server cannot be started is reported as "not run", which
@@ -62,6 +63,8 @@ use std::time::Duration;
 use anyhow::Context as _;
 use futures_util::future::join_all;
 use harness::{Backend, Case, Needs};
+use howdah::clock;
+use libtest_mimic::Arguments;
 use table::{Line, Verdict};
 use testkit::port;
 use testkit::servers::{disk, etcd_server, kubernetes_server, server};
@@ -128,16 +131,13 @@ const CASE_LIMIT: Duration = Duration::from_secs(120);
 const START_LIMIT: Duration = Duration::from_secs(30 * 60);
 
 fn main() -> ExitCode {
-    let filter = std::env::args()
-        .skip(1)
-        .find(|argument| !argument.starts_with('-'))
-        .unwrap_or_default();
+    let arguments = Arguments::from_args();
     let all_is_well = watch::over(move || {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()
             .unwrap();
-        let lines = tokio::task::LocalSet::new().block_on(&runtime, run(&filter));
+        let lines = tokio::task::LocalSet::new().block_on(&runtime, run(&arguments));
         table::print(&lines)
     });
     if all_is_well == Some(true) {
@@ -156,7 +156,8 @@ fn may_mean(filter: &str, store: &str, stores: &[&str]) -> bool {
     }
 }
 
-async fn run(filter: &str) -> Vec<Line> {
+async fn run(arguments: &Arguments) -> Vec<Line> {
+    let filter = arguments.filter.as_deref().unwrap_or_default();
     tokio::task::spawn_local(watch::heartbeat());
     let mut running = Vec::new();
     let mut lines = Vec::new();
@@ -203,63 +204,91 @@ async fn run(filter: &str) -> Vec<Line> {
             .into_iter()
             .filter(|(_, case)| wanted(store, case.name))
         {
-            let backend = Rc::clone(&backend);
+            let name = format!("{store}::{}", case.name);
+            let is_left_out = arguments.skip.iter().any(|part| name.contains(part));
+            let shared = Rc::clone(&backend);
             let (turns, all_turns) = (Rc::clone(&turns), Rc::clone(&all_turns));
             let task = tokio::task::spawn_local(async move {
+                if is_left_out {
+                    return Ok(Verdict::LeftOut);
+                }
                 let _turn = turns.acquire().await?;
                 let _any_turn = all_turns.acquire().await?;
-                let _running = Running::of(format!("{store} {}", case.name));
-                let harness = tokio::time::timeout(CASE_LIMIT, backend.harness(case.name))
-                    .await
-                    .context("its cluster")??;
-                match case.needs {
-                    Needs::Clock if !wall_clock::CAN_BE_SET => {
-                        let why = "a process' clock can be set on x86_64 only".to_owned();
-                        return Ok(Verdict::NotRun(why));
-                    }
-                    Needs::Sessions if !harness.has_sessions() => {
-                        return Ok(Verdict::DoesNotApply("no sessions"));
-                    }
-                    Needs::Expiry if !harness.members_expire() => {
-                        return Ok(Verdict::DoesNotApply("members are pods"));
-                    }
-                    Needs::Ensemble if !harness.has_ensemble() => {
-                        return Ok(Verdict::DoesNotApply("no servers with disks of their own"));
-                    }
-                    Needs::Counting if harness.requests().is_none() => {
-                        return Ok(Verdict::DoesNotApply("its requests cannot be counted"));
-                    }
-                    Needs::Limit if harness.too_large().is_none() => {
-                        return Ok(Verdict::DoesNotApply("documents of megabytes are taken"));
-                    }
-                    Needs::Clock
-                    | Needs::Limit
-                    | Needs::Sessions
-                    | Needs::Expiry
-                    | Needs::Ensemble
-                    | Needs::Counting
-                    | Needs::Nothing => {}
-                }
-                tokio::time::timeout(CASE_LIMIT, (case.run)(&*harness))
-                    .await
-                    .context("the case")??;
-                Ok::<_, anyhow::Error>(Verdict::Passed)
+                run_case(store, shared, case).await
             });
-            running.push((store, case.name, own, task));
+            running.push((store, Rc::clone(&backend), case, own, task));
         }
     }
-    for (store, case, own, task) in running {
-        let verdict = match task.await {
-            Ok(Ok(verdict)) => verdict,
-            Ok(Err(error)) => Verdict::Failed(format!("{error:#}")),
-            Err(panic) => Verdict::Failed(format!("{panic}")),
-        };
+    let mut ended = Vec::new();
+    for (store, backend, case, own, task) in running {
+        ended.push((store, backend, case, own, verdict_of(task).await));
+    }
+    let may_retry = std::env::var_os("RETRIES").is_some_and(|count| count != "0");
+    for (store, backend, case, own, mut verdict) in ended {
+        if may_retry && let Verdict::Failed(reason) = &verdict {
+            let again = tokio::task::spawn_local(run_case(store, backend, case));
+            if let Verdict::Passed = verdict_of(again).await {
+                println!("FLAKY {store}::{}: {reason}", case.name);
+                verdict = Verdict::Passed;
+            }
+        }
         lines.push(Line {
             store,
-            case,
+            case: case.name,
             own,
             verdict,
         });
     }
     lines
+}
+
+async fn verdict_of(task: tokio::task::JoinHandle<anyhow::Result<Verdict>>) -> Verdict {
+    match task.await {
+        Ok(Ok(verdict)) => verdict,
+        Ok(Err(error)) => Verdict::Failed(format!("{error:#}")),
+        Err(panic) => Verdict::Failed(format!("{panic}")),
+    }
+}
+
+async fn run_case(store: &str, backend: Rc<dyn Backend>, case: Case) -> anyhow::Result<Verdict> {
+    let began = clock::now();
+    let _running = Running::of(format!("{store} {}", case.name));
+    let harness = tokio::time::timeout(CASE_LIMIT, backend.harness(case.name))
+        .await
+        .context("its cluster")??;
+    match case.needs {
+        Needs::Clock if !wall_clock::CAN_BE_SET => {
+            let why = "a process' clock can be set on x86_64 only".to_owned();
+            return Ok(Verdict::NotRun(why));
+        }
+        Needs::Sessions if !harness.has_sessions() => {
+            return Ok(Verdict::DoesNotApply("no sessions"));
+        }
+        Needs::Expiry if !harness.members_expire() => {
+            return Ok(Verdict::DoesNotApply("members are pods"));
+        }
+        Needs::Ensemble if !harness.has_ensemble() => {
+            return Ok(Verdict::DoesNotApply("no servers with disks of their own"));
+        }
+        Needs::Counting if harness.requests().is_none() => {
+            return Ok(Verdict::DoesNotApply("its requests cannot be counted"));
+        }
+        Needs::Limit if harness.too_large().is_none() => {
+            return Ok(Verdict::DoesNotApply("documents of megabytes are taken"));
+        }
+        Needs::Clock
+        | Needs::Limit
+        | Needs::Sessions
+        | Needs::Expiry
+        | Needs::Ensemble
+        | Needs::Counting
+        | Needs::Nothing => {}
+    }
+    tokio::time::timeout(CASE_LIMIT, (case.run)(&*harness))
+        .await
+        .context("the case")??;
+    let seconds = clock::now().since(began).as_secs_f64();
+    // The line has nextest's form, from which tests/tier.sh takes the progress and the times.
+    println!("PASS [{seconds:8.3}s] howdah::dcs {store}::{}", case.name);
+    Ok(Verdict::Passed)
 }

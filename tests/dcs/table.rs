@@ -8,6 +8,8 @@ pub(crate) enum Verdict {
     Passed,
     /// The store lacks the feature that the case tests.
     DoesNotApply(&'static str),
+    /// `--skip` names the case.
+    LeftOut,
     Failed(String),
     /// The case could not be run, which counts as a failure.
     NotRun(String),
@@ -27,6 +29,7 @@ impl Line {
         match self.verdict {
             Verdict::Passed => "ok",
             Verdict::DoesNotApply(_) => "n/a",
+            Verdict::LeftOut => "left out",
             Verdict::Failed(_) => "FAILED",
             Verdict::NotRun(_) => "NOT RUN",
         }
@@ -40,7 +43,7 @@ impl Line {
     }
 
     fn applies(&self) -> bool {
-        !matches!(self.verdict, Verdict::DoesNotApply(_))
+        !matches!(self.verdict, Verdict::DoesNotApply(_) | Verdict::LeftOut)
     }
 
     fn is_bad(&self) -> bool {
@@ -96,7 +99,14 @@ pub(crate) fn print(lines: &[Line]) -> bool {
     let failed = lines.iter().filter(|line| line.is_bad()).count() + empty;
     // Cases that do not apply are left out of the total, because they have not passed.
     let apply = lines.iter().filter(|line| line.applies()).count();
-    let _ = writeln!(out, "\n{} more do not apply", lines.len() - apply);
+    let is_left_out = |line: &&Line| matches!(line.verdict, Verdict::LeftOut);
+    let left_out = lines.iter().filter(is_left_out).count();
+    let _ = writeln!(
+        out,
+        "\n{} more do not apply",
+        lines.len() - apply - left_out
+    );
+    let _ = writeln!(out, "{left_out} are left out");
     let _ = writeln!(out, "{} cases, {failed} failed", apply + empty);
     failed == 0 && apply > 0
 }

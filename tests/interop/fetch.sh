@@ -2,13 +2,14 @@
 # fetch.sh [NAME…]: installs test dependencies under target/, mostly from the Python package index. Without arguments it installs all of them:
 #   patroni          the Patroni that the tier `interop` runs beside Howdah
 #   testcontainers   for the tier `e2e`
+#   linters          ruff and mypy, for tests/scripts.sh
 #   s3, drivers      an S3 server and clients in four languages, for the tier `agent`
 #
 # It uses the system's Python, because the members run as another user, who may be unable to read one in a home directory.
 set -eu
 cd "$(dirname "$0")/../.."
 
-chosen=" ${*:-patroni testcontainers s3 drivers} "
+chosen=" ${*:-patroni testcontainers s3 drivers linters} "
 
 # fetch PLACE PACKAGE…: installs the packages into a virtual environment, unless they are already there or PLACE was not selected.
 fetch() {
@@ -35,6 +36,7 @@ fetch testcontainers 'testcontainers==4.*' 'psycopg[binary]==3.*'
 case $chosen in
     *" testcontainers "*) cargo build --quiet --locked --manifest-path tests/testcontainers/Cargo.toml --target-dir target/interop/rust ;;
 esac
+fetch linters ruff mypy
 fetch s3 'moto==5.*' flask flask-cors py-partiql-parser PyYAML
 fetch drivers 'SQLAlchemy==2.*' 'psycopg[binary]==3.*'
 case $chosen in *" drivers "*) tests/agent/drivers/build.sh ;; esac

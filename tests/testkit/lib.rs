@@ -19,7 +19,10 @@ use std::path::{Path, PathBuf};
 
 /// The root of the repository.
 fn repository() -> &'static Path {
-    Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).unwrap()
+    Path::new(env!("CARGO_MANIFEST_DIR"))
+        .ancestors()
+        .nth(2)
+        .unwrap()
 }
 
 /// The `howdah` that cargo built for the running test, which is in `deps/` beside it.

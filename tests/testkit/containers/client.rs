@@ -1,6 +1,5 @@
 //! Clients of the cluster: plain HTTP, SQL, and a recorder that writes continuously and records what was acknowledged.
 
-
 use std::collections::BTreeSet;
 use std::io::{Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpStream};
@@ -176,12 +175,7 @@ impl Recorder {
     }
 
     /// Waits for an acknowledgement that satisfies `wanted`, and returns the latest one.
-    pub fn written(
-        &self,
-        what: &str,
-        limit: Duration,
-        wanted: impl Fn(&Ack) -> bool,
-    ) -> Ack {
+    pub fn written(&self, what: &str, limit: Duration, wanted: impl Fn(&Ack) -> bool) -> Ack {
         super::docker::wait_for(what, limit, || {
             let acks = self.acks.lock().unwrap();
             acks.iter().rev().find(|ack| wanted(ack)).cloned()

@@ -1,16 +1,15 @@
 //! Starts clusters in containers and queries them, as an operator would.
 
-
 use std::net::IpAddr;
 use std::time::Duration;
 
 use serde_json::Value;
 
-use super::kubernetes::Kubernetes;
 use super::client;
 use super::docker::{
     Container, Lab, etcd_image, image, run_once, store_image, wait_for, wait_until,
 };
+use super::kubernetes::Kubernetes;
 
 /// The default timeout of a wait. It allows for initdb and a clone on a busy machine.
 pub const TIMEOUT: Duration = Duration::from_secs(90);

@@ -110,7 +110,7 @@ impl Lab {
         let label = label();
         let id = format!(
             "howdah-{}-{}-{story}",
- std::process::id(),
+            std::process::id(),
             COUNT.fetch_add(1, Ordering::Relaxed)
         );
         docker(&["network", "create", "--label", &label, &id]);
@@ -166,13 +166,7 @@ impl Lab {
     }
 
     /// Starts a container with the host name `name`. `options` go before the image, and `command` after it.
-    pub fn run(
-        &self,
-        name: &str,
-        image: &str,
-        options: &[&str],
-        command: &[&str],
-    ) -> Container {
+    pub fn run(&self, name: &str, image: &str, options: &[&str], command: &[&str]) -> Container {
         let network = [
             "--hostname",
             name,

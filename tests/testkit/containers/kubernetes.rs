@@ -1,9 +1,6 @@
 //! A Kubernetes API server for members that run in plain containers. Each member gets the server's address and a service account, as a pod would.
 //! There is no kubelet, so the pods exist only as API objects.
 
-#[path = "../dcs/server.rs"]
-mod server;
-
 use std::fs;
 use std::io::Write as _;
 use std::net::IpAddr;
@@ -11,10 +8,10 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use crate::servers::api_server;
-use crate::servers::server::Certificates;
 use super::cluster::TIMEOUT;
 use super::docker::{Lab, etcd_image, wait_until};
+use crate::servers::api_server;
+use crate::servers::server::Certificates;
 
 /// The number of pod objects. No test has this many members.
 const PODS: usize = 5;

@@ -62,4 +62,3 @@ impl Node {
         last().unwrap()
     }
 }
-

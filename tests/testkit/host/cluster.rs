@@ -42,7 +42,9 @@ pub fn short_lease() {
 
 fn initial_settings() -> String {
     let ttl = TTL_OF_TEST.get().as_secs();
-    format!("{{ttl: {ttl}, loop_wait: 1, retry_timeout: 2, maximum_lag_on_failover: 1048576, postgresql: {{use_pg_rewind: true}}}}")
+    format!(
+        "{{ttl: {ttl}, loop_wait: 1, retry_timeout: 2, maximum_lag_on_failover: 1048576, postgresql: {{use_pg_rewind: true}}}}"
+    )
 }
 
 /// Polls `condition` until it holds, and panics after `limit`. Tests use this instead of sleeping.

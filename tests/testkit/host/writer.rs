@@ -1,7 +1,6 @@
 //! A client that inserts rows continuously, and records which server acknowledged each one and when. It tries all members at once, so that a second
 //! primary cannot go unnoticed.
 
-
 use std::cell::Cell;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -189,5 +188,7 @@ pub fn assert_kept(acks: &[Ack], node: &Node) {
 /// Like `assert_kept`, for a member that may still be replaying.
 #[track_caller]
 pub fn await_kept(acks: &[Ack], node: &Node) {
-    wait_until("no row is acknowledged and lost", TIMEOUT, || missing(acks, node).is_empty());
+    wait_until("no row is acknowledged and lost", TIMEOUT, || {
+        missing(acks, node).is_empty()
+    });
 }

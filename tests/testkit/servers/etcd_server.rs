@@ -11,8 +11,8 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
 use super::disk::HungDisk;
-use crate::port::free_port;
 use super::server::{Certificates, script};
+use crate::port::free_port;
 
 /// How a cluster of etcd is started.
 #[derive(Default)]

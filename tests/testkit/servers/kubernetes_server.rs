@@ -5,7 +5,6 @@
 //! - `--watch-cache=false`, so that compaction takes effect. The cache keeps more history than etcd does.
 //! - `--min-request-timeout`, the minimum duration of a watch (30 minutes by default). A watch ends within twice that time.
 
-
 use std::cell::RefCell;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -34,8 +33,8 @@ use super::api_server;
 pub use super::api_server::{ADMIN, STRANGER};
 
 use super::etcd_server::{self, Etcd};
-use crate::port::free_port;
 use super::server::{Certificates, Process, script};
+use crate::port::free_port;
 
 /// The service account of our manifests.
 pub const ACCOUNT: &str = "demo";

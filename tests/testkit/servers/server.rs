@@ -62,9 +62,7 @@ impl Certificates {
 
 /// Runs a script in `tests/dcs` and returns the path that it prints. It is async so that a download does not block the thread that all stores share.
 pub async fn script(name: &str, arguments: &[&str]) -> anyhow::Result<PathBuf> {
-    let script = crate::repository()
-        .join("tests/dcs")
-        .join(name);
+    let script = crate::repository().join("tests/dcs").join(name);
     let output = tokio::process::Command::new(&script)
         .args(arguments)
         .stdin(Stdio::null())

@@ -181,7 +181,12 @@ fn announce(title: &str, settings: &Settings, instance: &Instance) {
 async fn give(order: AdminCommand, primary: Primary, instance: &Instance, console: &mut Console) {
     let (given, what) = match (order, primary) {
         (AdminCommand::Pause, _) => {
-            if let Err(error) = console.stop_logins().await {
+            let stopped = console.stop_logins().await;
+            let stopped = stopped.and_then(|all| {
+                all.then_some(())
+                    .context("a login to the server has not finished")
+            });
+            if let Err(error) = stopped {
                 tracing::warn!(
                     "the pooler's pause may disconnect some clients: {}",
                     causes::line(&error)

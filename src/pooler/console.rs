@@ -14,8 +14,8 @@ use super::counters::PoolerCounters;
 const CONSOLE: &str = "pgbouncer";
 /// The timeout of one command, including the login.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long logins to the server get to complete, and how often that is checked.
-const LOGIN_WAIT: (Duration, Duration) = (Duration::from_millis(300), Duration::from_millis(2));
+/// How long logins to the server get to complete, and how often that is checked. It is half of the default `drain_timeout`.
+const LOGIN_WAIT: (Duration, Duration) = (Duration::from_secs(1), Duration::from_millis(2));
 
 /// A session on the console. It is opened when needed.
 pub(super) struct Console {

@@ -582,5 +582,4 @@ impl Session<'_> {
 }
 
 #[cfg(test)]
-#[path = "ctl/tests.rs"]
 mod tests;

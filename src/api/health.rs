@@ -304,5 +304,4 @@ pub fn readiness(view: &NodeView, now: Moment, query: &Query) -> Result<(), Stri
 }
 
 #[cfg(test)]
-#[path = "health/tests.rs"]
 mod tests;

@@ -4,6 +4,8 @@
 //! acknowledged and is dropped at the next start. Damage anywhere else is an error and is never skipped. Blocking calls run on the blocking pool,
 //! never on the runtime.
 
+mod machine;
+
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::fs::{File, OpenOptions};
@@ -16,17 +18,17 @@ use std::sync::{Arc, Mutex};
 use anyhow::Context as _;
 use openraft::storage::{LogFlushed, LogState, RaftLogStorage, RaftStateMachine};
 use openraft::{
-    EntryPayload, ErrorSubject, ErrorVerb, LogId, RaftLogReader, RaftSnapshotBuilder, Snapshot,
-    SnapshotMeta, StorageError, StoredMembership, Vote,
+    EntryPayload, ErrorSubject, ErrorVerb, LogId, RaftLogReader, RaftSnapshotBuilder, StorageError,
+    StoredMembership, Vote,
 };
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{mpsc, oneshot};
 
-use super::election_timeout::FlushLatency;
-use super::state::{Command, Outcome, Renewals, State};
+use super::state::{Command, Outcome};
 use crate::mutex::lock;
 use crate::types::Moment;
+pub(crate) use machine::{Machine, Shared};
 
 openraft::declare_raft_types!(
     /// The types with which openraft is instantiated.
@@ -587,296 +589,6 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         self.write(Line::Purge(log_id))
             .await
             .map_err(|e| storage_error(ErrorSubject::Logs, ErrorVerb::Delete, e))
-    }
-}
-
-/// The applied state, shared with all its readers.
-pub(crate) struct Shared {
-    applied: Mutex<AppliedState>,
-    /// When each entry that is not applied yet was written to this node's log, by index.
-    written: Mutex<BTreeMap<u64, (LogId<NodeId>, Moment)>>,
-    clock: fn() -> Moment,
-    /// Counts the changes that are visible to readers.
-    pub(crate) changes: watch::Sender<u64>,
-    /// Index up to which the log is applied.
-    pub(crate) index: watch::Sender<u64>,
-    /// How long the recent flushes of the log took.
-    pub(crate) flush_latency: watch::Sender<FlushLatency>,
-    /// An artificial delay for each write to the log.
-    #[cfg(test)]
-    pub(crate) lag: Mutex<std::time::Duration>,
-}
-
-/// The applied state and its position in the log.
-#[derive(Default)]
-pub(crate) struct AppliedState {
-    pub(crate) state: State,
-    /// When keys were renewed, as far as this node knows.
-    pub(crate) renewals: Renewals,
-    /// The last entry in `state`.
-    pub(crate) last: Option<LogId<NodeId>>,
-    membership: Membership,
-}
-
-impl Shared {
-    pub(crate) fn new(clock: fn() -> Moment) -> Arc<Shared> {
-        Arc::new(Shared {
-            applied: Mutex::default(),
-            written: Mutex::default(),
-            clock,
-            changes: watch::Sender::new(0),
-            index: watch::Sender::new(0),
-            flush_latency: watch::Sender::default(),
-            #[cfg(test)]
-            lag: Mutex::default(),
-        })
-    }
-
-    /// Calls `look` with the state locked, so `look` must be quick.
-    pub(crate) fn read<T>(&self, look: impl FnOnce(&AppliedState) -> T) -> T {
-        look(&lock(&self.applied))
-    }
-
-    /// Remembers when entries were written to the log, until they are applied.
-    fn written(&self, entries: &[Entry]) {
-        let now = (self.clock)();
-        let mut written = lock(&self.written);
-        for entry in entries {
-            written.insert(entry.log_id.index, (entry.log_id, now));
-        }
-    }
-
-    /// Changes the position, records renewals and wakes the waiting tasks. `change` returns the number of changes that are visible to readers.
-    /// `entries` are the entries that `change` applies, and is empty for a snapshot.
-    fn update(&self, entries: &[LogId<NodeId>], change: impl FnOnce(&mut AppliedState) -> u64) {
-        let index = {
-            let mut position = lock(&self.applied);
-            let seen = change(&mut position);
-            let AppliedState {
-                state,
-                renewals,
-                last,
-                ..
-            } = &mut *position;
-            let index = last.map_or(0, |last| last.index);
-            let mut written = lock(&self.written);
-            // Invariant: only the write time of the applied entry counts. A replaced entry of another term at the same index may be older than the
-            // renewal.
-            renewals.note(state, (self.clock)(), |renewed| {
-                let (id, at) = written.get(&renewed)?;
-                entries.contains(id).then_some(*at)
-            });
-            *written = written.split_off(&(index + 1));
-            if seen > 0 {
-                self.changes.send_modify(|n| *n = n.wrapping_add(seen));
-            }
-            index
-        };
-        self.index.send_replace(index);
-    }
-}
-
-/// The contents of the snapshot file.
-#[derive(Serialize, Deserialize)]
-struct SnapshotFile {
-    meta: SnapshotMeta<NodeId, openraft::BasicNode>,
-    state: State,
-}
-
-/// The state machine. A new one is opened each time the node starts Raft.
-pub(crate) struct Machine {
-    shared: Arc<Shared>,
-    directory: Arc<Directory>,
-}
-
-impl Machine {
-    /// Loads the snapshot from disk into `shared`.
-    pub(crate) async fn open(
-        directory: &Arc<Directory>,
-        shared: &Arc<Shared>,
-    ) -> io::Result<Machine> {
-        let machine = Machine {
-            shared: Arc::clone(shared),
-            directory: Arc::clone(directory),
-        };
-        let stored = machine.load().await?;
-        machine.restore(stored.map(|(stored, _)| stored));
-        Ok(machine)
-    }
-
-    fn restore(&self, stored: Option<SnapshotFile>) {
-        self.shared.update(&[], |position| {
-            *position = match stored {
-                Some(stored) => AppliedState {
-                    state: stored.state,
-                    renewals: Renewals::default(),
-                    last: stored.meta.last_log_id,
-                    membership: stored.meta.last_membership,
-                },
-                None => AppliedState::default(),
-            };
-            1
-        });
-    }
-
-    async fn load(&self) -> io::Result<Option<(SnapshotFile, Vec<u8>)>> {
-        let path = self.directory.path.join("snapshot");
-        blocking(move || {
-            let bytes = match std::fs::read(&path) {
-                Ok(bytes) => bytes,
-                Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-                Err(error) => return Err(error),
-            };
-            let payload = unframe(&bytes).ok_or_else(|| {
-                io_corrupt(format!(
-                    "the Raft snapshot {} is damaged; remove the directory to let this node join again with an empty disk",
-                    path.display()
-                ))
-            })?;
-            let stored = serde_json::from_slice(payload)?;
-            Ok(Some((stored, payload.to_vec())))
-        })
-        .await
-    }
-}
-
-/// Writes a snapshot durably and returns the bytes that are sent to other nodes.
-async fn save_snapshot(directory: Arc<Directory>, stored: SnapshotFile) -> io::Result<Vec<u8>> {
-    blocking(move || {
-        let payload = serde_json::to_vec(&stored)?;
-        let mut bytes = Vec::with_capacity(payload.len() + HEADER_BYTES);
-        bytes.extend_from_slice(MAGIC);
-        bytes.extend_from_slice(
-            &u32::try_from(payload.len())
-                .map_err(io::Error::other)?
-                .to_be_bytes(),
-        );
-        bytes.extend_from_slice(&Sha256::digest(&payload)[..8]);
-        bytes.extend_from_slice(&payload);
-        replace(&directory.path, "snapshot", &bytes)?;
-        Ok(payload)
-    })
-    .await
-}
-
-/// Builds one snapshot of the state as it was when the builder was created.
-pub(crate) struct Builder {
-    directory: Arc<Directory>,
-    stored: Option<SnapshotFile>,
-}
-
-impl RaftSnapshotBuilder<TypeConfig> for Builder {
-    async fn build_snapshot(&mut self) -> Result<Snapshot<TypeConfig>> {
-        let stored = self.stored.take().ok_or_else(|| {
-            storage_error(
-                ErrorSubject::StateMachine,
-                ErrorVerb::Read,
-                io::Error::other("this snapshot was built before"),
-            )
-        })?;
-        let meta = stored.meta.clone();
-        let payload = save_snapshot(Arc::clone(&self.directory), stored)
-            .await
-            .map_err(|e| storage_error(ErrorSubject::Snapshot(None), ErrorVerb::Write, e))?;
-        Ok(Snapshot {
-            meta,
-            snapshot: Box::new(Cursor::new(payload)),
-        })
-    }
-}
-
-impl RaftStateMachine<TypeConfig> for Machine {
-    type SnapshotBuilder = Builder;
-
-    async fn applied_state(&mut self) -> Result<(Option<LogId<NodeId>>, Membership)> {
-        Ok(self
-            .shared
-            .read(|position| (position.last, position.membership.clone())))
-    }
-
-    async fn apply<I>(&mut self, entries: I) -> Result<Vec<Outcome>>
-    where
-        I: IntoIterator<Item = Entry> + Send,
-        I::IntoIter: Send,
-    {
-        let entries: Vec<Entry> = entries.into_iter().collect();
-        let ids: Vec<LogId<NodeId>> = entries.iter().map(|entry| entry.log_id).collect();
-        let mut outcomes = Vec::with_capacity(entries.len());
-        self.shared.update(&ids, |position| {
-            let mut visible = 0;
-            for entry in entries {
-                position.last = Some(entry.log_id);
-                outcomes.push(match entry.payload {
-                    EntryPayload::Blank => Outcome::Done(entry.log_id.index),
-                    EntryPayload::Membership(membership) => {
-                        position.membership = StoredMembership::new(Some(entry.log_id), membership);
-                        Outcome::Done(entry.log_id.index)
-                    }
-                    EntryPayload::Normal(command) => {
-                        let applied = position.state.apply(entry.log_id.index, command);
-                        visible += u64::from(applied.visible);
-                        applied.outcome
-                    }
-                });
-            }
-            visible
-        });
-        Ok(outcomes)
-    }
-
-    async fn get_snapshot_builder(&mut self) -> Builder {
-        let stored = self.shared.read(|position| SnapshotFile {
-            meta: SnapshotMeta {
-                last_log_id: position.last,
-                last_membership: position.membership.clone(),
-                snapshot_id: position
-                    .last
-                    .map_or_else(|| "empty".to_owned(), |last| last.to_string()),
-            },
-            state: position.state.clone(),
-        });
-        Builder {
-            directory: Arc::clone(&self.directory),
-            stored: Some(stored),
-        }
-    }
-
-    async fn begin_receiving_snapshot(&mut self) -> Result<Box<Cursor<Vec<u8>>>> {
-        Ok(Box::default())
-    }
-
-    async fn install_snapshot(
-        &mut self,
-        meta: &SnapshotMeta<NodeId, openraft::BasicNode>,
-        snapshot: Box<Cursor<Vec<u8>>>,
-    ) -> Result<()> {
-        let failed = |e| storage_error(ErrorSubject::Snapshot(None), ErrorVerb::Write, e);
-        let stored: SnapshotFile =
-            serde_json::from_slice(snapshot.get_ref()).map_err(|e| failed(e.into()))?;
-        let stored = SnapshotFile {
-            meta: meta.clone(),
-            state: stored.state,
-        };
-        let kept = SnapshotFile {
-            meta: meta.clone(),
-            state: stored.state.clone(),
-        };
-        save_snapshot(Arc::clone(&self.directory), stored)
-            .await
-            .map_err(failed)?;
-        self.restore(Some(kept));
-        Ok(())
-    }
-
-    async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<TypeConfig>>> {
-        let stored = self
-            .load()
-            .await
-            .map_err(|e| storage_error(ErrorSubject::Snapshot(None), ErrorVerb::Read, e))?;
-        Ok(stored.map(|(stored, payload)| Snapshot {
-            meta: stored.meta,
-            snapshot: Box::new(Cursor::new(payload)),
-        }))
     }
 }
 

@@ -1,6 +1,6 @@
 //! Helpers for running real store servers: certificates, fetch scripts and child processes.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 
 use anyhow::ensure;

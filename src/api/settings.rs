@@ -1,0 +1,168 @@
+//! The settings of the REST API.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use crate::config::{BasicAuth, Secret};
+use crate::dcs::Store;
+use crate::tls::pem::Fingerprint;
+use crate::{config, peers};
+
+use super::{MAX_CONNECTIONS, REQUEST_TIMEOUT};
+
+/// `restapi.*` (spec §16).
+#[derive(Debug, Clone, PartialEq)]
+pub struct Settings {
+    /// `host:port`; empty host or `*` = all addresses.
+    pub listen: String,
+    /// If `listen` is in use, any port will do, because no other member has to find this one.
+    pub may_listen_elsewhere: bool,
+    /// `host:port` that others use; `None` = `listen`.
+    pub connect_address: Option<String>,
+    /// User and password that guarded calls need.
+    pub authentication: Option<BasicAuth>,
+    pub other_hosts: config::OtherHosts,
+    /// Present exactly when `certfile` is non-empty.
+    pub tls: Option<TlsSettings>,
+    /// Networks, addresses and host names that guarded calls may come from; empty = all.
+    pub allowlist: Vec<String>,
+    /// Members of the cluster count as allowed.
+    pub allowlist_include_members: bool,
+    /// Added to every normal answer.
+    pub http_extra_headers: Vec<(String, String)>,
+    /// Added to answers over TLS. These override `http_extra_headers`.
+    pub https_extra_headers: Vec<(String, String)>,
+    /// The backlog of the listening socket. At least 4096 is used.
+    pub request_queue_size: u32,
+    /// `original`, `productonly` or `minimal`, in any case.
+    pub server_tokens: String,
+    /// The limit on connections that have sent data. It is lowered if the process may not open that many files.
+    pub max_connections: usize,
+    /// How long a request may wait for the agent or the store before it is answered with 503.
+    pub time_limit: Duration,
+    /// How this node calls its peers (precheck of a switchover).
+    pub client: peers::ClientSettings,
+}
+
+impl Default for Settings {
+    fn default() -> Self {
+        Settings {
+            listen: "127.0.0.1:8008".to_owned(),
+            may_listen_elsewhere: false,
+            connect_address: None,
+            authentication: None,
+            other_hosts: config::OtherHosts::default(),
+            tls: None,
+            allowlist: Vec::new(),
+            allowlist_include_members: false,
+            http_extra_headers: Vec::new(),
+            https_extra_headers: Vec::new(),
+            request_queue_size: 5,
+            server_tokens: "original".to_owned(),
+            max_connections: MAX_CONNECTIONS,
+            time_limit: REQUEST_TIMEOUT,
+            client: peers::ClientSettings::default(),
+        }
+    }
+}
+
+impl Settings {
+    /// Builds the settings from a node's configuration.
+    #[must_use]
+    pub fn from_config(config: &config::Config) -> Settings {
+        let rest = &config.restapi;
+        let pairs = |map: &BTreeMap<String, String>| {
+            map.iter()
+                .map(|(name, value)| (name.clone(), value.clone()))
+                .collect()
+        };
+        let tls = rest.certfile.as_ref().map(|certfile| TlsSettings {
+            certfile: peers::path_text(certfile),
+            keyfile: rest.keyfile.as_deref().map(peers::path_text),
+            keyfile_password: rest.keyfile_password.clone(),
+            cafile: rest.cafile.as_deref().map(peers::path_text),
+            ciphers: rest.ciphers.clone(),
+            allow_plain: rest.allow_plain,
+            verify_client: match rest.verify_client {
+                config::VerifyClient::None => VerifyClient::None,
+                config::VerifyClient::Optional => VerifyClient::Optional,
+                config::VerifyClient::Required => VerifyClient::Required,
+            },
+        });
+        let server_tokens = match rest.server_tokens {
+            config::ServerTokens::Original => "original",
+            config::ServerTokens::Minimal => "minimal",
+            config::ServerTokens::ProductOnly => "productonly",
+        };
+        Settings {
+            listen: rest.listen.or_port(8008).to_string(),
+            may_listen_elsewhere: config.bootstrap.is_alone,
+            connect_address: Some(rest.connect_address.to_string()),
+            authentication: rest.authentication.clone(),
+            other_hosts: rest.other_hosts.clone(),
+            tls,
+            allowlist: rest.allowlist.clone(),
+            allowlist_include_members: rest.allowlist_include_members,
+            http_extra_headers: pairs(&rest.http_extra_headers),
+            https_extra_headers: pairs(&rest.https_extra_headers),
+            request_queue_size: rest.request_queue_size,
+            server_tokens: server_tokens.to_owned(),
+            client: peers::ClientSettings::for_daemon(config),
+            ..Settings::default()
+        }
+    }
+
+    /// The `api_url` of the member document (spec §1).
+    #[must_use]
+    pub fn api_url(&self) -> String {
+        let scheme = if self.tls.is_some() { "https" } else { "http" };
+        format!(
+            "{scheme}://{}/patroni",
+            self.connect_address.as_ref().unwrap_or(&self.listen)
+        )
+    }
+}
+
+/// Files and rules of the TLS listener (spec §3.3).
+#[derive(Debug, Clone, PartialEq)]
+pub struct TlsSettings {
+    /// PEM chain.
+    pub certfile: String,
+    /// Key, if not in `certfile`.
+    pub keyfile: Option<String>,
+    /// Passphrase of an encrypted key.
+    pub keyfile_password: Option<Secret>,
+    /// CA bundle for client certificates.
+    pub cafile: Option<String>,
+    /// An OpenSSL cipher list; it chooses among the ciphers of TLS 1.2.
+    pub ciphers: Option<String>,
+    /// Whether clients must show a certificate.
+    pub verify_client: VerifyClient,
+    /// Whether requests that change nothing are also answered without TLS.
+    pub allow_plain: bool,
+}
+
+impl TlsSettings {
+    pub(super) fn files(&self) -> Fingerprint {
+        Fingerprint::take(
+            std::iter::once(&self.certfile)
+                .chain(&self.keyfile)
+                .chain(&self.cafile),
+        )
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum VerifyClient {
+    /// No client certificate is requested.
+    #[default]
+    None,
+    /// A client certificate is requested, but only guarded calls need one.
+    Optional,
+    /// Every call needs a client certificate, including health checks.
+    Required,
+}
+
+/// Holds the store once it is open. The API's port opens before that (D12).
+pub type StoreSlot = Arc<OnceLock<Store>>;

@@ -1,21 +1,18 @@
 //! PID 1. Init starts the agent, reaps orphans, forwards signals, and restarts a crashed agent without touching PostgreSQL. It starts a router if the
-//! agent asks for one. It also guards the agent's lease: unless the agent renews its promised deadline, init stops PostgreSQL before that deadline,
+//! agent asks for one. It also guards the agent's lease: unless the agent renews its deadline, init stops PostgreSQL before that deadline,
 //! whether the agent is slow, stopped, dead or hung.
 //!
 //! Init has one thread, no async runtime, no configuration and no network, and its memory does not grow. It never starts PostgreSQL and never decides
 //! who leads. Outside a container the agent runs without init, unless the guard or a router is configured. Init is then a subreaper and otherwise
 //! works the same.
 //!
-//! [`run`] describes how the container ends.
+//! `howdah_core::init` has the decisions. [`run`] describes how the container ends.
 
 mod container;
-mod fence;
-mod freeze;
 mod guard;
 mod lifeline;
 mod message;
 mod process;
-mod restart;
 mod router_supervisor;
 mod watchdog;
 
@@ -25,10 +22,11 @@ use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
 use std::time::Duration;
 
+use howdah_core::init::{self as decisions, Ended, Inherited, Machine, describe_exit};
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::net::SocketType;
 use rustix::process::{Pid, Signal, WaitOptions, WaitStatus};
@@ -41,20 +39,16 @@ use signal_hook::iterator::backend::SignalDelivery;
 use signal_hook::iterator::exfiltrator::SignalOnly;
 
 pub use container::Container;
-pub use guard::{
-    Guard, GuardError, Lifelines, enforces_earlier_deadline, is_guarded, watchdog_left_armed,
-};
+pub use guard::{Guard, Lifelines, enforces_earlier_deadline, is_guarded, watchdog_left_armed};
+pub use howdah_core::init::{EXIT_FENCED, EXIT_LOG_QUEUE_FULL, Limits};
+pub use howdah_member::init::{GuardError, Init};
 pub use process::ProcessId;
 pub(crate) use process::postmaster_of;
 
 use crate::clock;
-use crate::lease::{KILL_LEAD, QUIT_LEAD, before};
 use crate::types::Moment;
-use fence::Stop;
-use freeze::{Change, Freezer};
 use lifeline::Anchor;
 use message::{Lines, Message};
-use restart::{Crashes, Ended};
 use router_supervisor::RouterSupervisor;
 
 /// Of orphans that fail in the same way less than this apart, only the first is logged. A killed postmaster leaves one for each of its sessions.
@@ -63,10 +57,6 @@ const ORPHAN_BURST: Duration = Duration::from_secs(1);
 /// How long init waits for a draining router. The router keeps a shorter limit itself, so this is for one that hangs.
 const ROUTER_STOP_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The exit status of an agent that ended normally, but whose log queue was full because nothing read it (spec/packaging.md §1.1).
-pub const EXIT_LOG_QUEUE_FULL: u8 = 5;
-/// The container's exit status if the guard had to stop PostgreSQL and no agent took charge of it afterwards.
-pub const EXIT_FENCED: u8 = 75;
 /// The exit status if init itself cannot work.
 const EXIT_INIT_FAILED: u8 = 70;
 
@@ -102,27 +92,6 @@ pub struct Options {
     pub limits: Limits,
 }
 
-/// The limits on restarting the agent and stopping PostgreSQL.
-#[derive(Debug, Clone, Copy)]
-pub struct Limits {
-    /// The number of crashes within `crash_window` at which init gives up.
-    pub crashes: usize,
-    /// The period within which `crashes` are counted.
-    pub crash_window: Duration,
-    /// How long a fast stop of a PostgreSQL without an agent may take before it is killed.
-    pub fast_stop: Duration,
-}
-
-impl Default for Limits {
-    fn default() -> Limits {
-        Limits {
-            crashes: 5,
-            crash_window: Duration::from_secs(60),
-            fast_stop: Duration::from_secs(60),
-        }
-    }
-}
-
 /// Runs the agent until it is finished, and returns the container's exit status:
 ///
 /// | status | meaning |
@@ -137,7 +106,7 @@ impl Default for Limits {
 /// If PostgreSQL is still running, it gets a fast shutdown before PID 1 exits, because the kernel would otherwise kill it.
 #[must_use]
 pub fn run(options: Options) -> ExitCode {
-    match Init::new(options).and_then(|mut init| init.run()) {
+    match System::new(options).and_then(|mut system| system.run()) {
         Ok(status) => ExitCode::from(status),
         Err(error) => {
             say("CRITICAL", &format!("init cannot work: {error:#}"));
@@ -166,59 +135,30 @@ fn say(level: &str, text: &str) {
     let _ = stderr.write_all(line.as_bytes());
 }
 
-#[derive(Debug)]
-enum Agent {
-    Running(Pid),
-    /// The agent is dead and is restarted at this moment.
-    Due(Moment),
-    Gone,
-}
+type Supervisor = decisions::Supervisor<ProcessId>;
 
-/// Init's pending exit: its status, and the stop of PostgreSQL that it must wait for.
-#[derive(Debug)]
-struct PendingExit {
-    status: u8,
-    stop: Option<Stop>,
-}
-
-struct Init {
+struct System {
     options: Options,
     environment: Vec<(OsString, OsString)>,
     is_pid1: bool,
     signals: SignalDelivery<UnixStream, SignalOnly>,
     timer: OwnedFd,
-    agent: Agent,
     router: RouterSupervisor,
     /// Holds the standbys' lifelines to this container. `None` if init is not PID 1, or if the anchor could not be created.
     anchor: Option<Anchor>,
     /// The read end of the agent's messages. Each agent gets a new one, so that no partial line from a dead agent is left over.
     pipe: Option<File>,
     lines: Lines,
-    crashes: Crashes,
     postmaster: Option<ProcessId>,
     data_dir: Option<PathBuf>,
-    /// The watchdog device that the agent has armed.
-    watchdog: Option<PathBuf>,
-    /// The deadline of the agent's current promise.
-    deadline: Option<Moment>,
-    /// Whether the promise has run out. PostgreSQL is then being stopped or is down, and any server that starts before the agent's next promise or
-    /// release is stopped too.
-    overdue: bool,
-    fencing: Option<Stop>,
-    freezer: Freezer,
-    /// Whether the guard has fired and no agent has sent a promise or a release since.
-    fenced: bool,
     /// The ways in which orphans have just failed, each with its last time.
     recent_orphans: Vec<(Ended, Moment)>,
-    /// SIGTERM, SIGINT or SIGQUIT has arrived, so a child that dies is not started again.
-    told_to_stop: bool,
     /// SIGQUIT has arrived, so the router's clients get no time to finish.
     told_to_quit: bool,
-    end: Option<PendingExit>,
 }
 
-impl Init {
-    fn new(options: Options) -> anyhow::Result<Init> {
+impl System {
+    fn new(options: Options) -> anyhow::Result<System> {
         let is_pid1 = std::process::id() == 1;
         let (read, write) = UnixStream::pair()?;
         let wanted = FORWARDED_SIGNALS
@@ -233,8 +173,7 @@ impl Init {
         if !is_pid1 {
             rustix::process::set_child_subreaper(Some(rustix::process::getpid()))?;
         }
-        Ok(Init {
-            crashes: Crashes::new(options.limits.crashes, options.limits.crash_window),
+        Ok(System {
             data_dir: options.data_dir.clone(),
             options,
             environment,
@@ -244,45 +183,52 @@ impl Init {
                 TimerfdClockId::Boottime,
                 TimerfdFlags::NONBLOCK | TimerfdFlags::CLOEXEC,
             )?,
-            agent: Agent::Due(clock::now()),
             router: RouterSupervisor::new(),
             anchor: is_pid1.then(anchor).flatten(),
             pipe: None,
             lines: Lines::default(),
             postmaster: None,
-            watchdog: None,
-            deadline: None,
-            overdue: false,
-            fencing: None,
-            freezer: Freezer::default(),
-            fenced: false,
             recent_orphans: Vec::new(),
-            told_to_stop: false,
             told_to_quit: false,
-            end: None,
         })
     }
 
     fn run(&mut self) -> anyhow::Result<u8> {
+        let ends_all = self.is_pid1 || self.options.container.is_some();
+        let supervisor = &mut Supervisor::new(self.options.limits, ends_all, clock::now());
         loop {
             // Handle the agent's last messages before its death, and its death before any deadline.
-            self.read_messages();
+            self.read_messages(supervisor);
             let pending: Vec<i32> = self.signals.pending().collect();
-            self.forward(&pending);
-            self.reap()?;
-            if let Some(status) = self.advance(clock::now()) {
+            self.forward(supervisor, &pending);
+            self.reap(supervisor)?;
+            let now = clock::now();
+            if let Some(status) = supervisor.advance(self, now) {
                 return Ok(status);
             }
-            self.sleep()?;
+            if !supervisor.is_exiting() && self.router.due().is_some_and(|at| now >= at) {
+                let mut command = self.command();
+                command
+                    .args(ROUTER_ARGUMENTS)
+                    .args(&self.options.args)
+                    .stdin(Stdio::null());
+                self.router.start(command, now);
+            }
+            self.sleep(supervisor)?;
         }
     }
 
     /// Waits for a signal, a message or the next deadline. The clock runs during suspension, so a machine that slept past a deadline acts on it at
     /// once.
-    fn sleep(&mut self) -> anyhow::Result<()> {
-        let at = self
-            .next_deadline()
-            .map_or(Duration::ZERO, |at| at.0.max(Duration::from_nanos(1)));
+    fn sleep(&mut self, supervisor: &mut Supervisor) -> anyhow::Result<()> {
+        let now = clock::now();
+        let router = self.router.awaited_until(now).or(self.router.due());
+        let at = supervisor
+            .next_deadline(now)
+            .into_iter()
+            .chain(router)
+            .min();
+        let at = at.map_or(Duration::ZERO, |at| at.0.max(Duration::from_nanos(1)));
         let at = Timespec {
             tv_sec: i64::try_from(at.as_secs()).unwrap_or(i64::MAX),
             tv_nsec: at.subsec_nanos().into(),
@@ -308,32 +254,8 @@ impl Init {
         }
     }
 
-    fn next_deadline(&self) -> Option<Moment> {
-        let now = clock::now();
-        let restart = match self.agent {
-            Agent::Due(at) => Some(at),
-            Agent::Running(_) | Agent::Gone => None,
-        };
-        let fence = match &self.fencing {
-            Some(stop) => Some(stop.next_check_at(now)),
-            None if self.overdue => None,
-            None => self.deadline.map(|deadline| before(deadline, QUIT_LEAD)),
-        };
-        let end = self
-            .end
-            .as_ref()
-            .and_then(|end| end.stop.as_ref())
-            .map(|stop| stop.next_check_at(now));
-        let router = self.router.awaited_until(now).or(self.router.due());
-        let freeze = self.freezer.next_check_at(now);
-        [restart, router, fence, freeze, end]
-            .into_iter()
-            .flatten()
-            .min()
-    }
-
     /// Reads and handles all pending messages from the agent.
-    fn read_messages(&mut self) {
+    fn read_messages(&mut self, supervisor: &mut Supervisor) {
         let mut buffer = [0; 4096];
         while let Some(pipe) = &mut self.pipe {
             match pipe.read(&mut buffer) {
@@ -341,7 +263,7 @@ impl Init {
                 Ok(count) => {
                     for line in self.lines.feed(&buffer[..count]) {
                         match Message::parse(&line) {
-                            Some(message) => self.handle_message(message),
+                            Some(message) => self.handle_message(supervisor, message),
                             None => say(
                                 "ERROR",
                                 &format!(
@@ -357,20 +279,14 @@ impl Init {
         }
     }
 
-    fn handle_message(&mut self, message: Message) {
+    fn handle_message(&mut self, supervisor: &mut Supervisor, message: Message) {
         match message {
-            Message::Deadline(deadline) => {
-                self.deadline = Some(deadline);
-                (self.overdue, self.fenced) = (false, false);
-            }
-            Message::Release => {
-                self.deadline = None;
-                (self.overdue, self.fenced) = (false, false);
-            }
-            Message::FreezeAt(at) => self.freezer.set(at),
+            Message::Deadline(deadline) => supervisor.set_deadline(Some(deadline)),
+            Message::Release => supervisor.set_deadline(None),
+            Message::FreezeAt(at) => supervisor.freeze_at(at),
             Message::Postmaster(process) => self.postmaster = Some(process),
             Message::DataDir(path) => self.data_dir = Some(path),
-            Message::Watchdog(armed) => self.watchdog = armed,
+            Message::Watchdog(armed) => supervisor.set_watchdog(armed),
             Message::Router(settings) => self.router.want(settings, clock::now()),
             Message::PruneLifelines => {
                 let pruned = self.anchor.as_ref().map_or(Ok(()), Anchor::drop_closed);
@@ -384,47 +300,39 @@ impl Init {
         }
     }
 
-    fn forward(&mut self, pending: &[i32]) {
+    fn forward(&mut self, supervisor: &mut Supervisor, pending: &[i32]) {
         for (_, signal, name) in FORWARDED_SIGNALS
             .iter()
             .filter(|(number, ..)| pending.contains(number))
         {
             let stops = matches!(*signal, Signal::TERM | Signal::INT | Signal::QUIT);
-            self.told_to_stop |= stops;
             if *signal == Signal::QUIT {
                 self.told_to_quit = true;
                 self.router.abandon();
             }
-            match self.agent {
-                Agent::Running(pid) => {
-                    say(
-                        "INFO",
-                        &format!("{name}: passed on to the agent (pid {pid})"),
-                    );
-                    // It is our child and not yet reaped, so the pid is still its own.
-                    let _ = rustix::process::kill_process(pid, *signal);
-                    if stops {
-                        // An agent that is suspended by SIGSTOP could not shut down.
-                        let _ = rustix::process::kill_process(pid, Signal::CONT);
-                    }
+            if stops {
+                supervisor.told_to_stop(self, name, clock::now());
+            }
+            if let Some(pid) = supervisor.agent().and_then(Pid::from_raw) {
+                say(
+                    "INFO",
+                    &format!("{name}: passed on to the agent (pid {pid})"),
+                );
+                // It is our child and not yet reaped, so the pid is still its own.
+                let _ = rustix::process::kill_process(pid, *signal);
+                if stops {
+                    // An agent that is suspended by SIGSTOP could not shut down.
+                    let _ = rustix::process::kill_process(pid, Signal::CONT);
                 }
-                Agent::Due(_) if stops => {
-                    say(
-                        "INFO",
-                        &format!("{name}: the agent is not running, and is not started again"),
-                    );
-                    self.finish(0, clock::now());
-                }
-                Agent::Due(_) | Agent::Gone => {}
             }
         }
     }
 
     /// Collects every child that has ended, ours or inherited.
-    fn reap(&mut self) -> anyhow::Result<()> {
+    fn reap(&mut self, supervisor: &mut Supervisor) -> anyhow::Result<()> {
         loop {
             match rustix::process::wait(WaitOptions::NOHANG) {
-                Ok(Some((pid, status))) => self.ended(pid, status),
+                Ok(Some((pid, status))) => self.ended(supervisor, pid, status),
                 Ok(None) | Err(rustix::io::Errno::CHILD) => return Ok(()),
                 Err(rustix::io::Errno::INTR) => {}
                 Err(error) => return Err(error.into()),
@@ -432,16 +340,15 @@ impl Init {
         }
     }
 
-    fn ended(&mut self, pid: Pid, status: WaitStatus) {
+    fn ended(&mut self, supervisor: &mut Supervisor, pid: Pid, status: WaitStatus) {
         let Some(ended) = exit_of(status) else {
             return;
         };
-        if matches!(self.agent, Agent::Running(agent) if agent == pid) {
-            self.agent = Agent::Gone;
+        if supervisor.agent() == Some(pid.as_raw_nonzero().get()) {
             // The pipe may still hold the agent's last messages.
-            self.read_messages();
+            self.read_messages(supervisor);
             self.pipe = None;
-            self.agent_ended(ended, clock::now());
+            supervisor.agent_ended(self, ended, clock::now());
         } else if self.router.ended(pid, ended, clock::now()) {
             // The router's clients reconnect. PostgreSQL and the lease are not affected.
         } else if let Some(anchor) = &mut self.anchor
@@ -481,243 +388,6 @@ impl Init {
         }
     }
 
-    fn agent_ended(&mut self, ended: Ended, now: Moment) {
-        let postgres_runs = fence::find(self.postmaster, self.data_dir.as_deref()).is_some();
-        if self.fenced && self.fencing.is_none() {
-            self.disarm_watchdog();
-        }
-        if !ended.is_crash(postgres_runs) {
-            say("INFO", &format!("the agent {}", describe_exit(ended)));
-            return self.finish(ended.status(), now);
-        }
-        if self.told_to_stop {
-            say(
-                "ERROR",
-                &format!("the agent {} while stopping", describe_exit(ended)),
-            );
-            return self.finish(ended.status(), now);
-        }
-        match self.crashes.count(now) {
-            Some(wait) => {
-                let postgres = if postgres_runs {
-                    "; PostgreSQL keeps running"
-                } else {
-                    ""
-                };
-                say(
-                    "ERROR",
-                    &format!(
-                        "the agent {}: starting it again in {} ms{postgres}",
-                        describe_exit(ended),
-                        wait.as_millis()
-                    ),
-                );
-                self.agent = Agent::Due(now + wait);
-            }
-            None => {
-                let Limits {
-                    crashes,
-                    crash_window,
-                    ..
-                } = self.options.limits;
-                let seconds = crash_window.as_secs();
-                say(
-                    "CRITICAL",
-                    &format!(
-                        "the agent {}, {crashes} crashes within {seconds} s: giving up",
-                        describe_exit(ended)
-                    ),
-                );
-                self.finish(
-                    if self.fenced {
-                        EXIT_FENCED
-                    } else {
-                        ended.status()
-                    },
-                    now,
-                );
-            }
-        }
-    }
-
-    /// Schedules init's exit with `status`. It first stops a PostgreSQL that must not be left without an agent.
-    fn finish(&mut self, status: u8, now: Moment) {
-        self.agent = Agent::Gone;
-        self.freezer.kill();
-        // Outside a container PostgreSQL may outlive a normal exit: in a paused cluster, that is what the operator asked for. A container ends with
-        // init, even if a smaller init is PID 1. A primary under a deadline must not be left with no process to enforce it, as when a restarted agent
-        // is told to stop before its first turn.
-        let ends_all = self.is_pid1 || self.options.container.is_some();
-        let has_failed = !Ended::Status(status).is_clean();
-        let left = fence::find(self.postmaster, self.data_dir.as_deref())
-            .filter(|_| ends_all || has_failed || self.deadline.is_some());
-        let stop = left.map(|postmaster| {
-            say(
-                "WARNING",
-                &format!(
-                    "PostgreSQL (pid {}) has lost its agent: stopping it with a fast shutdown",
-                    postmaster.pid
-                ),
-            );
-            Stop::begin(postmaster, Signal::INT, now + self.options.limits.fast_stop)
-        });
-        // The router drains after the agent, so that its clients have followed a leader's switchover first. After a failure nothing may delay the
-        // exit, because standbys act on the end of the container.
-        if self.told_to_stop && !self.told_to_quit && !has_failed && stop.is_none() {
-            self.router.drain(now + ROUTER_STOP_TIMEOUT);
-        }
-        self.end = Some(PendingExit { status, stop });
-    }
-
-    /// Does what is due; returns the final status when there is nothing left to wait for.
-    fn advance(&mut self, now: Moment) -> Option<u8> {
-        self.freeze(now);
-        if let Agent::Due(at) = self.agent
-            && now >= at
-            && self.end.is_none()
-        {
-            self.start_agent(now);
-        }
-        self.enforce_deadline(now);
-        if self.end.is_none() && self.router.due().is_some_and(|at| now >= at) {
-            let mut command = self.command();
-            command
-                .args(ROUTER_ARGUMENTS)
-                .args(&self.options.args)
-                .stdin(Stdio::null());
-            self.router.start(command, now);
-        }
-        let end = self.end.as_mut()?;
-        let stopped = end.stop.as_mut().is_none_or(|stop| stop.advance(now));
-        let status = if self.fenced && !Ended::Status(end.status).is_clean() {
-            EXIT_FENCED
-        } else {
-            end.status
-        };
-        if !stopped || self.router.awaited_until(now).is_some() {
-            return None;
-        }
-        self.disarm_watchdog();
-        Some(status)
-    }
-
-    /// Enforces the members' lease.
-    fn freeze(&mut self, now: Moment) {
-        let find = || fence::find(self.postmaster, self.data_dir.as_deref());
-        match self.freezer.advance(now, find) {
-            // No agent is left that could ever thaw it.
-            Some(Change::Frozen) if self.end.is_some() => self.freezer.kill(),
-            Some(Change::Frozen) => say(
-                "WARNING",
-                "froze PostgreSQL: neither a member nor the store has confirmed this leader in time (silence_failover_timeout)",
-            ),
-            Some(Change::Thawed) => say("INFO", "thawed PostgreSQL: this member still leads"),
-            None => {}
-        }
-    }
-
-    /// Disarms the dead agent's watchdog if PostgreSQL has stopped, because it would reset the machine needlessly.
-    fn disarm_watchdog(&mut self) {
-        let stopped = fence::find(self.postmaster, self.data_dir.as_deref()).is_none();
-        let Some(device) = self.watchdog.take_if(|_| stopped) else {
-            return;
-        };
-        match watchdog::disarm(&device) {
-            Ok(()) => say(
-                "WARNING",
-                &format!(
-                    "disarmed the watchdog {}: PostgreSQL is stopped",
-                    device.display()
-                ),
-            ),
-            Err(error) => say(
-                "ERROR",
-                &format!(
-                    "cannot disarm the watchdog {}, it will reset this host: {error}",
-                    device.display()
-                ),
-            ),
-        }
-    }
-
-    /// The guard: stops PostgreSQL so that it is gone by the promised deadline.
-    fn enforce_deadline(&mut self, now: Moment) {
-        if self.fencing.is_none() {
-            let Some(deadline) = self
-                .deadline
-                .filter(|deadline| now >= before(*deadline, QUIT_LEAD))
-            else {
-                return;
-            };
-            let noticed = std::mem::replace(&mut self.overdue, true);
-            let Some(postmaster) = fence::find(self.postmaster, self.data_dir.as_deref()) else {
-                if !noticed {
-                    say(
-                        "WARNING",
-                        "the agent's lease is expiring and was not renewed; PostgreSQL is not running",
-                    );
-                }
-                return;
-            };
-            // A machine that resumes after its deadline may already have a successor, so freeze its sessions before doing anything else.
-            if now >= deadline {
-                process::stop_with_children(postmaster);
-            }
-            let left = now.until(deadline).as_millis();
-            say(
-                "ERROR",
-                &format!(
-                    "the agent's lease ends in {left} ms and was not renewed: stopping PostgreSQL (pid {})",
-                    postmaster.pid
-                ),
-            );
-            self.fenced = true;
-            self.freezer.kill();
-            self.fencing = Some(Stop::begin(
-                postmaster,
-                Signal::QUIT,
-                before(deadline, KILL_LEAD),
-            ));
-        }
-        if let Some(stop) = &mut self.fencing
-            && stop.advance(now)
-        {
-            say(
-                "ERROR",
-                "PostgreSQL is stopped, because this node's leadership could not be confirmed",
-            );
-            self.fencing = None;
-            match self.agent {
-                // The agent holds the device open, so no other process can disarm it while the agent lives.
-                Agent::Running(agent) if self.watchdog.is_some() => {
-                    say(
-                        "ERROR",
-                        &format!(
-                            "killing the agent (pid {agent}), which would let the watchdog reset this host"
-                        ),
-                    );
-                    let _ = rustix::process::kill_process(agent, Signal::KILL);
-                }
-                Agent::Running(_) => {}
-                Agent::Due(_) | Agent::Gone => self.disarm_watchdog(),
-            }
-        }
-    }
-
-    fn start_agent(&mut self, now: Moment) {
-        match self.spawn() {
-            Ok(pid) => self.agent = Agent::Running(pid),
-            Err(error) => {
-                say(
-                    "ERROR",
-                    &format!("cannot start {}: {error}", self.options.program.display()),
-                );
-                self.agent = Agent::Gone;
-                self.agent_ended(Ended::Status(101), now);
-            }
-        }
-    }
-
     /// A command for this same program, without arguments.
     fn command(&self) -> Command {
         let mut command = Command::new(&self.options.program);
@@ -727,7 +397,7 @@ impl Init {
         command
     }
 
-    fn spawn(&mut self) -> io::Result<Pid> {
+    fn spawn(&mut self, inherited: &Inherited) -> io::Result<Pid> {
         // This socket delivers each message whole, like a pipe, and can also pass a descriptor to the agent.
         let (read, write) = lifeline::pair(SocketType::SEQPACKET)?;
         rustix::fs::fcntl_setfl(&read, rustix::fs::OFlags::NONBLOCK)?;
@@ -741,13 +411,13 @@ impl Init {
             );
         }
         let mut command = self.command();
-        match &self.watchdog {
+        match &inherited.watchdog {
             Some(device) => command.env(guard::WATCHDOG_VARIABLE, device),
             None => command.env_remove(guard::WATCHDOG_VARIABLE),
         };
-        match self.deadline {
-            Some(_) => command.env(guard::DEADLINE_VARIABLE, "1"),
-            None => command.env_remove(guard::DEADLINE_VARIABLE),
+        match inherited.has_deadline {
+            true => command.env(guard::DEADLINE_VARIABLE, "1"),
+            false => command.env_remove(guard::DEADLINE_VARIABLE),
         };
         let child = command
             .args(&self.options.args)
@@ -757,6 +427,70 @@ impl Init {
         self.pipe = Some(File::from(read));
         self.lines = Lines::default();
         Ok(Pid::from_child(&child))
+    }
+}
+
+impl Machine for System {
+    type Process = ProcessId;
+
+    /// The one that the agent announced, or else the one in the lock file if it runs in the data directory.
+    fn postmaster(&self) -> Option<ProcessId> {
+        let announced = self.postmaster.filter(|process| process.is_alive());
+        announced.or_else(|| postmaster_of(self.data_dir.as_deref()?))
+    }
+
+    fn is_alive(&self, process: ProcessId) -> bool {
+        process.is_alive()
+    }
+
+    fn children(&self, parent: ProcessId) -> Vec<ProcessId> {
+        process::children_of(parent.pid)
+    }
+
+    fn signal(&mut self, process: ProcessId, signal: decisions::Signal) {
+        process.signal(match signal {
+            decisions::Signal::Int => Signal::INT,
+            decisions::Signal::Quit => Signal::QUIT,
+            decisions::Signal::Kill => Signal::KILL,
+            decisions::Signal::Cont => Signal::CONT,
+        });
+    }
+
+    fn suspend_with_children(&mut self, parent: ProcessId) -> Option<Vec<ProcessId>> {
+        process::stop_with_children(parent)
+    }
+
+    fn start_agent(&mut self, inherited: Inherited) -> Option<i32> {
+        let spawned = self.spawn(&inherited);
+        if let Err(error) = &spawned {
+            let program = self.options.program.display();
+            say("ERROR", &format!("cannot start {program}: {error}"));
+        }
+        Some(spawned.ok()?.as_raw_nonzero().get())
+    }
+
+    fn kill_agent(&mut self, pid: i32) {
+        if let Some(pid) = Pid::from_raw(pid) {
+            let _ = rustix::process::kill_process(pid, Signal::KILL);
+        }
+    }
+
+    fn disarm_watchdog(&mut self, device: &Path) -> Result<(), String> {
+        watchdog::disarm(device).map_err(|error| error.to_string())
+    }
+
+    fn drain_router(&mut self, now: Moment) {
+        if !self.told_to_quit {
+            self.router.drain(now + ROUTER_STOP_TIMEOUT);
+        }
+    }
+
+    fn is_router_draining(&self, now: Moment) -> bool {
+        self.router.awaited_until(now).is_some()
+    }
+
+    fn say(&mut self, level: &str, text: &str) {
+        say(level, text);
     }
 }
 
@@ -777,12 +511,4 @@ fn exit_of(status: WaitStatus) -> Option<Ended> {
         .exit_status()
         .map(|status| Ended::Status(u8::try_from(status).unwrap_or(u8::MAX)));
     by_status.or_else(|| status.terminating_signal().map(Ended::Signal))
-}
-
-fn describe_exit(ended: Ended) -> String {
-    match ended {
-        Ended::Status(0) => "ended normally".to_owned(),
-        Ended::Status(status) => format!("exited with status {status}"),
-        Ended::Signal(signal) => format!("was killed by signal {signal}"),
-    }
 }

@@ -1,4 +1,4 @@
-//! The agent's side of the guard. After every confirmed renewal of its lease, the agent promises a deadline. Without a new promise, init stops
+//! The agent's side of the guard. After every confirmed renewal of its lease, the agent sends a deadline. Without a new one, init stops
 //! PostgreSQL by that deadline, whatever state the agent is in.
 //!
 //! Nothing here blocks. A full pipe means that init is not reading, which is reported as an error.
@@ -16,6 +16,7 @@ use rustix::net::RecvFlags;
 use super::lifeline;
 use super::message::Message;
 use super::process::ProcessId;
+use super::{GuardError, Init};
 use crate::types::Moment;
 
 /// The internal variable that tells the agent that its standard input is the guard's pipe. It is not a setting. Its value is init's pid, so that a
@@ -54,11 +55,6 @@ fn names_parent(value: &OsStr) -> bool {
     let parent = rustix::process::getppid().map(|pid| pid.as_raw_nonzero().get().to_string());
     parent.is_some_and(|parent| value == parent.as_str())
 }
-
-/// A message could not be sent to init, because init is gone or is not reading.
-#[derive(Debug, thiserror::Error)]
-#[error("cannot reach the guarding init process: {0}")]
-pub struct GuardError(#[from] io::Error);
 
 /// The handle on init. Cheap to clone; without init every call succeeds and does nothing.
 #[derive(Debug, Clone)]
@@ -107,12 +103,6 @@ impl Guard {
         })
     }
 
-    /// Whether init guards this process.
-    #[must_use]
-    pub fn is_active(&self) -> bool {
-        self.pipe.is_some()
-    }
-
     /// The handle for connections that end with this container. Returns `None` if init provides none, as when the container may outlive init.
     #[must_use]
     pub fn lifelines(&self) -> Option<Lifelines> {
@@ -121,33 +111,6 @@ impl Guard {
             entry,
             guard: self.clone(),
         })
-    }
-
-    /// Arms the guard or moves its deadline. PostgreSQL may stay writable until `deadline`, and not longer.
-    ///
-    /// `deadline` is the end of the lease minus [`crate::lease::Margins::fence`]. The stop begins
-    /// [`crate::lease::QUIT_LEAD`] earlier, so that it is complete by then.
-    ///
-    /// # Errors
-    /// Fails if the message cannot be sent. The earlier promise then still applies.
-    pub fn set_deadline(&self, deadline: Moment) -> Result<(), GuardError> {
-        self.send(&Message::Deadline(deadline))
-    }
-
-    /// Disarms the guard, because this member is no longer a primary (PostgreSQL is stopped or read-only).
-    ///
-    /// # Errors
-    /// Fails if the message cannot be sent. The guard may then still fire.
-    pub fn release(&self) -> Result<(), GuardError> {
-        self.send(&Message::Release)
-    }
-
-    /// Asks init to freeze PostgreSQL at this moment, unless a later one follows. A later moment or `None` also thaws it.
-    ///
-    /// # Errors
-    /// Fails if the message cannot be sent. The earlier moment then still applies.
-    pub fn freeze_at(&self, at: Option<Moment>) -> Result<(), GuardError> {
-        self.send(&Message::FreezeAt(at))
     }
 
     /// Tells init which postmaster to stop. Call it whenever one has been started or found running.
@@ -177,14 +140,6 @@ impl Guard {
         self.send(&Message::DataDir(path.to_owned()))
     }
 
-    /// Tells init which watchdog device is armed. If the agent dies and PostgreSQL is gone, init disarms it.
-    ///
-    /// # Errors
-    /// Fails if the message cannot be sent.
-    pub fn watchdog(&self, armed: Option<&Path>) -> Result<(), GuardError> {
-        self.send(&Message::Watchdog(armed.map(Path::to_owned)))
-    }
-
     /// Asks init to keep a router running with this fingerprint of settings, even while the agent is down. A router with other settings is restarted,
     /// or reloaded if only its pooler's differ. `None` stops the router.
     ///
@@ -202,6 +157,28 @@ impl Guard {
         let mut pipe = pipe.lock().unwrap_or_else(PoisonError::into_inner);
         pipe.write_all(format!("{message}\n").as_bytes())?;
         Ok(())
+    }
+}
+
+impl Init for Guard {
+    fn is_active(&self) -> bool {
+        self.pipe.is_some()
+    }
+
+    fn set_deadline(&self, deadline: Moment) -> Result<(), GuardError> {
+        self.send(&Message::Deadline(deadline))
+    }
+
+    fn release(&self) -> Result<(), GuardError> {
+        self.send(&Message::Release)
+    }
+
+    fn freeze_at(&self, at: Option<Moment>) -> Result<(), GuardError> {
+        self.send(&Message::FreezeAt(at))
+    }
+
+    fn watchdog(&self, armed: Option<&Path>) -> Result<(), GuardError> {
+        self.send(&Message::Watchdog(armed.map(Path::to_owned)))
     }
 }
 

@@ -20,8 +20,8 @@ use rustix::net::{
 };
 use rustix::process::Pid;
 
-use super::restart::Ended;
 use super::{describe_exit, say};
+use howdah_core::init::Ended;
 
 /// The sleeping child's argument, longer than any container runs. Not every `sleep` supports `infinity`.
 const FOREVER: &str = "2147483647";

@@ -9,13 +9,13 @@ use crate::types::Moment;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Message {
-    /// PostgreSQL may be writable until this moment. It is stopped by then unless the promise is renewed.
+    /// PostgreSQL may be writable until this moment. It is stopped by then unless a later one follows.
     Deadline(Moment),
     /// This member is no longer the primary, so there is nothing to guard.
     Release,
     /// Freeze PostgreSQL from this moment until a later one is sent. `None` lets it run.
     FreezeAt(Option<Moment>),
-    /// The postmaster that the promise is about.
+    /// The postmaster that the deadline is about.
     Postmaster(ProcessId),
     /// Where to look for a postmaster that the agent had no time to announce.
     DataDir(PathBuf),
@@ -30,6 +30,7 @@ pub(super) enum Message {
 impl fmt::Display for Message {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
+            // An init of an earlier release knows the message only by this word.
             Message::Deadline(deadline) => write!(f, "promise {}", deadline.0.as_nanos()),
             Message::Release => f.write_str("release"),
             Message::FreezeAt(Some(at)) => write!(f, "freeze {}", at.0.as_nanos()),

@@ -19,6 +19,12 @@ pub struct ProcessId {
     pub start: u64,
 }
 
+impl std::fmt::Display for ProcessId {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.pid.fmt(f)
+    }
+}
+
 impl ProcessId {
     /// Returns the process that currently has this pid, or `None` if there is none or it is a zombie.
     #[must_use]

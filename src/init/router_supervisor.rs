@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use rustix::process::{Pid, Signal};
 
-use super::restart::{Crashes, Ended};
 use super::{describe_exit, say};
 use crate::types::Moment;
+use howdah_core::init::{Crashes, Ended};
 
 /// Repeated exits within this time increase the restart delay.
 const CRASH_WINDOW: Duration = Duration::from_secs(60);

@@ -7,7 +7,7 @@ use std::process::{Command, ExitCode, Stdio};
 use std::time::Duration;
 
 use howdah::clock;
-use howdah::init::{Guard, ProcessId};
+use howdah::init::{Guard, Init as _, ProcessId};
 use rustix::process::{Signal, getpid, kill_process};
 use signal_hook::iterator::Signals;
 

@@ -1,4 +1,4 @@
-//! Decides whether and when a dead agent is restarted. This module is pure: the caller supplies the time.
+//! Decides whether and when a dead agent is restarted.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use crate::types::Moment;
 
 /// How the agent ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Ended {
+pub enum Ended {
     /// The process exited with this status.
     Status(u8),
     /// A signal killed it.
@@ -17,7 +17,7 @@ pub(super) enum Ended {
 
 impl Ended {
     /// The exit status as a shell reports it, which the container uses too.
-    pub(super) fn status(self) -> u8 {
+    pub fn status(self) -> u8 {
         match self {
             Ended::Status(status) => status,
             Ended::Signal(signal) => u8::try_from(128 + signal).unwrap_or(u8::MAX),
@@ -25,13 +25,13 @@ impl Ended {
     }
 
     /// Whether the agent has shut down as intended, even if it could not write its last log lines.
-    pub(super) fn is_clean(self) -> bool {
+    pub fn is_clean(self) -> bool {
         matches!(self, Ended::Status(0 | EXIT_LOG_QUEUE_FULL))
     }
 
     /// Whether this exit was a crash. A panic or a signal always is. Another failure is a crash only if it left PostgreSQL running, because an agent
     /// that gives up on purpose (wrong configuration, foreign data directory) stops PostgreSQL first. Status 64 is never a crash.
-    pub(super) fn is_crash(self, postgres_runs: bool) -> bool {
+    pub fn is_crash(self, postgres_runs: bool) -> bool {
         const EXIT_PANIC: u8 = 101;
         const EXIT_USAGE: u8 = 64;
         match self {
@@ -44,7 +44,7 @@ impl Ended {
 
 /// The recent crashes.
 #[derive(Debug)]
-pub(super) struct Crashes {
+pub struct Crashes {
     limit: usize,
     window: Duration,
     recent: VecDeque<Moment>,
@@ -52,7 +52,7 @@ pub(super) struct Crashes {
 
 impl Crashes {
     /// Gives up at the `limit`-th crash within `window`.
-    pub(super) fn new(limit: usize, window: Duration) -> Crashes {
+    pub fn new(limit: usize, window: Duration) -> Crashes {
         Crashes {
             limit,
             window,
@@ -63,7 +63,7 @@ impl Crashes {
     /// Counts a crash. Returns how long to wait before the next start, or `None` to give up.
     ///
     /// The first restart is immediate, because a lease is running out meanwhile. Later delays start at 0.5 s and double up to 4 s.
-    pub(super) fn count(&mut self, now: Moment) -> Option<Duration> {
+    pub fn count(&mut self, now: Moment) -> Option<Duration> {
         self.recent.push_back(now);
         while self
             .recent
@@ -85,6 +85,14 @@ impl Crashes {
         } else {
             Duration::from_millis(500) * 2u32.pow(doublings)
         })
+    }
+}
+
+pub fn describe_exit(ended: Ended) -> String {
+    match ended {
+        Ended::Status(0) => "ended normally".to_owned(),
+        Ended::Status(status) => format!("exited with status {status}"),
+        Ended::Signal(signal) => format!("was killed by signal {signal}"),
     }
 }
 

@@ -1,16 +1,14 @@
 //! Freezes PostgreSQL (SIGSTOP) when the members' lease runs out. Unlike a stop, this can be undone without ending a session.
 
-use rustix::process::Signal;
-
 use super::fence::STOP_POLL_INTERVAL;
-use super::process::{ProcessId, stop_with_children};
+use super::{Machine, Signal};
 use crate::types::Moment;
 
-#[derive(Debug, Default)]
-pub(super) struct Freezer {
+#[derive(Debug)]
+pub(super) struct Freezer<P> {
     at: Option<Moment>,
     /// The frozen postmaster and its children.
-    frozen: Option<(ProcessId, Vec<ProcessId>)>,
+    frozen: Option<(P, Vec<P>)>,
 }
 
 /// What [`Freezer::advance`] has done.
@@ -20,7 +18,14 @@ pub(super) enum Change {
     Thawed,
 }
 
-impl Freezer {
+impl<P: Copy> Freezer<P> {
+    pub(super) fn new() -> Self {
+        Freezer {
+            at: None,
+            frozen: None,
+        }
+    }
+
     pub(super) fn set(&mut self, at: Option<Moment>) {
         self.at = at;
     }
@@ -36,35 +41,39 @@ impl Freezer {
         })
     }
 
-    /// Freezes the postmaster that `find` returns if the deadline has passed, and thaws it if the deadline has moved.
+    /// Freezes the postmaster if the deadline has passed, and thaws it if the deadline has moved.
     pub(super) fn advance(
         &mut self,
+        machine: &mut impl Machine<Process = P>,
         now: Moment,
-        find: impl FnOnce() -> Option<ProcessId>,
     ) -> Option<Change> {
-        if self.frozen.as_ref().is_some_and(|(it, _)| !it.is_alive()) {
-            self.kill();
+        if self
+            .frozen
+            .as_ref()
+            .is_some_and(|(it, _)| !machine.is_alive(*it))
+        {
+            self.kill(machine);
         }
         if self.at.is_none_or(|at| now < at) {
             let (postmaster, children) = self.frozen.take()?;
             for process in children.iter().chain([&postmaster]) {
-                process.signal(Signal::CONT);
+                machine.signal(*process, Signal::Cont);
             }
             return Some(Change::Thawed);
         }
         if self.frozen.is_some() {
             return None;
         }
-        let postmaster = find()?;
-        self.frozen = Some((postmaster, stop_with_children(postmaster)?));
+        let postmaster = machine.postmaster()?;
+        self.frozen = Some((postmaster, machine.suspend_with_children(postmaster)?));
         Some(Change::Frozen)
     }
 
     /// Kills any frozen processes. A gentler stop would wake their sessions although another primary may already exist.
-    pub(super) fn kill(&mut self) {
+    pub(super) fn kill(&mut self, machine: &mut impl Machine<Process = P>) {
         if let Some((postmaster, children)) = self.frozen.take() {
             for process in children.iter().chain([&postmaster]) {
-                process.signal(Signal::KILL);
+                machine.signal(*process, Signal::Kill);
             }
         }
     }

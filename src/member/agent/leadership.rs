@@ -1,0 +1,21 @@
+//! Holds the lease, keeps its guards informed, and listens to the other members. The core decides what follows from all of this.
+//!
+//! Start with `lead`, which changes the lease and its guards together.
+
+pub mod duplicate_name;
+pub mod failsafe;
+pub mod lead;
+pub mod leader_monitor;
+pub mod lease;
+pub mod leftover;
+pub mod lifeline;
+pub mod members_lease;
+pub mod peer_heartbeat;
+mod watchdog;
+
+use tokio::sync::watch;
+
+/// Replaces a channel's value. Its receivers are woken only if the value differs.
+fn update<T: PartialEq>(channel: &watch::Sender<T>, value: T) {
+    channel.send_if_modified(|now| std::mem::replace(now, value) != *now);
+}

@@ -1,0 +1,21 @@
+//! One member of a cluster: its start-up, its loop, its lease and the order of its jobs. It reaches the world through five traits:
+//! [`dcs::Dcs`], [`server::Server`], [`peers::Peers`], [`init::Init`] and [`clock::Clock`].
+//!
+//! The simulator runs this crate, and a seed must always give the same history. So tasks are local, every `select!` is biased, and nothing is
+//! random. A module logs under the name of the host's module with the same path.
+
+use howdah_core::{cluster, ha, lease, types};
+
+pub mod agent;
+
+pub mod clock;
+pub mod dcs;
+pub mod init;
+pub mod peers;
+pub mod server;
+pub mod watchdog;
+
+pub mod histogram;
+pub mod mutex;
+pub mod node;
+pub mod timestamps;

@@ -16,10 +16,10 @@ pub const BLOCKING_THREADS: usize = 512;
 
 use howdah_core::percent;
 pub use howdah_core::{cluster, ha, lease, slots, types};
+use howdah_member::mutex;
+pub use howdah_member::{clock, histogram, timestamps};
 
 pub mod causes;
-pub mod clock;
-pub mod histogram;
 pub mod printable;
 mod private_directory;
 pub mod systemd;
@@ -51,13 +51,11 @@ pub mod api;
 mod dial;
 pub mod json_text;
 mod listen;
-mod mutex;
 mod page;
 pub mod peers;
 pub mod prewarm;
 pub mod production;
 pub mod restart;
-pub mod timestamps;
 mod tls;
 pub mod topology;
 pub mod upgrade;

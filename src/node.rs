@@ -9,7 +9,7 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use serde_json::{Map, Value};
@@ -19,9 +19,7 @@ use crate::backup::report::Backups;
 use crate::cluster::{Cluster, Failure, PendingChange, Tags, WalLink};
 use crate::ha::decision::Data;
 use crate::ha::explain::Explanation;
-use crate::ha::ledger::{Grantor, Holder};
 use crate::ha::observation::Received;
-use crate::histogram::Histogram;
 use crate::init::Lifelines;
 use crate::mutex::lock;
 use crate::readings;
@@ -33,6 +31,9 @@ use crate::types::{
     WallTime,
 };
 use crate::upgrade::Upgrades;
+
+pub use howdah_member::node::*;
+pub use howdah_member::peers::{FailsafeOutcome, FailsafePing, FailsafeRelease};
 
 /// The agent's end of the channel for the published view.
 pub type ViewSender = watch::Sender<Arc<NodeView>>;
@@ -64,35 +65,6 @@ impl PartialEq for LiveStatus {
     /// Two handles are equal if they lead to the same task.
     fn eq(&self, other: &Self) -> bool {
         self.0.same_channel(&other.0)
-    }
-}
-
-/// This member's records of the members' lease. The API reads and answers from them without waiting for the loop.
-#[derive(Debug, Clone)]
-pub struct MembersLedger(Arc<(Mutex<Holder>, Mutex<Grantor>)>);
-
-impl MembersLedger {
-    fn new(now: Moment) -> MembersLedger {
-        MembersLedger(Arc::new((Mutex::default(), Mutex::new(Grantor::new(now)))))
-    }
-
-    pub(crate) fn holder(&self) -> MutexGuard<'_, Holder> {
-        lock(&self.0.0)
-    }
-
-    pub(crate) fn grantor(&self) -> MutexGuard<'_, Grantor> {
-        lock(&self.0.1)
-    }
-
-    pub(crate) fn is_frozen(&self, now: Moment) -> bool {
-        self.holder().is_frozen(now)
-    }
-}
-
-impl PartialEq for MembersLedger {
-    /// Two handles are equal if they lead to the same records.
-    fn eq(&self, other: &Self) -> bool {
-        Arc::ptr_eq(&self.0, &other.0)
     }
 }
 
@@ -232,32 +204,6 @@ pub struct NodeView {
     pub log: Backlog,
 }
 
-/// The job that is running.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct RunningJob {
-    /// `clone`, `promote`, ….
-    pub name: &'static str,
-    pub since: Moment,
-    /// The bytes copied so far and the total to copy, or `None` for a job that copies nothing.
-    pub bytes: Option<(u64, u64)>,
-}
-
-/// A snapshot and when it was read.
-#[derive(Debug, Clone)]
-pub struct Snapshot {
-    /// The contents of the store.
-    pub cluster: Arc<Cluster>,
-    /// When the read was answered. The snapshot is valid for `ttl` from then.
-    pub read_at: Moment,
-}
-
-impl PartialEq for Snapshot {
-    /// Compares identity, not contents. Comparing the contents is left to the caller.
-    fn eq(&self, other: &Self) -> bool {
-        Arc::ptr_eq(&self.cluster, &other.cluster) && self.read_at == other.read_at
-    }
-}
-
 /// The settings that the API's answers depend on.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ViewSettings {
@@ -368,27 +314,6 @@ pub struct Walsender {
     pub state: Option<String>,
     pub sync_state: Option<String>,
     pub sync_priority: Option<i32>,
-}
-
-/// Counts since the process started, for `/metrics`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Counters {
-    /// Finished turns of the loop.
-    pub turns: u64,
-    /// Turns that took longer than `loop_wait`.
-    pub overruns: u64,
-    /// Reads and writes that the store rejected or did not answer. A lost compare-and-set does not count.
-    pub dcs_failures: u64,
-    /// Status queries that failed.
-    pub postgres_failures: u64,
-    /// Time until this node took writes, counted from a silent leader's last heartbeat, from seeing no leader, or from being handed the key.
-    pub failovers: Histogram,
-    /// The durations of the loop's turns.
-    pub turn_times: Histogram,
-    /// Latency of successful renewals, member writes and fresh reads.
-    pub dcs_times: Histogram,
-    /// The time that was left at each renewal of the lease before PostgreSQL would have been stopped.
-    pub lease_margins: Histogram,
 }
 
 impl NodeView {
@@ -580,80 +505,6 @@ pub enum Command {
         event: CitusEvent,
         reply: oneshot::Sender<()>,
     },
-}
-
-/// How an immediate restart ended.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum RestartOutcome {
-    /// `restarted successfully`.
-    Done,
-    /// `restart conditions are not satisfied`.
-    ConditionsNotMet,
-    /// `<job> already in progress`.
-    Busy(String),
-    /// PostgreSQL was down and stays down, for this reason.
-    Refused(String),
-    /// `postgres is still starting`.
-    StillStarting,
-    /// `restart failed`.
-    Failed,
-}
-
-/// Whether a reinitialisation began.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum ReinitializeOutcome {
-    /// `reinitialize started`.
-    Started,
-    /// `Cluster has no leader, can not reinitialize`.
-    NoLeader,
-    /// `I am the leader, can not reinitialize`.
-    IAmLeader,
-    /// `<job> already in progress`.
-    Busy(String),
-}
-
-/// The body of `POST /failsafe` (spec §13).
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct FailsafePing {
-    /// The primary's name.
-    pub name: MemberName,
-    pub conn_url: String,
-    pub api_url: String,
-    /// Slot name → position, as in `/status`, its own included.
-    pub slots: BTreeMap<String, Lsn>,
-    /// The store answers the primary, but refuses its reads.
-    pub refused: bool,
-    /// Identifies the primary's term as leader. Only a release for the same term ends the member's promise.
-    pub leadership: Option<String>,
-    /// The time by which the primary extends its lease. A member without the store may not know that `ttl` has changed. Patroni sends none.
-    pub ttl: Option<Duration>,
-}
-
-/// The body of `DELETE /failsafe`, with which a leader that has stopped writing releases a member from its promise.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct FailsafeRelease {
-    pub name: MemberName,
-    /// The term as leader that has ended.
-    pub leadership: String,
-}
-
-/// The answer to a failsafe ping.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum FailsafeOutcome {
-    /// 200 `Accepted`, with this member's received or replayed position if known.
-    Accepted(Option<Lsn>),
-    /// 500 `Running as a leader`.
-    RunningAsLeader,
-    /// 500: the store shows this member a different leader than the caller.
-    AnotherLeads(MemberName),
-    /// 500: the store refuses the caller but answers this member, which is eligible to lead.
-    Refused,
-    /// 500: the store shows that the caller has been removed from the cluster.
-    Removed,
-    /// 500: the caller is not a member of this cluster.
-    Stranger,
-    /// 502: failsafe mode is off.
-    NotEnabled,
 }
 
 /// The body of `POST /citus` (spec §14).

@@ -35,6 +35,7 @@ use crate::tls::pem::Fingerprint;
 use crate::types::{Lsn, MemberName, PgState, SystemId, Timeline};
 
 pub use crate::tls::TlsError;
+pub use howdah_member::peers::{Duplicate, FailsafeError};
 pub(crate) use identity::ReportedIdentity;
 pub use identity::{ExpectedIdentity, Members};
 
@@ -518,13 +519,6 @@ pub struct Identity<'a> {
     pub instance: &'a str,
 }
 
-/// Another process under the same name in the same cluster.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Duplicate {
-    /// Whether that process has a data directory.
-    pub has_data: bool,
-}
-
 /// Sets TCP keepalive so that a vanished host is noticed after half a minute, however long the call's timeout is.
 fn notice_silence(stream: &TcpStream) -> std::io::Result<()> {
     sockopt::set_socket_keepalive(stream, true)?;
@@ -533,21 +527,6 @@ fn notice_silence(stream: &TcpStream) -> std::io::Result<()> {
     sockopt::set_tcp_keepcnt(stream, 4)?;
     sockopt::set_tcp_user_timeout(stream, 30_000)?;
     Ok(())
-}
-
-/// Why a member does not agree to failsafe mode.
-#[derive(Debug, Clone, thiserror::Error)]
-pub enum FailsafeError {
-    /// There was no answer.
-    #[error("{0}")]
-    Unreachable(String),
-    /// The member rejected the request.
-    #[error("status {status}: {text}")]
-    Refused {
-        status: u16,
-        /// The beginning of the body.
-        text: String,
-    },
 }
 
 /// The body of `POST /failsafe`.

@@ -12,7 +12,7 @@ use crate::types::Moment;
 
 use super::instance::logins::{CheckedServer, LoginCheck};
 use super::instance::progress::{JobWatch, LOOK_INTERVAL, ReplayWatch};
-use super::{Agent, FILE_IO_TIMEOUT};
+use super::{Agent, FILE_IO_TIMEOUT, Host};
 
 /// The most characters of a failure's message that are published. Every member reads them, and the log has the rest.
 const MAX_MESSAGE_CHARS: usize = 600;
@@ -75,23 +75,30 @@ fn shortened(message: &str) -> String {
     first.iter().chain(&[' ', '…', ' ']).chain(last).collect()
 }
 
-impl Agent {
+impl Host {
     /// Returns what keeps the server from serving its clients, after `process` has been observed.
-    pub(super) fn observe_malfunction(&mut self, process: Process) -> Option<Malfunction> {
+    pub(super) fn observe_malfunction(
+        &mut self,
+        agent: &mut Agent,
+        process: Process,
+    ) -> Option<Malfunction> {
         let instance = &self.instance;
-        let is_left_alone = matches!(self.job.running(), None | Some(Job::CheckDivergence { .. }));
+        let is_left_alone = matches!(
+            agent.job.running(),
+            None | Some(Job::CheckDivergence { .. })
+        );
         let is_open = process == Process::Up
             && instance.files.readiness == Some(Readiness::Accepting)
             && is_left_alone;
         let postmaster = (instance.postmaster.as_ref())
-            .filter(|it| is_open && !self.monitors.members_lease.has_frozen(it));
+            .filter(|it| is_open && !agent.monitors.members_lease.has_frozen(|| it.is_stopped()));
         let logins = self
             .health
             .logins
             .check(postmaster.map(|postmaster| CheckedServer {
                 postmaster: postmaster.clone(),
                 settings: instance.plan().effective.settings.clone(),
-                answer_timeout: self.settings.primary_answer_timeout,
+                answer_timeout: agent.settings.primary_answer_timeout,
             }));
         let Some((postmaster, sample)) = postmaster.zip(instance.sample.as_ref()) else {
             self.health.replay = ReplayWatch::default();
@@ -103,13 +110,13 @@ impl Agent {
         }
         let replay = self.health.replay.look(sample, postmaster);
         if self.health.replay.is_undecided() {
-            self.wake_by(clock::now() + LOOK_INTERVAL);
+            agent.wake_by(clock::now() + LOOK_INTERVAL);
         }
         logins.or(replay)
     }
 
     /// See [`crate::ha::observation::Local::wal_to_recover`].
-    pub(super) async fn wal_to_recover(&mut self, process: Process) -> Option<u64> {
+    pub(super) async fn wal_to_recover(&mut self, agent: &Agent, process: Process) -> Option<u64> {
         let plan = self.instance.plan();
         let level = plan
             .effective
@@ -119,14 +126,14 @@ impl Agent {
             .to_lowercase();
         let awaits_standbys =
             plan.synchronous && level != "local" && parse_bool(&level.into()) != Some(false);
-        if process != (Process::Down { crashed: true }) || !self.lead.is_held() || !awaits_standbys
+        if process != (Process::Down { crashed: true }) || !agent.lead.is_held() || !awaits_standbys
         {
             return None;
         }
         let (control, version) = (self.instance.control.clone()?, self.instance.version());
         let measuring =
             move || Recovery::ahead(&plan.effective.settings, version, &control).bytes();
-        let limit = self.budget(FILE_IO_TIMEOUT);
+        let limit = agent.budget(FILE_IO_TIMEOUT);
         self.instance
             .blocking_worker
             .run(limit, measuring)
@@ -135,11 +142,11 @@ impl Agent {
     }
 
     /// See [`crate::ha::Observation::job_stalled_since`].
-    pub(super) fn job_stalled_since(&mut self) -> Option<Moment> {
+    pub(super) fn job_stalled_since(&mut self, agent: &mut Agent) -> Option<Moment> {
         let mut watch = self.health.job.take().unwrap_or_default();
-        let since = match (self.job.running()?, &self.instance.postmaster) {
-            (Job::Promote, Some(postmaster)) if self.job.is_promoting() => {
-                watch.promotion(postmaster, self.settings.start_time_limit())
+        let since = match (agent.job.running()?, &self.instance.postmaster) {
+            (Job::Promote, Some(postmaster)) if agent.job.is_promoting() => {
+                watch.promotion(postmaster, agent.settings.start_time_limit())
             }
             (
                 Job::Restart {
@@ -151,7 +158,7 @@ impl Agent {
             _ => return None,
         };
         self.health.job = Some(watch);
-        self.wake_by(clock::now() + LOOK_INTERVAL);
+        agent.wake_by(clock::now() + LOOK_INTERVAL);
         Some(since)
     }
 }

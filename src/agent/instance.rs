@@ -13,6 +13,7 @@ pub(crate) mod effective;
 pub(super) mod extensions;
 pub(super) mod files;
 mod following;
+mod history;
 pub(super) mod host_addresses;
 pub(super) mod lineage;
 pub(super) mod logins;
@@ -38,10 +39,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
+use howdah_member::agent::instance::Lifecycle;
 use tokio::runtime::Handle;
 
-use crate::cluster::{Cluster, History, HistoryEntry, PendingChange};
-use crate::ha::observation::{ControlState, Divergence, StandbyNames, Upstream};
+use crate::cluster::{Cluster, PendingChange};
+use crate::ha::observation::{ControlState, StandbyNames, Upstream};
 use crate::node::{PgTimestamp, PostgresStatus};
 use crate::postgres::control::ControlData;
 use crate::postgres::directory;
@@ -57,7 +59,7 @@ use crate::postgres::process::hooks::Event;
 use crate::postgres::process::{self, Postmaster};
 use crate::postgres::sql::{SqlError, Target};
 use crate::postgres::wal::missing_wal::MissingWal;
-use crate::types::{Lsn, MemberName, Moment, PgVersion, Role, SystemId, Timeline};
+use crate::types::{Lsn, Moment, PgVersion, Role, SystemId, Timeline};
 
 use self::callbacks::{CallbackRunner, CallbackState, DueCallback};
 use self::files::Files;
@@ -102,27 +104,13 @@ pub(super) struct Instance {
     /// The running postmaster, shared with the jobs.
     pub(super) server: Server,
     pub(super) lock: DirectoryLock,
-    /// Since when the present postmaster has been starting.
-    pub(super) starting_since: Option<Moment>,
-    /// The last postmaster was asked to stop; otherwise its end is a crash.
-    pub(super) asked_to_stop: bool,
-    /// A bootstrap is running. It may stop a server that it has started.
-    pub(super) bootstrapping: bool,
-    /// The last postmaster ended without having been asked to.
-    pub(super) crashed: bool,
-    /// See [`crate::ha::observation::Local::crashed_at`].
-    pub(super) crashed_at: Option<Moment>,
-    /// The server has not answered since its last crash.
-    pub(super) is_crash_pending: bool,
+    pub(super) lifecycle: Lifecycle,
     /// See [`Sample::checkpointer`]. It is the last one seen under the present postmaster.
     checkpointer: Option<i32>,
     /// The agent has determined at least once whether a postmaster runs here.
     looked: bool,
     /// Processes of a dead postmaster may still be running.
     pub(super) has_leftovers: bool,
-    /// The last start did not succeed.
-    pub(super) start_failed: bool,
-    pub(super) divergence: Divergence,
     /// The WAL that this standby needs next and its upstream has removed, as of the last check.
     pub(super) missing_wal: Option<MissingWal>,
     /// See [`crate::ha::observation::Local::is_astray`].
@@ -176,17 +164,10 @@ impl Instance {
             postmaster: None,
             server: Server::default(),
             lock,
-            starting_since: None,
-            asked_to_stop: true,
-            bootstrapping: false,
-            crashed: false,
-            crashed_at: None,
-            is_crash_pending: false,
+            lifecycle: Lifecycle::default(),
             checkpointer: None,
             looked: false,
             has_leftovers: true,
-            start_failed: false,
-            divergence: Divergence::Unchecked,
             missing_wal: None,
             is_astray: false,
             wal: wal::WalState::default(),
@@ -228,13 +209,7 @@ impl Instance {
     /// Forgets the postmaster, which is gone, and everything that it had reported.
     pub(super) fn forget_postmaster(&mut self) {
         if self.postmaster.take().is_some() {
-            if !self.asked_to_stop && !self.bootstrapping {
-                self.crashed = true;
-                self.crashed_at = Some(crate::clock::now());
-                self.is_crash_pending = true;
-                tracing::warn!("Postgresql is not running. It exited unexpectedly.");
-            }
-            self.starting_since = None;
+            self.lifecycle.exited();
             self.has_leftovers = true;
             self.checkpointer = None;
         }
@@ -304,9 +279,7 @@ impl Instance {
             return had;
         }
         self.looked = true;
-        self.asked_to_stop = false;
-        self.crashed = false;
-        self.start_failed = false;
+        self.lifecycle.found();
         true
     }
 
@@ -337,9 +310,9 @@ impl Instance {
                     .zip(sample.checkpointer)
                     .is_some_and(|(before, now)| before != now)
                 {
-                    self.note_crash_of_a_process();
+                    self.lifecycle.note_crash_of_a_process();
                 }
-                self.is_crash_pending = false;
+                self.lifecycle.is_crash_pending = false;
                 self.adopt_standby_names(&sample);
                 self.sample = Some(sample);
                 Ok(())
@@ -347,7 +320,7 @@ impl Instance {
             Ok(Err(error)) => {
                 self.sample = None;
                 if error.is_not_accepting_connections() && self.checkpointer.take().is_some() {
-                    self.note_crash_of_a_process();
+                    self.lifecycle.note_crash_of_a_process();
                 }
                 if !error.is_server_failure() {
                     let remedy = error.remedy().map(|remedy| format!("; {remedy}"));
@@ -361,13 +334,6 @@ impl Instance {
                 Err(SqlError::Timeout("query"))
             }
         }
-    }
-
-    /// Records a crash that the postmaster has survived. It ends every session and recovers, and its files go on saying that it is ready.
-    fn note_crash_of_a_process(&mut self) {
-        tracing::warn!("a process of PostgreSQL has crashed, which has ended all sessions");
-        self.crashed_at = Some(crate::clock::now());
-        self.is_crash_pending = true;
     }
 
     /// Adopts a running server's `synchronous_standby_names` after a restart of the agent. It stays until the core decides otherwise.
@@ -926,83 +892,6 @@ impl Instance {
             Err(_) => self.observer.forget(),
         }
         self.pending_restart_refresh_at = None;
-    }
-
-    /// Builds this primary's history document (spec/ha.md §19). Returns `None` if the local history file is missing or cannot be read.
-    pub(super) async fn history(
-        &self,
-        me: &MemberName,
-        cluster: &Cluster,
-        keep: usize,
-    ) -> Option<History> {
-        let timeline = self.sample.as_ref()?.primary_timeline?;
-        // PostgreSQL's own history begins after the last major upgrade. Keep the upgrades' entries for members that missed one.
-        let known = cluster.history.iter().flat_map(|history| &history.entries);
-        let mut upgrades: Vec<HistoryEntry> = known
-            .filter(|entry| entry.predecessor().is_some())
-            .cloned()
-            .collect();
-        if timeline.0 <= 1 {
-            if let Some(last) = upgrades.last_mut() {
-                last.new_leader = Some(me.clone());
-            }
-            return Some(History { entries: upgrades });
-        }
-        let settings = &self.plan.effective.settings;
-        let path = crate::postgres::wal::history::history_file(settings, self.binaries, timeline);
-        let reading = move || {
-            let metadata = std::fs::metadata(&path).ok();
-            let modified = metadata.and_then(|it| it.modified().ok());
-            Some((
-                crate::postgres::wal::history::read_history(&path)?,
-                modified,
-            ))
-        };
-        let (entries, modified) = self
-            .blocking_worker
-            .run(FILE_IO_TIMEOUT, reading)
-            .await
-            .ok()??;
-        let written = modified.map(|time| {
-            chrono::DateTime::<chrono::Local>::from(time)
-                .to_rfc3339_opts(chrono::SecondsFormat::Micros, false)
-        });
-        let known = cluster
-            .history
-            .as_ref()
-            .map(|history| history.entries.as_slice())
-            .unwrap_or_default();
-        let children = entries.iter().skip(1).map(|entry| entry.timeline);
-        let children: Vec<Timeline> = children.chain([timeline]).collect();
-        let mut entries: Vec<HistoryEntry> = (entries.into_iter().zip(children))
-            .flat_map(|(entry, child)| {
-                let stored = known.iter().find(|stored| {
-                    stored.timeline == entry.timeline && stored.lsn == entry.switch_point
-                });
-                let (timestamp, new_leader) = if child == timeline {
-                    (written.clone(), Some(me.clone()))
-                } else {
-                    (
-                        stored.and_then(|s| s.timestamp.clone()),
-                        stored.and_then(|s| s.new_leader.clone()),
-                    )
-                };
-                let entry = HistoryEntry {
-                    timeline: entry.timeline,
-                    lsn: entry.switch_point,
-                    reason: entry.reason,
-                    timestamp,
-                    new_leader,
-                };
-                let skipped: Vec<HistoryEntry> = entry.skipped_before(child).collect();
-                [entry].into_iter().chain(skipped)
-            })
-            .collect();
-        if keep > 0 && entries.len() > keep {
-            entries.drain(..entries.len() - keep);
-        }
-        entries.splice(0..0, upgrades);
-        Some(History { entries })
     }
 }
 

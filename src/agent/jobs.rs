@@ -22,6 +22,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use howdah_member::agent::job::Clearance;
+
 use crate::causes;
 use crate::citus::event_queue::Phase;
 use crate::config::Secret;
@@ -36,13 +38,12 @@ use crate::postgres::{Settings, files::render, files::write};
 use crate::slots::LogicalSlot;
 use crate::types::{Lsn, MemberName, PgVersion, SystemId, Timeline};
 
-use super::Authority;
 use super::blocking_worker::BlockingWorker;
 use super::instance::callbacks::CallbackRunner;
 use super::instance::plan::{Plan, StartAs};
 use super::instance::server::Server;
 use super::instance::wal::LastReplayed;
-use super::job::{CancelGate, Ended, Reporter};
+use super::job::{Ended, Reporter};
 use super::tasks::citus::CoordinatorNotifier;
 
 /// How long a standby's start is waited for, unless `pg_ctl_timeout` is longer (spec/postgres-management.md §3.3).
@@ -78,7 +79,7 @@ pub(super) struct JobContext {
     pub(super) server: Server,
     pub(super) lock: DirectoryLock,
     pub(super) version: PgVersion,
-    pub(super) authority: Authority,
+    pub(super) clearance: Clearance,
     /// The time limit of the `pre_promote` command.
     pub(super) time_limit: Duration,
     /// How long clients may take to finish their transactions before a planned stop.
@@ -89,8 +90,6 @@ pub(super) struct JobContext {
     pub(super) successors: Vec<super::tasks::prewarm::Successor>,
     /// The view that the API answers from.
     pub(super) view: ViewSender,
-    /// The job began under a lease, so it may start a primary only while that lease holds.
-    pub(super) leased: bool,
     pub(super) guard: Guard,
     /// The standby has replayed all that it received, and runs with the settings of `plan`.
     pub(super) is_caught_up: bool,
@@ -117,8 +116,6 @@ pub(super) struct JobContext {
     pub(super) logical_slots: BTreeMap<String, LogicalSlot>,
     /// Notifies the Citus coordinator of this job's phases, if this member leads a worker group.
     pub(super) citus: Option<CoordinatorNotifier>,
-    /// Shows whether the job was cancelled, and marks its point of no return.
-    pub(super) gate: CancelGate,
     /// The workers on which the loop kills a dead server's leftover processes.
     pub(super) blocking_workers: [BlockingWorker; 2],
 }

@@ -1,16 +1,8 @@
-//! Holds the lease, keeps its guards informed, and listens to the other members. The core decides what follows from all of this.
-//!
-//! Start with `lead`, which changes the lease and its guards together.
+//! The host's part of `howdah_member::agent::leadership`: processes, sockets and configuration.
 
 pub(super) mod duplicate_name;
 pub(super) mod failsafe;
 pub(super) mod frozen_commits;
-pub(super) mod lead;
-pub(super) mod leader_monitor;
-pub(super) mod lease;
 pub(super) mod leftover;
-pub(super) mod lifeline;
-pub(super) mod members_lease;
-pub(super) mod peer_heartbeat;
 pub(super) mod unleased;
 pub(super) mod watchdog;

@@ -1,147 +1,237 @@
-//! Sends requests to other members, each with the timeout that the core has set. A live channel between members would attach here.
+//! Carries the loop's requests to other members over their REST APIs.
 
+use std::io::ErrorKind;
 use std::time::Duration;
 
+use async_trait::async_trait;
+use howdah_member::peers::{Address, Connection, FailsafePing, FailsafeRelease, Peers};
 use hyper::Method;
-use tokio::task::JoinSet;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
 
-use crate::clock;
-use crate::ha::decision::PeerTarget;
-use crate::ha::observation::Peer;
-use crate::peers::{Client, Duplicate, FailsafeError, Identity, Members};
-use crate::types::{Lsn, MemberName, SystemId};
+use super::leadership::unleased;
+use crate::cluster::Grant;
+use crate::ha::observation::{Outcome, Peer};
+use crate::peers::lifeline::End;
+use crate::peers::persistent::MonitoredPeer;
+use crate::peers::{self, Client, Duplicate, FailsafeError, Identity, Members};
+use crate::types::Lsn;
 
-/// The client for the other members.
-pub(super) struct Peers {
-    client: Client,
+/// Returns a client that talks only to this member.
+pub(super) fn only(client: &Client, to: &Address) -> Client {
+    Members::new(client.clone(), &to.scope, to.system_ids.clone()).member(&to.name)
 }
 
-impl Peers {
-    pub(super) fn new(client: Client) -> Self {
-        Peers { client }
+#[async_trait(?Send)]
+impl Peers for Client {
+    async fn status(&self, of: &Address, limit: Duration) -> Peer {
+        let members = Members::new(self.clone(), &of.scope, of.system_ids.clone());
+        let mut replies = members.poll([(of.name.clone(), of.api_url.clone())], limit);
+        let reply = replies.recv().await;
+        reply.unwrap_or_else(|| Peer::silent(of.name.clone()))
     }
 
-    /// Returns a client for the members of the cluster with this scope and these system identifiers.
-    pub(super) fn of(&self, scope: &str, system_ids: Vec<SystemId>) -> Members {
-        Members::new(self.client.clone(), scope, system_ids)
-    }
-
-    /// Asks the members in parallel to agree to failsafe mode, and retries once if a member is unreachable (spec/ha.md §14). A member that agrees may
-    /// report its WAL position.
-    pub(super) async fn agree(
-        members: &Members,
-        targets: &[PeerTarget],
-        body: &str,
+    async fn ask_failsafe(
+        &self,
+        to: &Address,
+        ping: &FailsafePing,
         limit: Duration,
-        attempt: Duration,
-    ) -> Vec<(MemberName, Result<Option<Lsn>, String>)> {
-        let attempt = attempt.min(limit / 2);
-        let mut calls = JoinSet::new();
-        for asked in targets {
-            let (client, name, api_url) = (
-                members.member(&asked.name),
-                asked.name.clone(),
-                asked.api_url.clone(),
-            );
-            let body = body.to_owned();
-            calls.spawn(async move {
-                let mut answer = client.agrees(&api_url, &body, attempt).await;
-                if let Err(FailsafeError::Unreachable(_)) = answer {
-                    answer = client.agrees(&api_url, &body, attempt).await;
-                }
-                (
-                    name,
-                    answer.map_err(|disagreement| disagreement.to_string()),
-                )
-            });
-        }
-        let mut answers = Vec::new();
-        while let Some(answer) = calls.join_next().await {
-            answers.extend(answer);
-        }
-        for asked in targets {
-            if !answers.iter().any(|(name, _)| *name == asked.name) {
-                answers.push((asked.name.clone(), Err("asking it failed".to_owned())));
-            }
-        }
-        answers
+    ) -> Result<Option<Lsn>, FailsafeError> {
+        let body = peers::failsafe_text(ping);
+        only(self, to).agrees(&to.api_url, &body, limit).await
     }
 
-    /// Releases these members from their failsafe promise, in parallel. A member that misses the request stays bound until its promise expires.
-    pub(super) async fn release(
-        members: &Members,
-        targets: impl IntoIterator<Item = (MemberName, String)>,
-        body: &str,
+    async fn release(
+        &self,
+        to: &Address,
+        release: &FailsafeRelease,
         limit: Duration,
-    ) {
-        let mut calls = JoinSet::new();
-        for (name, api_url) in targets {
-            let (client, body) = (members.member(&name), body.to_owned());
-            calls.spawn(async move {
-                let response = client
-                    .call(Method::DELETE, &api_url, "failsafe", Some(&body), limit)
-                    .await;
-                if let Err(error) = response {
-                    tracing::debug!("cannot release {name} from its promise: {error}");
-                }
-            });
-        }
-        while calls.join_next().await.is_some() {}
+    ) -> Result<(), String> {
+        let (client, body) = (only(self, to), peers::release_text(release));
+        let call = client.call(Method::DELETE, &to.api_url, "failsafe", Some(&body), limit);
+        call.await.map(drop).map_err(|error| error.to_string())
     }
 
-    /// Returns the other process that answers at `api_url` under this member's name, if there is one.
-    pub(super) async fn find_duplicate(
+    fn new_leadership(&self) -> String {
+        format!("{:032x}", rand::random::<u128>())
+    }
+
+    async fn ask_to_step_down(&self, to: &Address, limit: Duration) -> Outcome {
+        unleased::ask_to_step_down(only(self, to), to, limit).await
+    }
+
+    async fn extend_lease(
         &self,
         api_url: &str,
-        me: &Identity<'_>,
-        system_ids: &[SystemId],
+        instance: &str,
+        edition: u64,
         limit: Duration,
-    ) -> Option<Duplicate> {
-        self.client
-            .find_duplicate(api_url, me, system_ids, limit)
-            .await
+    ) -> Result<Grant, String> {
+        Client::extend_lease(self, api_url, instance, edition, limit).await
     }
 
-    /// Returns one answer per member, in the order of `targets`. A member that does not answer within its timeout counts as unreachable.
-    pub(super) async fn ask(
-        members: &Members,
-        targets: &[PeerTarget],
-        longest: Duration,
-    ) -> Vec<Peer> {
-        let mut answers: Vec<Peer> = targets
-            .iter()
-            .map(|asked| Peer::silent(asked.name.clone()))
-            .collect();
-        let mut open: Vec<bool> = vec![true; targets.len()];
-        let began = clock::now();
-        let wanted = targets
-            .iter()
-            .map(|asked| (asked.name.clone(), asked.api_url.clone()));
-        let mut replies = members.poll(wanted, longest);
-        loop {
-            let waited = clock::now().since(began);
-            // Wait for the longest timeout among the members that have not answered yet.
-            let time_limit = targets
-                .iter()
-                .zip(&open)
-                .filter(|(_, open)| **open)
-                .map(|(asked, _)| asked.time_limit.min(longest))
-                .max();
-            let Some(left) = time_limit
-                .and_then(|time_limit| time_limit.checked_sub(waited))
-                .filter(|left| !left.is_zero())
-            else {
-                return answers;
-            };
-            match tokio::time::timeout(left, replies.recv()).await {
-                Ok(Some(peer)) => {
-                    if let Some(at) = targets.iter().position(|asked| asked.name == peer.name) {
-                        open[at] = false;
-                        answers[at] = peer;
-                    }
-                }
-                Ok(None) | Err(_) => return answers,
-            }
+    async fn find_duplicate(
+        &self,
+        at: &Address,
+        instance: &str,
+        limit: Duration,
+    ) -> Option<Duplicate> {
+        let me = Identity {
+            name: &at.name,
+            scope: &at.scope,
+            instance,
+        };
+        Client::find_duplicate(self, &at.api_url, &me, &at.system_ids, limit).await
+    }
+
+    fn connection(&self, to: &Address, every: Option<Duration>) -> Box<dyn Connection> {
+        let client = only(self, to);
+        Box::new(match every {
+            Some(every) => MonitoredPeer::with_heartbeat_interval(client, &to.api_url, every),
+            None => MonitoredPeer::new(client, &to.api_url),
+        })
+    }
+
+    /// Probes PostgreSQL with an SSL request, which it answers even when it is busy (PostgreSQL documentation, "Message Flow").
+    async fn server_answers(&self, conn_url: &str) -> bool {
+        const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 4, 210, 22, 47];
+        let Some((host, port)) = peers::address_of(conn_url) else {
+            return std::future::pending().await;
+        };
+        let asked = async {
+            let mut stream = TcpStream::connect((host.as_str(), port.unwrap_or(5432))).await?;
+            stream.write_all(&SSL_REQUEST).await?;
+            stream.read_u8().await
+        };
+        match asked.await {
+            Ok(_) => true,
+            Err(error) if error.kind() == ErrorKind::ConnectionRefused => false,
+            // A network failure does not show whether the server is running.
+            Err(_) => std::future::pending().await,
         }
+    }
+
+    async fn watch_container(
+        &self,
+        of: &Address,
+        session: &str,
+        watching: &dyn Fn(),
+    ) -> Result<(), String> {
+        let line = only(self, of).lifeline(&of.api_url, session).await?;
+        watching();
+        match line.end().await {
+            End::Death => Ok(()),
+            End::Lost(why) => Err(why),
+        }
+    }
+}
+
+#[async_trait(?Send)]
+impl Connection for MonitoredPeer {
+    async fn answers(&mut self) -> bool {
+        MonitoredPeer::answers(self).await
+    }
+
+    fn is_taken(&self) -> bool {
+        MonitoredPeer::is_taken(self)
+    }
+
+    async fn beats(&mut self) -> bool {
+        MonitoredPeer::beats(self).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use howdah_member::agent::leadership::leader_monitor::{LeaderMonitor, MonitoredLeader};
+    use tokio::net::TcpListener;
+    use tokio::task::LocalSet;
+
+    use super::*;
+    use crate::ha::observation::Silence;
+    use crate::peers::ClientSettings;
+    use crate::types::MemberName;
+
+    fn leader(api: &str, server: &str) -> MonitoredLeader {
+        MonitoredLeader {
+            member: Address {
+                scope: "demo".to_owned(),
+                name: MemberName::new("a").unwrap(),
+                api_url: format!("http://{api}/patroni"),
+                system_ids: Vec::new(),
+            },
+            conn_url: Some(format!("postgres://{server}/postgres")),
+        }
+    }
+
+    async fn port() -> (TcpListener, String) {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        (listener, address)
+    }
+
+    /// Waits until the monitor's report of the leader satisfies `wanted`.
+    async fn says(leader_monitor: &mut LeaderMonitor, wanted: impl Fn(Option<&Silence>) -> bool) {
+        let notified = async {
+            while !wanted(leader_monitor.silence().as_ref()) {
+                leader_monitor.changed().await;
+            }
+        };
+        let notified = tokio::time::timeout(Duration::from_secs(10), notified).await;
+        assert!(notified.is_ok(), "it says something else");
+    }
+
+    #[tokio::test]
+    async fn one_that_is_gone_is_told_from_one_that_stands_still() {
+        let test = async {
+            let client = Client::new(&ClientSettings::default()).unwrap();
+            let mut leader_monitor = LeaderMonitor::new(std::rc::Rc::new(client));
+            let (api, api_address) = port().await;
+            let (server, server_address) = port().await;
+            leader_monitor.listen_to(Some(leader(&api_address, &server_address)));
+            // Both accept connections, and answer nothing.
+            says(&mut leader_monitor, |silence| {
+                silence.is_some_and(|it| !it.gone)
+            })
+            .await;
+            // PostgreSQL answers, the agent does not.
+            let (mut asked, _) = server.accept().await.unwrap();
+            asked.write_all(b"N").await.unwrap();
+            drop((api, server));
+            says(&mut leader_monitor, |silence| {
+                silence.is_some_and(|it| it.gone)
+            })
+            .await;
+            leader_monitor.listen_to(None);
+            says(&mut leader_monitor, |silence| silence.is_none()).await;
+        };
+        LocalSet::new().run_until(test).await;
+    }
+
+    #[tokio::test]
+    async fn another_clusters_member_at_its_address_is_silence() {
+        let test = async {
+            let client = Client::new(&ClientSettings::default()).unwrap();
+            let mut leader_monitor = LeaderMonitor::new(std::rc::Rc::new(client));
+            let (api, api_address) = port().await;
+            let (server, server_address) = port().await;
+            let answer = |listener: TcpListener, answer: &'static str| async move {
+                loop {
+                    let (mut stream, _) = listener.accept().await.unwrap();
+                    let _asked = stream.read(&mut [0; 1024]).await;
+                    let _gone = stream.write_all(answer.as_bytes()).await;
+                }
+            };
+            let status = r#"{"patroni": {"scope": "other", "name": "a"}}"#;
+            let status: &'static str = format!("HTTP/1.0 200 OK\r\n\r\n{status}").leak();
+            tokio::spawn(answer(api, status));
+            tokio::spawn(answer(server, "N"));
+            leader_monitor.listen_to(Some(leader(&api_address, &server_address)));
+            says(&mut leader_monitor, |silence| {
+                silence.is_some_and(|it| !it.gone)
+            })
+            .await;
+        };
+        LocalSet::new().run_until(test).await;
     }
 }

@@ -4,9 +4,9 @@ use crate::config::dynamic::SynchronousMode;
 use crate::postgres;
 use crate::production::Facts;
 
-use super::Agent;
+use super::Host;
 
-impl Agent {
+impl Host {
     /// Returns a future that can run beside the loop.
     pub(super) fn production_facts(&self) -> impl Future<Output = Facts> + use<> {
         let config = self.loaded.config.clone();

@@ -19,7 +19,8 @@ use super::instance::effective::Effective;
 use super::instance::files::write_into_data;
 use super::instance::plan::Plan;
 use super::instance::serving::CheckSettings;
-use super::{Addresses, Agent, FILE_IO_TIMEOUT};
+use super::leadership::watchdog;
+use super::{Agent, FILE_IO_TIMEOUT, Host};
 
 /// The file in the data directory that caches the dynamic configuration (spec/configuration.md §2.3).
 pub(super) const DYNAMIC_CACHE_FILE: &str = "patroni.dynamic.json";
@@ -94,9 +95,9 @@ pub(super) fn core_settings(
     }
 }
 
-impl Agent {
+impl Host {
     /// Accepts a changed dynamic configuration; one that cannot be processed leaves the previous one in force.
-    pub(super) fn take_dynamic_configuration(&mut self, cluster: &Cluster) {
+    pub(super) fn take_dynamic_configuration(&mut self, agent: &mut Agent, cluster: &Cluster) {
         let Some(document) = &cluster.config else {
             return;
         };
@@ -135,7 +136,7 @@ impl Agent {
                     return;
                 }
                 self.dynamic = dynamic;
-                self.apply_configuration();
+                self.apply_configuration(agent);
             }
             Err(error) => tracing::error!("{error}"),
         }
@@ -143,8 +144,8 @@ impl Agent {
 
     /// Reads the local files again, on SIGHUP or `POST /reload`. An invalid configuration leaves the old one in force. Everything is applied again in
     /// any case, because certificates, included files and the addresses behind host names may have changed.
-    pub(super) fn reload_local(&mut self) {
-        self.inbox.reload_requested = false;
+    pub(super) fn reload_local(&mut self, agent: &mut Agent) {
+        self.reload_requested = false;
         match self.loaded.reload() {
             Ok(mut loaded) => {
                 let kept = loaded
@@ -159,7 +160,7 @@ impl Agent {
                 if loaded.config == self.loaded.config {
                     tracing::info!("No local configuration items changed.");
                 } else {
-                    self.take_local_configuration(loaded);
+                    self.take_local_configuration(agent, loaded);
                 }
             }
             Err(faults) => {
@@ -170,11 +171,11 @@ impl Agent {
         }
         let settings = crate::api::Settings::from_config(&self.loaded.config);
         self.task_settings.api.send_replace(Arc::new(settings));
-        self.apply_configuration();
+        self.apply_configuration(agent);
         self.instance.force_reload();
     }
 
-    fn take_local_configuration(&mut self, mut loaded: Loaded) {
+    fn take_local_configuration(&mut self, agent: &mut Agent, mut loaded: Loaded) {
         let superusers = roles::superusers(&loaded.config.postgresql.data_dir);
         if let Err(error) = secrets::complete(&mut loaded.config, superusers.as_ref()) {
             tracing::error!("the configuration is not reloaded: {error}");
@@ -199,9 +200,9 @@ impl Agent {
             .pooler
             .send_if_modified(|old| std::mem::replace(old, pooler.clone()) != pooler);
         self.store.reconfigure(&config.dcs);
-        self.tags = config.tags.clone();
+        agent.tags = config.tags.clone();
         let router = crate::router::fingerprint(config);
-        if let Err(error) = self.lead.guard().router(router.as_deref()) {
+        if let Err(error) = self.guard.router(router.as_deref()) {
             tracing::error!("the router settings are unchanged: {error}");
         }
         let log = crate::telemetry::Settings::from_config(&config.log);
@@ -211,7 +212,7 @@ impl Agent {
     }
 
     /// Reads the superuser's name from the data before a server starts. The data may have been replaced since it was last read.
-    pub(super) async fn recognise_superuser(&mut self) {
+    pub(super) async fn recognise_superuser(&mut self, agent: &mut Agent) {
         let mut config = self.loaded.config.clone();
         if config.bootstrap.superuser.is_none() {
             return;
@@ -221,7 +222,7 @@ impl Agent {
             let completed = secrets::complete(&mut config, superusers.as_ref());
             completed.map(|_| config.postgresql.authentication)
         };
-        let limit = self.budget(FILE_IO_TIMEOUT);
+        let limit = agent.budget(FILE_IO_TIMEOUT);
         let known = &mut self.loaded.config.postgresql.authentication;
         match self.instance.blocking_worker.run(limit, reading).await {
             Ok(Ok(found)) if found != *known => {
@@ -230,7 +231,7 @@ impl Agent {
                     "the superuser of this data directory is {:?}",
                     known.superuser.username
                 );
-                self.apply_configuration();
+                self.apply_configuration(agent);
             }
             Ok(Ok(_)) => {}
             Ok(Err(error)) => tracing::warn!("{error}"),
@@ -242,35 +243,35 @@ impl Agent {
 
     /// Adopts the configured addresses. A new PostgreSQL address is published only once the server listens there, after its restart. A standby that
     /// used it earlier would lose its primary.
-    pub(super) async fn take_addresses(&mut self) {
-        let mut new = Addresses::of(&self.loaded.config);
-        if new.conn_url != self.addresses.conn_url {
+    pub(super) async fn take_addresses(&mut self, agent: &mut Agent) {
+        let mut new = super::addresses(&self.loaded.config);
+        if new.conn_url != agent.addresses.conn_url {
             let settings = self.instance.plan().effective.settings.clone();
             let asking = move || ready::is_where_configured(&settings);
-            let limit = self.budget(FILE_IO_TIMEOUT);
+            let limit = agent.budget(FILE_IO_TIMEOUT);
             if !matches!(
                 self.instance.blocking_worker.run(limit, asking).await,
                 Ok(true)
             ) {
-                new.conn_url.clone_from(&self.addresses.conn_url);
+                new.conn_url.clone_from(&agent.addresses.conn_url);
             }
         }
-        self.addresses = new;
+        agent.addresses = new;
     }
 
     /// Applies the current configuration to the core's settings, the store's timings and the plan for PostgreSQL's files.
-    pub(super) fn apply_configuration(&mut self) {
-        self.configure_for(self.known_role());
+    pub(super) fn apply_configuration(&mut self, agent: &mut Agent) {
+        self.configure_for(agent, self.known_role(agent));
     }
 
     /// Applies the configuration for a server that is about to start in this role. The observed role of a stopped server does not predict it.
-    pub(super) fn prepare_role(&mut self, role: Role) {
+    pub(super) fn prepare_role(&mut self, agent: &mut Agent, role: Role) {
         if self.applied.role != Some(role) {
-            self.configure_for(Some(role));
+            self.configure_for(agent, Some(role));
         }
     }
 
-    fn configure_for(&mut self, role: Option<Role>) {
+    fn configure_for(&mut self, agent: &mut Agent, role: Option<Role>) {
         self.applied.role = role;
         let (mut effective, warnings) =
             Effective::build(&self.loaded.config, &self.dynamic, self.applied.role);
@@ -280,14 +281,17 @@ impl Agent {
             tracing::warn!("{warning}");
         }
         let may_rewind = self.instance.rewindable();
-        self.settings = core_settings(&self.loaded.config, &self.dynamic, &effective, may_rewind);
-        self.configure_watchdog();
+        let settings = core_settings(&self.loaded.config, &self.dynamic, &effective, may_rewind);
+        let rules = watchdog::rules(
+            &self.loaded.config.watchdog,
+            settings.ttl,
+            settings.loop_wait,
+        );
+        agent.configure(settings, rules);
         self.serving.set_settings(CheckSettings::of(
             &self.dynamic,
             &self.loaded.config.postgresql.data_dir,
         ));
-        self.store
-            .set_timings(self.settings.ttl, self.settings.retry_timeout);
         self.task_settings.postgres.send_if_modified(|settings| {
             let changed = *settings != effective.settings;
             settings.clone_from(&effective.settings);
@@ -297,7 +301,7 @@ impl Agent {
             .parameters
             .send_replace(effective.parameters.clone());
         let plan = Plan {
-            me: self.me.clone(),
+            me: agent.me.clone(),
             slot: self.instance.plan().slot.clone(),
             scope: self.loaded.config.scope.clone(),
             effective,
@@ -320,25 +324,25 @@ impl Agent {
         self.instance.set_plan(plan);
     }
 
-    fn known_role(&self) -> Option<Role> {
-        (self.role != Role::Uninitialized).then_some(self.role)
+    fn known_role(&self, agent: &Agent) -> Option<Role> {
+        (agent.role != Role::Uninitialized).then_some(agent.role)
     }
 
     /// Applies the configuration again if the role has changed, because settings such as `parameters_primary` depend on it.
-    pub(super) fn follow_role(&mut self) {
-        if self.known_role() != self.applied.role {
-            self.apply_configuration();
+    pub(super) fn follow_role(&mut self, agent: &mut Agent) {
+        if self.known_role(agent) != self.applied.role {
+            self.apply_configuration(agent);
         }
     }
 
     /// Updates the core's `may_rewind`. Whether pg_rewind is usable is known only once the control file has been read.
-    pub(super) fn refresh_rewind(&mut self) {
-        self.settings.may_rewind =
+    pub(super) fn refresh_rewind(&mut self, agent: &mut Agent) {
+        agent.settings.may_rewind =
             self.instance.plan().effective.use_pg_rewind && self.instance.rewindable();
     }
 }
 
-impl Agent {
+impl Host {
     /// Returns the dynamic configuration that users edit when the store has none. Returns `None` if it has neither come from the store nor been
     /// cached in the data directory. It is then only a new cluster's initial configuration, and writing it to the store could end a standby cluster.
     pub(super) fn configuration_in_force(
@@ -356,11 +360,11 @@ impl Agent {
     }
 
     /// Caches the accepted dynamic configuration in the data directory, for a start without the store's copy (spec/configuration.md §2.3).
-    pub(super) async fn cache_configuration(&mut self) {
-        if self.role == Role::Uninitialized || self.job.running().is_some() {
+    pub(super) async fn cache_configuration(&mut self, agent: &Agent) {
+        if agent.role == Role::Uninitialized || agent.job.running().is_some() {
             return;
         }
-        self.save_arguments().await;
+        self.save_arguments(agent).await;
         if self.applied.cached_document.as_ref() == Some(&self.dynamic.document) {
             return;
         }
@@ -368,7 +372,7 @@ impl Agent {
         let shown = data_dir.join(DYNAMIC_CACHE_FILE).display().to_string();
         let text = Value::Object(self.dynamic.document.clone()).to_string();
         let writing = move || write_into_data(&data_dir, DYNAMIC_CACHE_FILE, &text);
-        let limit = self.budget(FILE_IO_TIMEOUT);
+        let limit = agent.budget(FILE_IO_TIMEOUT);
         let written = self.instance.blocking_worker.run(limit, writing).await;
         match written.and_then(std::convert::identity) {
             Ok(true) => self.applied.cached_document = Some(self.dynamic.document.clone()),

@@ -2,12 +2,14 @@
 //!
 //! The API port opens before the store is reachable, and reports that state. Start-up waits out problems that may pass (`obstacle`).
 
-use std::collections::VecDeque;
 use std::future::ready;
 use std::path::Path;
+use std::rc::Rc;
 use std::sync::{Arc, OnceLock};
 
 use anyhow::Context as _;
+use howdah_member::agent::leadership::duplicate_name::Predecessor;
+use howdah_member::agent::{Leftover, Responder, Startup};
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
 use tokio::task::spawn_blocking;
@@ -18,29 +20,22 @@ use crate::config::dynamic::Dynamic;
 use crate::config::{self, Config, Environment as _, Loaded};
 use crate::dcs::{self, Identity};
 use crate::init::Guard;
-use crate::node::{Counters, NodeView};
+use crate::node::NodeView;
 use crate::obstacle::{self, retry_while_transient};
-use crate::peers;
 use crate::postgres::directory::exchange::contents;
 use crate::postgres::directory::lock::DirectoryLock;
 use crate::postgres::directory::{self, DirectoryError};
 use crate::postgres::{Settings, upgrade};
 use crate::router;
 use crate::tls::issued;
-use crate::types::{Role, WallTime};
 
 use super::instance::Instance;
 use super::instance::effective::Effective;
 use super::instance::plan::Plan;
 use super::instance::server_files::ServerFiles;
 use super::instance::serving::{CheckSettings, HealthChecker};
-use super::job::JobSlot;
-use super::leadership::duplicate_name::{self, Duplicates, Predecessor};
-use super::leadership::failsafe::PromiseLock;
-use super::leadership::lead::Leadership;
-use super::leadership::leftover::Leftover;
-use super::peers::Peers;
-use super::{Addresses, Agent, End};
+use super::leadership::{duplicate_name, failsafe};
+use super::{Agent, End, Host};
 use super::{instance, leadership, tasks};
 
 /// Runs one node until its end. Must be called inside a `tokio::task::LocalSet`.
@@ -146,32 +141,34 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
     for warning in warnings {
         tracing::warn!("{warning}");
     }
-    let leftover = Leftover::of(&dynamic, &effective.settings);
-    let identity = peers::Identity {
-        name: &config.name,
-        scope: &config.scope,
-        instance: &instance_id,
+    let guarded = crate::init::enforces_earlier_deadline();
+    let leftover = Leftover::of(&effective.settings, dynamic.ttl, dynamic.pause, guarded);
+    let responder = Responder::new(config.name.clone(), store.clone());
+    let startup = Startup {
+        me: config.name.clone(),
+        scope: config.scope.clone(),
+        instance: instance_id,
+        began: now,
+        store: store.clone(),
+        peers: Rc::new(client.clone()),
+        init: Rc::new(guard.clone()),
+        ledger: view.borrow().ledger.clone(),
+        responder: responder.clone(),
     };
-    let promise_lock = PromiseLock::default();
     let mut commands = commands;
     let answers_failsafe =
-        dynamic.failsafe_mode && leftover.as_ref().is_some_and(|it| !it.runs_a_primary());
+        responder.open_early(dynamic.failsafe_mode, dynamic.ttl, leftover.as_ref());
     if answers_failsafe {
-        // Answer failsafe requests already: a leader that has also lost the store cannot wait until this member reaches it.
         view.send_modify(|view| {
             let mut next = (**view).clone();
             next.settings.failsafe_mode = true;
             next.settings.ttl = dynamic.ttl;
             *view = Arc::new(next);
         });
-        let (view, store) = (view.subscribe(), Arc::clone(&store));
-        commands =
-            leadership::failsafe::spawn_responder(commands, promise_lock.clone(), view, store);
+        commands = failsafe::spawn_responder(commands, responder.clone());
     }
-    let free =
-        duplicate_name::ensure_unique_name(&store, &client, identity, leftover, &promise_lock);
     let predecessor = tokio::select! {
-        free = free => free?,
+        free = startup.ensure_unique_name(leftover) => free.map_err(anyhow::Error::msg)?,
         () = signals.stop() => {
             tracing::info!("asked to stop while waiting for the store");
             return Ok(End::Clean);
@@ -265,23 +262,17 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
         leadership::watchdog::rules(&config.watchdog, dynamic.ttl, dynamic.loop_wait),
         crate::init::watchdog_left_armed(),
     );
-    let changes = store.changes();
     let leaving = Arc::clone(&store);
     if !answers_failsafe {
-        let (view, store) = (view.subscribe(), Arc::clone(&store));
-        commands =
-            leadership::failsafe::spawn_responder(commands, promise_lock.clone(), view, store);
+        commands = failsafe::spawn_responder(commands, responder.clone());
     }
     let citus = config
         .citus
         .as_ref()
         .map(|citus| tasks::citus::Citus::start(citus, &config.name, &store, context));
-    let leader_monitor = leadership::leader_monitor::LeaderMonitor::new(client.clone());
-    let ledger = view.borrow().ledger.clone();
-    let agent = Agent {
-        me: config.name.clone(),
-        addresses: Addresses::of(&config),
-        tags: config.tags.clone(),
+    let (tags, addresses) = (config.tags.clone(), super::addresses(&config));
+    let agent = Agent::new(startup, &predecessor, settings, tags, addresses, watchdog);
+    let mut host = Host {
         systemd: crate::systemd::Notifier::new(
             config::ProcessEnvironment
                 .variables()
@@ -296,52 +287,24 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
             role: None,
             cached_document: None,
         },
-        settings,
         store,
-        changes,
-        last_cluster: None,
         remote: instance::lineage::Remote::default(),
-        store_health: super::StoreHealth {
-            heard: None,
-            heard_wall: WallTime(0),
-            answered: None,
-            error: None,
-            refuses: false,
-        },
-        logged: super::Logged::default(),
+        missing_programs: super::log_dedup::LogDedup::default(),
         instance,
-        role: Role::Uninitialized,
-        job: JobSlot::new(),
-        backoff: super::job::RetryBackoff::default(),
+        job_thread: None,
         job_plan: None,
         replay_clearance: None,
         host_addresses: instance::host_addresses::HostAddresses::start(view.subscribe()),
         reconnection: instance::reconnect::ReceiverMonitor::new(
             client.clone(),
-            leader_monitor.forgotten(),
+            agent.monitors.leader.forgotten(),
         ),
-        monitors: super::Monitors {
-            peers: leadership::peer_heartbeat::PeerHeartbeat::new(client.clone()),
-            leader: leader_monitor,
-            lifeline: leadership::lifeline::Lifeline::new(client.clone()),
-            members_lease: leadership::members_lease::MembersLease::new(
-                client.clone(),
-                ledger,
-                guard.clone(),
-            ),
-        },
-        peers: Peers::new(client),
-        duplicates: Duplicates::new(instance_id, &predecessor),
-        failsafe: super::Failsafe {
-            promise_lock,
-            agreement: leadership::failsafe::Agreement::default(),
-        },
+        client,
         replication: super::ReplicationTimes::default(),
-        started: now,
         serving: HealthChecker::start(own_api, checks),
         health: super::health::Health::start(),
         disk: instance::disk::Disk::default(),
-        lead: Leadership::new(guard, watchdog),
+        guard,
         task_settings: super::TaskSettings {
             postgres: live_settings,
             api: api_settings,
@@ -351,33 +314,19 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
             inherited,
             parameters,
         },
-        memory: crate::ha::Memory::default(),
         view,
-        inbox: super::Inbox {
-            commands,
-            pending: VecDeque::new(),
-            restarting: None,
-            scheduled_restart,
-            reload_requested: false,
-            asked_to_step_down: false,
-        },
+        scheduled_restart,
+        reload_requested: false,
         signals,
-        stopping: false,
-        is_lease_waived: false,
         frozen_commits: leadership::frozen_commits::FrozenCommits::default(),
-        outage: super::Outage::default(),
-        timer: super::LoopTimer {
-            next_turn: now,
-            wake_at: None,
-            code_pages_released: false,
-        },
         citus,
         slots: instance::slots::Slots::default(),
         retention: crate::slots::Retention::default(),
         server_files,
-        counters: Counters::default(),
     };
-    let end = agent.run().await;
+    host.systemd.notify(crate::systemd::Notice::Ready);
+    let end = agent.run(&mut host, commands).await;
+    drop(host);
     leaving.leave().await;
     Ok(end)
 }

@@ -176,6 +176,8 @@ impl crate::dcs::Dcs for FixedStore {
     fn set_timings(&self, _: Duration, _: Duration) {}
 }
 
+impl crate::dcs::Backend for FixedStore {}
+
 fn name(text: &str) -> MemberName {
     MemberName::new(text).unwrap()
 }

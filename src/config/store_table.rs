@@ -2,7 +2,7 @@
 //!
 //! To add a store:
 //!
-//! 1. Implement `dcs::Dcs` in a new module of `dcs`, with `dcs/memory.rs` as the reference. Override `guarantees_full_ttl` if the store can end
+//! 1. Implement `Dcs` and `Backend` in a new module of `dcs`, after `member/dcs/memory.rs`. Override `guarantees_full_ttl` if the store can end
 //!    a lease early, and `lists_silent_members` if its member documents do not expire. `ha/death.rs`, which replaces a leader whose container has
 //!    ended, needs a `Leader::session` that changes when a member restarts.
 //! 2. Give it a feature in `Cargo.toml`. Add that to `all-stores`, to the lists in the Makefile and `tests/features.sh`, and to the `cfg`

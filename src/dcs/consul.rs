@@ -811,7 +811,9 @@ impl Dcs for Consul {
     fn set_timings(&self, ttl: Duration, retry_timeout: Duration) {
         self.agent.set_timings(ttl, retry_timeout);
     }
+}
 
+impl super::Backend for Consul {
     fn reconfigure(&self, section: &DcsSection) {
         if let DcsSection::Consul(section) = section {
             let settings = Settings::of(section, &self.scope);

@@ -793,7 +793,9 @@ impl Dcs for Etcd {
     fn set_timings(&self, ttl: Duration, retry_timeout: Duration) {
         self.pool.set_timings(Timings { ttl, retry_timeout });
     }
+}
 
+impl super::Backend for Etcd {
     /// The next request carries the new credentials.
     fn reconfigure(&self, section: &DcsSection) {
         if let DcsSection::Etcd(section) = section {

@@ -763,7 +763,9 @@ impl Dcs for Etcd3 {
     fn set_timings(&self, ttl: Duration, retry_timeout: Duration) {
         self.pool.set_timings(Timings { ttl, retry_timeout });
     }
+}
 
+impl super::Backend for Etcd3 {
     /// The next request logs in with the new credentials.
     fn reconfigure(&self, section: &DcsSection) {
         if let DcsSection::Etcd3(section) = section {

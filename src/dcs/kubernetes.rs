@@ -677,6 +677,8 @@ impl Dcs for Kubernetes {
     }
 }
 
+impl super::Backend for Kubernetes {}
+
 /// Whether reading back the written value proves that a write with this condition happened. It does if no other client can have written the value, or
 /// if it does not matter which client did.
 fn may_be_ours(object: &Object, expect: Expect) -> bool {

@@ -661,7 +661,10 @@ impl Dcs for RaftStore {
             running.node.depart().await;
         }
     }
+}
 
+#[async_trait]
+impl super::Backend for RaftStore {
     async fn voters(&self) -> Result<Vec<StoreNode>, String> {
         let deadline = self.deadline();
         let mut listed = Err("unexpected answer".to_owned());

@@ -1131,6 +1131,8 @@ impl Dcs for Zookeeper {
     }
 }
 
+impl super::Backend for Zookeeper {}
+
 /// Whether reading back the written value proves that a write with this condition happened. It does if no other client can have written the value, or
 /// if it does not matter which client did.
 fn may_be_ours(found: Stat, expect: Expect) -> bool {

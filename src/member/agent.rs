@@ -2,6 +2,7 @@
 //! `leadership` has the lease, its guards, and the monitors of the other members. Nothing here decides who leads: that is `ha`.
 
 mod act;
+mod authority;
 pub mod commands;
 pub mod instance;
 pub mod job;
@@ -12,6 +13,7 @@ mod observe;
 mod peers;
 mod publish;
 mod run;
+pub mod server;
 mod unreadable;
 
 use std::collections::VecDeque;
@@ -35,7 +37,6 @@ use leadership::duplicate_name::{Duplicates, Predecessor};
 use leadership::failsafe::{Agreement, PromiseLock, Standing};
 use leadership::lead::Leadership;
 use leadership::leader_monitor::LeaderMonitor;
-use leadership::lease::Authority;
 use leadership::lifeline::Lifeline;
 use leadership::members_lease::MembersLease;
 use leadership::peer_heartbeat::PeerHeartbeat;
@@ -67,7 +68,7 @@ pub struct Startup {
     pub responder: Responder,
 }
 
-/// The state of the loop. The [`crate::server::Server`] gets it with each call.
+/// The state of the loop. The [`crate::agent::server::Server`] gets it with each call.
 pub struct Agent {
     pub me: MemberName,
     scope: String,

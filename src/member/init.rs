@@ -29,4 +29,4 @@ pub trait Init {
 /// A message could not be sent to init, because init is gone or is not reading.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot reach the guarding init process: {0}")]
-pub struct GuardError(#[from] io::Error);
+pub struct GuardError(#[from] pub io::Error);

@@ -7,12 +7,12 @@
 use howdah_core::{cluster, ha, lease, types};
 
 pub mod agent;
+pub use agent::server;
 
 pub mod clock;
 pub mod dcs;
 pub mod init;
 pub mod peers;
-pub mod server;
 pub mod watchdog;
 
 pub mod histogram;

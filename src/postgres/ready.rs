@@ -12,17 +12,7 @@ use crate::postgres::wire;
 pub use crate::postgres::wire::{Address, Ping};
 use crate::postgres::{LocalHost, Settings, local_tcp_host};
 
-/// How a wait for readiness ended.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Readiness {
-    Accepting,
-    /// The server is in recovery and accepts no connections until it is promoted (`hot_standby` is off).
-    Standby,
-    /// The server is shutting down.
-    Stopping,
-    /// The process has ended.
-    Exited,
-}
+pub use howdah_member::server::Readiness;
 
 /// Asks the local server whether it accepts connections.
 pub async fn ping(settings: &Settings) -> Ping {

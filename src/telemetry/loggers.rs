@@ -1,6 +1,6 @@
 //! The names of loggers, which users write in `log.loggers` and read in a line's `name` field.
 //!
-//! A logger is named after its module, except where it was released under another name.
+//! A logger is named after its module, except where it was released under another name. The member crate's modules count as this crate's.
 
 /// Released names and their modules, both without the leading `howdah::`.
 const RELEASED_NAMES: &[(&str, &str)] = &[
@@ -61,13 +61,16 @@ pub(super) fn module_paths(name: &str) -> Vec<String> {
         .map(|names| translate(name, names.iter().copied()))
         .to_vec();
     modules.dedup();
+    let below = modules.iter().filter_map(|it| it.strip_prefix("howdah::"));
+    let of_member: Vec<String> = below.map(|it| format!("howdah_member::{it}")).collect();
+    modules.extend(of_member);
     modules
 }
 
 /// The logger name that the lines of a module show.
 pub(super) fn name(module_path: &str) -> String {
     translate(
-        module_path,
+        &module_path.replacen("howdah_member::", "howdah::", 1),
         RELEASED_NAMES.iter().map(|&(name, module)| (module, name)),
     )
 }
@@ -101,9 +104,25 @@ mod tests {
     }
 
     #[test]
+    fn the_member_crate_logs_under_the_released_names() {
+        let module = "howdah_member::agent::leadership::lead";
+        assert_eq!(name(module), "howdah::agent::lead");
+        for logger in ["howdah", "howdah::agent", "howdah::agent::lead"] {
+            let targets = module_paths(logger)
+                .into_iter()
+                .map(|it| (it, tracing::Level::DEBUG));
+            let filter: tracing_subscriber::filter::Targets = targets.collect();
+            assert!(
+                filter.would_enable(module, &tracing::Level::DEBUG),
+                "{logger}"
+            );
+        }
+    }
+
+    #[test]
     fn a_name_that_covered_two_modules_configures_both() {
         assert_eq!(
-            module_paths("howdah::postgres::rewind"),
+            module_paths("howdah::postgres::rewind")[..2],
             ["howdah::postgres::rewind", "howdah::postgres::comparison"]
         );
     }
@@ -111,8 +130,9 @@ mod tests {
     #[test]
     fn every_released_name_leads_to_a_module() {
         for (_, module) in RELEASED_NAMES.iter().chain(EARLIER_NAMES) {
-            let file = format!("src/{}.rs", module.replace("::", "/"));
-            assert!(std::path::Path::new(&file).exists(), "{file}");
+            let file = format!("{}.rs", module.replace("::", "/"));
+            let is_in = |folder| std::path::Path::new(folder).join(&file).exists();
+            assert!(is_in("src") || is_in("src/member"), "{file}");
         }
     }
 }

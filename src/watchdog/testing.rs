@@ -5,8 +5,6 @@ use std::fs::File;
 use std::io::{self, Write as _};
 use std::time::Duration;
 
-use rustix::io::Errno;
-
 use super::Device;
 
 /// A transcript instead of a device.
@@ -22,11 +20,6 @@ pub(super) fn device(file: File) -> Box<dyn Device> {
         file,
         timeout: Duration::ZERO,
     })
-}
-
-/// Whether opening a pipe failed because it has no reader yet.
-pub(super) fn is_unread(error: &io::Error) -> bool {
-    Errno::from_io_error(error) == Some(Errno::NXIO)
 }
 
 impl Device for Transcript {

@@ -1,5 +1,8 @@
 use super::*;
+use std::io;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 /// A device that records the calls that it gets.
 #[derive(Debug, Clone, Default)]

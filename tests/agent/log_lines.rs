@@ -1,5 +1,5 @@
 //! The log lines and levels that classifiers, operators' tests and runbooks rely on, checked on a real cluster. Rare lines are tested where they
-//! occur: in `src/agent/publish.rs`, `synchronous` and `bad_input`.
+//! occur: in `src/member/agent/publish.rs`, `synchronous` and `bad_input`.
 
 use rustix::process::{Signal, kill_process};
 

@@ -16,9 +16,7 @@ fn modules() -> BTreeMap<Path, String> {
     let mut found = BTreeMap::new();
     for (path, text) in sources("src") {
         let name = path.trim_start_matches("src/").trim_end_matches(".rs");
-        // The library exports the core's modules as its own.
-        let name = name.trim_start_matches("core/");
-        if name != "main" && name != "lib" && !name.ends_with("/tests") {
+        if name != "main" && !name.ends_with("lib") && !name.ends_with("/tests") {
             found.insert(name.split('/').map(str::to_owned).collect(), code(&text));
         }
     }
@@ -35,8 +33,9 @@ fn code(text: &str) -> String {
 /// The absolute form of every path in `code` that begins with `crate` or `super`.
 fn named(module: &Path, code: &str) -> Vec<Path> {
     let mut found = Vec::new();
+    let root = usize::from(["core", "member"].contains(&module[0].as_str()));
     for (start, base) in [
-        ("crate::", &[][..]),
+        ("crate::", &module[..root]),
         ("super::", &module[..module.len() - 1]),
     ] {
         for (at, _) in code.match_indices(start) {

@@ -64,7 +64,7 @@ fn offences(files: &[(String, String)], banned: &[&str]) -> Vec<String> {
 
 #[test]
 fn the_core_is_pure() {
-    let core = [module("core/ha"), module("core/lease")].concat();
+    let core = [module("core/ha"), module("core/lease"), module("core/init")].concat();
     assert!(core.len() > 5, "the core was not found");
     let banned = [
         "tokio",
@@ -81,6 +81,29 @@ fn the_core_is_pure() {
     ];
     let offences = offences(&core, &banned);
     assert!(offences.is_empty(), "{}", offences.join("\n"));
+}
+
+/// The simulator runs the member crate, and must get the same history from the same seed.
+#[test]
+fn the_loop_is_deterministic() {
+    let member = sources("src/member");
+    let banned = [
+        "tokio::spawn",
+        "spawn_blocking",
+        "JoinSet",
+        "std::thread",
+        "std::fs",
+        "std::net",
+    ];
+    let offences = offences(&member, &banned);
+    assert!(offences.is_empty(), "{}", offences.join("\n"));
+    for (path, text) in member {
+        let mut selects = text.split("select! {").skip(1);
+        assert!(
+            selects.all(|it| it.trim_start().starts_with("biased;")),
+            "{path}"
+        );
+    }
 }
 
 #[test]
@@ -130,7 +153,7 @@ fn layers_point_one_way() {
 fn clocks_and_environment_have_one_reader() {
     let rules: [(&[&str], &[&str]); 2] = [
         (
-            &["src/clock.rs"],
+            &["src/member/clock.rs"],
             &[
                 "SystemTime::now",
                 "Instant::now",

@@ -1,7 +1,7 @@
 //! Keeps the WAL archive whole across changes of leader. The primary publishes where its unarchived WAL begins, standbys keep their WAL from there
 //! on, and a new primary inherits it (`postgres::wal::inherited`).
 
-use crate::agent::Agent;
+use crate::agent::{Agent, Host};
 use crate::cluster::{Cluster, Unarchived};
 use crate::ha::observation::{Observation, Position};
 use crate::postgres::directory;
@@ -23,14 +23,15 @@ pub(in crate::agent) struct ArchiveState {
     is_short: bool,
 }
 
-impl Agent {
+impl Host {
     /// The value for the `status` document. The last leader's stays until this one has taken over the WAL that it names.
     pub(in crate::agent) fn unarchived(
         &self,
+        agent: &Agent,
         published: Option<&Unarchived>,
     ) -> Option<Unarchived> {
         let sample = self.instance.sample.as_ref();
-        if self.settings.standby_cluster.is_some() || sample.is_some_and(|it| !it.archives) {
+        if agent.settings.standby_cluster.is_some() || sample.is_some_and(|it| !it.archives) {
             return None;
         }
         let own = self.instance.wal.archive.unarchived.as_ref();
@@ -40,11 +41,15 @@ impl Agent {
     }
 
     /// Does this member's part for the archive, at the end of a turn.
-    pub(in crate::agent) async fn look_after_archive(&mut self, obs: &Observation) {
+    pub(in crate::agent) async fn look_after_archive(
+        &mut self,
+        agent: &mut Agent,
+        obs: &Observation,
+    ) {
         let Some(cluster) = obs.cluster() else { return };
         match obs.postgres.position {
-            Some(Position::Primary { timeline, lsn }) if self.lead.is_held() => {
-                self.find_backlog(cluster, timeline, lsn).await;
+            Some(Position::Primary { timeline, lsn }) if agent.lead.is_held() => {
+                self.find_backlog(agent, cluster, timeline, lsn).await;
                 // A leader that is lost before its next renewal must have said where its own WAL begins.
                 let own = self
                     .instance
@@ -56,21 +61,27 @@ impl Agent {
                 if own == Some(timeline)
                     && cluster.status.unarchived.as_ref().map(|it| it.timeline) != own
                 {
-                    self.publish_status(obs, None).await;
+                    agent.publish_status(self, obs, None).await;
                 }
             }
             Some(Position::Standby {
                 timeline: Some(timeline),
                 ..
-            }) if !self.lead.is_held() => {
+            }) if !agent.lead.is_held() => {
                 self.instance.wal.archive.unarchived = None;
-                self.decide_what_to_keep(cluster, timeline).await;
+                self.decide_what_to_keep(agent, cluster, timeline).await;
             }
             Some(Position::Primary { .. } | Position::Standby { .. }) | None => {}
         }
     }
 
-    async fn find_backlog(&mut self, cluster: &Cluster, timeline: Timeline, flushed: Lsn) {
+    async fn find_backlog(
+        &mut self,
+        agent: &Agent,
+        cluster: &Cluster,
+        timeline: Timeline,
+        flushed: Lsn,
+    ) {
         if !self.instance.sample.as_ref().is_some_and(|it| it.archives) {
             self.instance.wal.archive.keeps_from = None;
             return;
@@ -80,7 +91,7 @@ impl Agent {
         let last = cluster.status.unarchived.as_ref().filter(|_| is_new);
         let legacy = last.filter(|it| it.timeline < timeline).map(|last| {
             // This server's own marks are right for the WAL that it has written.
-            let first = if last.by == self.me {
+            let first = if last.by == agent.me {
                 last.timeline.0 + 1
             } else {
                 1
@@ -93,7 +104,7 @@ impl Agent {
             }
             inherited::backlog(&wal, flushed)
         };
-        let backlog = match self.with_wal(timeline, looking).await {
+        let backlog = match self.with_wal(agent, timeline, looking).await {
             Some(Ok(backlog)) => backlog,
             Some(Err(error)) => {
                 return tracing::warn!(
@@ -104,7 +115,7 @@ impl Agent {
         };
         self.instance.wal.archive.keeps_from = None;
         self.instance.wal.archive.unarchived = Some(Unarchived {
-            by: self.me.clone(),
+            by: agent.me.clone(),
             timeline,
             lsn: backlog.first,
         });
@@ -122,7 +133,7 @@ impl Agent {
         }
     }
 
-    async fn decide_what_to_keep(&mut self, cluster: &Cluster, timeline: Timeline) {
+    async fn decide_what_to_keep(&mut self, agent: &Agent, cluster: &Cluster, timeline: Timeline) {
         let (Some(unarchived), Some(control)) =
             (&cluster.status.unarchived, &self.instance.control)
         else {
@@ -139,7 +150,7 @@ impl Agent {
         let mut from = wanted;
         if end.ahead_of(wanted) > ALWAYS_KEPT_BYTES {
             let asking = |wal: LocalWal| directory::free_space(wal.directory());
-            let Some(Ok(free)) = self.with_wal(timeline, asking).await else {
+            let Some(Ok(free)) = self.with_wal(agent, timeline, asking).await else {
                 return;
             };
             from = affordable(wanted, self.instance.wal.archive.keeps_from, end, free);
@@ -157,11 +168,12 @@ impl Agent {
     /// Makes a standby's slots keep the WAL that the archive lacks. `leaders` is the leader's slot, with its position if that applies here.
     pub(in crate::agent) fn keep_unarchived(
         &self,
+        agent: &Agent,
         desired: &mut DesiredSlots,
         leaders: Option<(String, Option<Lsn>)>,
     ) {
         let keeps_from = self.instance.wal.archive.keeps_from;
-        let Some(from) = keeps_from.filter(|_| self.settings.standby_cluster.is_none()) else {
+        let Some(from) = keeps_from.filter(|_| agent.settings.standby_cluster.is_none()) else {
             return;
         };
         if let Some((slot, position)) = leaders {

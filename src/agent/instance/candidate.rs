@@ -3,7 +3,7 @@
 
 use tokio::task::JoinHandle;
 
-use crate::agent::Agent;
+use crate::agent::{Agent, Host};
 use crate::cluster::Schedule;
 use crate::ha::observation::Observation;
 use crate::postgres::conflicts;
@@ -20,11 +20,11 @@ impl Drop for ReplayClearance {
 /// A leader refuses a request within this time, and no session is ended for such a request.
 const REFUSAL_TIME: std::time::Duration = std::time::Duration::from_millis(300);
 
-impl Agent {
+impl Host {
     /// Runs the task for as long as a request that is due names this standby.
-    pub(in crate::agent) fn clear_way_for_replay(&mut self, obs: &Observation) {
+    pub(in crate::agent) fn clear_way_for_replay(&mut self, agent: &Agent, obs: &Observation) {
         let request = obs.cluster().and_then(|it| it.failover.as_ref());
-        let request = request.filter(|it| it.candidate.as_ref() == Some(&self.me));
+        let request = request.filter(|it| it.candidate.as_ref() == Some(&agent.me));
         let is_due = request.is_some_and(|it| match &it.scheduled_at {
             None => true,
             Some(Schedule::At(at)) => *at <= obs.wall && !obs.settings.pause,

@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use crate::clock;
-use crate::ha::observation::{Cut, Observation, Outcome, Upstream};
+use crate::ha::observation::{Cut, Outcome, Upstream};
 use crate::postgres::files::write::FileError;
 use crate::postgres::{directory::cut, promote};
 use crate::types::Revision;
 
 use super::Instance;
-use crate::agent::Agent;
+use crate::agent::{Agent, Host};
 
 /// How often to check for the WAL receiver. PostgreSQL ends it within milliseconds unless the machine is overloaded.
 const RECEIVER_POLL_INTERVAL: Duration = Duration::from_millis(3);
@@ -35,23 +35,18 @@ impl Instance {
     }
 }
 
-impl Agent {
-    /// Writes the marker file, rewrites the configuration, and waits for the WAL receiver to exit. Members that learn of the cut-off rely on all
-    /// three.
-    pub(in crate::agent) async fn cut_off(&mut self, from: Revision, obs: &mut Observation) {
-        let outcome = self.disconnect_from_leader(from).await;
+impl Host {
+    pub(in crate::agent) async fn cut_off(&mut self, agent: &Agent, from: Revision) -> Outcome {
+        let outcome = self.disconnect_from_leader(agent, from).await;
         if outcome != Outcome::Done {
             tracing::warn!("PostgreSQL may still receive WAL; trying again");
         }
-        obs.tried.cut_off = Some(outcome);
-        // The other members' answers predate the cut-off, so they are out of date.
-        obs.peers = None;
-        obs.postgres = self.observe_postgres().await;
+        outcome
     }
 
-    async fn disconnect_from_leader(&mut self, from: Revision) -> Outcome {
+    async fn disconnect_from_leader(&mut self, agent: &Agent, from: Revision) -> Outcome {
         let data_dir = self.instance.plan().effective.settings.data_dir.clone();
-        let limit = self.budget(CUT_OFF_TIMEOUT);
+        let limit = agent.budget(CUT_OFF_TIMEOUT);
         let writing = self
             .instance
             .blocking_worker
@@ -60,10 +55,10 @@ impl Agent {
             tracing::error!("{error}");
             return Outcome::Refused;
         }
-        self.follow(&Upstream::Nobody).await;
+        self.follow(agent, &Upstream::Nobody).await;
         let began = clock::now();
         let mut quiet = 0;
-        while clock::now().since(began) < self.budget(CUT_OFF_TIMEOUT) {
+        while clock::now().since(began) < agent.budget(CUT_OFF_TIMEOUT) {
             tokio::time::sleep(RECEIVER_POLL_INTERVAL).await;
             // Require two checks in a row: a receiver that was already being started with the old settings appears between them.
             quiet = if self.instance.receives_nothing() {
@@ -78,10 +73,9 @@ impl Agent {
         Outcome::Unknown
     }
 
-    /// Removes the cut-off's marker file. The core then chooses the upstream again.
-    pub(in crate::agent) async fn end_cut(&mut self, obs: &mut Observation) {
+    pub(in crate::agent) async fn end_cut(&mut self, agent: &Agent) {
         let data_dir = self.instance.plan().effective.settings.data_dir.clone();
-        let limit = self.budget(CUT_OFF_TIMEOUT);
+        let limit = agent.budget(CUT_OFF_TIMEOUT);
         let removing = self
             .instance
             .blocking_worker
@@ -89,13 +83,12 @@ impl Agent {
         if let Err(error) = flatten(removing.await) {
             tracing::error!("{error}");
         }
-        obs.postgres = self.observe_postgres().await;
     }
 
     /// Publishes at once, for other members, whether this member has lost contact with its leader or is cut off from it, and whose WAL it has.
-    pub(in crate::agent) fn publish_wal_link(&self) {
-        let (wal_link, suspects) = (self.memory.wal_link(), self.memory.suspects().cloned());
-        let received = self.memory.received().cloned();
+    pub(in crate::agent) fn publish_wal_link(&self, agent: &Agent) {
+        let (wal_link, suspects) = (agent.memory.wal_link(), agent.memory.suspects().cloned());
+        let received = agent.memory.received().cloned();
         self.view.send_if_modified(|view| {
             let changed =
                 view.wal_link != wal_link || view.suspects != suspects || view.received != received;

@@ -11,13 +11,12 @@ use std::time::Duration;
 use crate::clock;
 use crate::cluster::Initialize;
 use crate::ha::decision::Job;
-use crate::ha::observation::{Directory, Observation, Outcome};
+use crate::ha::observation::Directory;
 use crate::postgres::process;
 use crate::types::Moment;
 
-use super::callbacks::CallbackState;
 use crate::agent::blocking_worker::BlockingWorker;
-use crate::agent::{Agent, FILE_IO_TIMEOUT};
+use crate::agent::{Agent, FILE_IO_TIMEOUT, Host};
 
 /// The file that a trial writes in each directory.
 const PROBE_FILE: &str = ".howdah-trial";
@@ -41,16 +40,16 @@ impl Disk {
     }
 }
 
-impl Agent {
+impl Host {
     /// Returns when the oldest unfinished file operation began. Also starts a trial if a process is waiting for the disk.
-    pub(in crate::agent) fn disk_hangs_since(&mut self) -> Option<Moment> {
-        self.settings.disk_timeout?;
+    pub(in crate::agent) fn disk_hangs_since(&mut self, agent: &Agent) -> Option<Moment> {
+        agent.settings.disk_timeout?;
         let now = clock::now();
         let is_due = |last| now.since(last) >= MIN_PROBE_INTERVAL;
-        if !self.settings.pause
+        if !agent.settings.pause
             && self.disk.last_trial.is_none_or(is_due)
             && process::waits_for_disk(self.instance.postmaster.as_ref())
-            && self.may_try_disk()
+            && self.may_try_disk(agent)
         {
             let data_dir = self.instance.plan().effective.settings.data_dir.clone();
             self.disk.last_trial = Some(now);
@@ -65,8 +64,8 @@ impl Agent {
 
     /// Whether a trial is safe: the data belongs to this cluster, and no job is filling or rewinding the directory. Such jobs fail on files that come
     /// and go.
-    fn may_try_disk(&self) -> bool {
-        let cluster = self.last_cluster.as_ref();
+    fn may_try_disk(&self, agent: &Agent) -> bool {
+        let cluster = agent.last_cluster.as_ref();
         let is_ours = match (&self.instance.files.directory, cluster) {
             (Directory::Present { system_id, .. }, Some(cluster)) => match &cluster.initialize {
                 Initialize::Done(ours) => system_id.as_ref() == Some(ours),
@@ -74,7 +73,7 @@ impl Agent {
             },
             (Directory::Present { .. } | Directory::Empty | Directory::Inaccessible(_), _) => false,
         };
-        let is_replaced = match self.job.running() {
+        let is_replaced = match agent.job.running() {
             Some(Job::Bootstrap | Job::Clone { .. } | Job::Rewind { .. } | Job::Replace { .. }) => {
                 true
             }
@@ -94,33 +93,14 @@ impl Agent {
         is_ours && !is_replaced
     }
 
-    /// Sends SIGKILL to every process of PostgreSQL, without waiting for them to exit.
-    pub(in crate::agent) async fn kill_postgres(&mut self, obs: &mut Observation) {
-        self.publish_not_leader();
-        self.job.cancel();
-        let outcome = if self.kill_remaining().await {
-            self.instance.run_callback(CallbackState::stopped);
-            Outcome::Done
-        } else {
-            tracing::warn!("a process of PostgreSQL may still run; trying again");
-            Outcome::Unknown
-        };
-        self.instance.asked_to_stop = true;
-        self.instance.disconnect();
-        obs.tried.killed = Some(outcome);
-        obs.job = self.job.view();
-        obs.postgres = self.observe_postgres().await;
-    }
-
-    /// Kills all remaining processes of PostgreSQL. Returns `true` if none of them can run its own code any more.
-    pub(in crate::agent) async fn kill_remaining(&self) -> bool {
+    pub(in crate::agent) async fn kill_remaining(&self, agent: &Agent) -> bool {
         let settings = self.instance.plan().effective.settings.clone();
         let postmaster = self.instance.postmaster.clone();
         let killing = move || match &postmaster {
             Some(postmaster) => process::kill_without_waiting(postmaster),
             None => process::kill_survivors_without_waiting(&settings),
         };
-        let limit = self.budget(FILE_IO_TIMEOUT);
+        let limit = agent.budget(FILE_IO_TIMEOUT);
         matches!(self.disk.killing.run(limit, killing).await, Ok(true))
     }
 }

@@ -13,7 +13,7 @@ use crate::types::Moment;
 
 use super::plan::address_of;
 use super::{Instance, setting_rows};
-use crate::agent::Agent;
+use crate::agent::{Agent, Host};
 
 /// The pause after the settings were restored. A value that returns comes from a place that the agent cannot write, such as the command line.
 const MIN_RESET_INTERVAL: Duration = Duration::from_secs(600);
@@ -64,9 +64,9 @@ impl Instance {
     }
 }
 
-impl Agent {
+impl Host {
     /// Makes sure that a standby still follows the upstream that it was given.
-    pub(in crate::agent) async fn keep_following(&mut self, limit: Duration) {
+    pub(in crate::agent) async fn keep_following(&mut self, agent: &mut Agent, limit: Duration) {
         let now = clock::now();
         let since = |at: Option<Moment>| at.map(|at| now.since(at));
         let (looked, restored) = (
@@ -74,10 +74,10 @@ impl Agent {
             self.replication.settings_restored,
         );
         // Before version 12 the settings are in recovery.conf, and cannot change while the server runs.
-        let is_due = since(looked).is_none_or(|past| past >= self.settings.loop_wait)
+        let is_due = since(looked).is_none_or(|past| past >= agent.settings.loop_wait)
             && since(restored).is_none_or(|past| past >= MIN_RESET_INTERVAL)
             && self.instance.version().at_least(12)
-            && !self.settings.pause
+            && !agent.settings.pause
             && self.instance.cut().is_none();
         if !is_due || self.instance.is_unsettled() || !self.instance.may_have_wrong_upstream() {
             return;
@@ -91,7 +91,7 @@ impl Agent {
                 );
                 self.replication.settings_restored = Some(now);
                 self.instance.follows = None;
-                self.wake_by(now);
+                agent.wake_by(now);
             }
             Ok(Err(error)) => tracing::debug!("cannot compare the recovery settings: {error:#}"),
             Err(_) => self.instance.disconnect(),

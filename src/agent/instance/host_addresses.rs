@@ -20,7 +20,7 @@ use crate::types::{PgState, ReplicationState};
 
 use super::Instance;
 use super::plan::StartAs;
-use crate::agent::{Agent, FILE_IO_TIMEOUT};
+use crate::agent::{Agent, FILE_IO_TIMEOUT, Host};
 
 /// The pause between lookups while nothing changes.
 const STEADY_INTERVAL: Duration = Duration::from_secs(60);
@@ -174,7 +174,7 @@ impl Instance {
     }
 }
 
-impl Agent {
+impl Host {
     /// Puts the latest addresses into the plan, for a caller that is about to write `primary_conninfo`.
     pub(in crate::agent) fn take_host_addresses(&mut self) {
         for (host, address) in self.host_addresses.0.borrow().iter() {
@@ -183,7 +183,7 @@ impl Agent {
     }
 
     /// Points a running standby at the address to which its upstream has moved. No job may be running.
-    pub(in crate::agent) async fn follow_host_address(&mut self) {
+    pub(in crate::agent) async fn follow_host_address(&mut self, agent: &Agent) {
         let is_standby = self
             .instance
             .sample
@@ -194,7 +194,7 @@ impl Agent {
         };
         let before = self.instance.plan.host_address(&upstream);
         self.take_host_addresses();
-        let limit = self.budget(FILE_IO_TIMEOUT);
+        let limit = agent.budget(FILE_IO_TIMEOUT);
         let instance = &mut self.instance;
         // The regular comparison with the running server writes an unsettled plan, and reports failures.
         if instance.plan.host_address(&upstream) == before || instance.is_unsettled() {

@@ -17,7 +17,7 @@ use crate::postgres::{Settings, comparison};
 use crate::types::{Lsn, Moment, Timeline};
 
 use super::plan::address_of;
-use crate::agent::{Agent, FILE_IO_TIMEOUT};
+use crate::agent::{Agent, FILE_IO_TIMEOUT, Host};
 
 /// How long the remote server of a standby cluster may take to report its timeline.
 const REMOTE_TIMELINE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -74,14 +74,14 @@ fn newest(
     Some(last.map_or(here.timeline, |last| last.max(here.timeline)))
 }
 
-impl Agent {
+impl Host {
     /// The newest timeline whose history this member may take from an archive.
-    pub(in crate::agent) fn newest_history(&self) -> Option<Timeline> {
-        let cluster = self.last_cluster.as_deref();
+    pub(in crate::agent) fn newest_history(&self, agent: &Agent) -> Option<Timeline> {
+        let cluster = agent.last_cluster.as_deref();
         let leader = cluster.and_then(Cluster::leader_member);
-        let leader = leader.filter(|leader| leader.name != self.me);
+        let leader = leader.filter(|leader| leader.name != agent.me);
         let here = self.instance.place();
-        if leader.is_none() && self.settings.standby_cluster.is_some() {
+        if leader.is_none() && agent.settings.standby_cluster.is_some() {
             // If the remote server's timeline is unknown, set no limit: only the archive shows which timeline that cluster is on.
             let remote = self.remote.timeline?;
             return Some(here.map_or(remote, |here| remote.max(here.timeline)));
@@ -94,8 +94,8 @@ impl Agent {
     }
 
     /// Updates the remote server's timeline: from the WAL receiver while it streams, otherwise by a query beside the loop.
-    async fn update_remote_timeline(&mut self) {
-        let remote = self.settings.standby_cluster.as_ref();
+    async fn update_remote_timeline(&mut self, agent: &Agent) {
+        let remote = agent.settings.standby_cluster.as_ref();
         let Some(remote) = remote.and_then(address_of) else {
             self.remote = Remote::default();
             return;
@@ -114,7 +114,7 @@ impl Agent {
             }
             Some(asking) => self.remote.asking = Some(asking),
             None if (self.remote.asked)
-                .is_none_or(|at| now.since(at) >= self.settings.loop_wait) =>
+                .is_none_or(|at| now.since(at) >= agent.settings.loop_wait) =>
             {
                 let settings = self.instance.plan().effective.settings.clone();
                 self.remote.asked = Some(now);
@@ -128,17 +128,17 @@ impl Agent {
     }
 
     /// Limits the history files that a running standby may restore, so that it follows only the cluster's timelines.
-    pub(in crate::agent) async fn limit_histories(&mut self) {
+    pub(in crate::agent) async fn limit_histories(&mut self, agent: &Agent) {
         if !self.instance.restores() {
             return;
         }
-        self.update_remote_timeline().await;
+        self.update_remote_timeline(agent).await;
         let (settings, newest) = (
             self.instance.plan().effective.settings.clone(),
-            self.newest_history(),
+            self.newest_history(agent),
         );
         let writing = move || write::limit_histories(&settings, newest);
-        let limit = self.budget(FILE_IO_TIMEOUT);
+        let limit = agent.budget(FILE_IO_TIMEOUT);
         let written = self.instance.blocking_worker.run(limit, writing).await;
         if let Err(error) = written.map_err(anyhow::Error::from).and_then(|it| Ok(it?)) {
             tracing::warn!("the archive may lead this standby to a foreign timeline: {error}");
@@ -146,7 +146,7 @@ impl Agent {
     }
 
     /// Records in the data directory which member opened the timeline. This member may return under another name, as a recreated container does.
-    pub(in crate::agent) async fn note_opener(&mut self, obs: &Observation) {
+    pub(in crate::agent) async fn note_opener(&mut self, agent: &Agent, obs: &Observation) {
         let Some(Position::Primary { timeline, .. }) = obs.postgres.position else {
             return;
         };
@@ -155,12 +155,12 @@ impl Agent {
             return;
         }
         let data_dir = self.instance.plan().effective.settings.data_dir.clone();
-        let me = self.me.clone();
+        let me = agent.me.clone();
         let writing = move || former_primary::write_opener(&data_dir, &me, timeline);
-        let limit = self.budget(FILE_IO_TIMEOUT);
+        let limit = agent.budget(FILE_IO_TIMEOUT);
         let written = self.instance.blocking_worker.run(limit, writing).await;
         match written.map_err(anyhow::Error::from).and_then(|it| Ok(it?)) {
-            Ok(()) => self.instance.files.opener = Some((timeline, self.me.clone())),
+            Ok(()) => self.instance.files.opener = Some((timeline, agent.me.clone())),
             Err(error) => tracing::warn!(
                 "cannot record in the data directory which member started timeline {timeline}; this matters if the member is renamed: {error}"
             ),

@@ -4,17 +4,17 @@
 use crate::cluster::Cluster;
 use crate::slots;
 
-use crate::agent::Agent;
+use crate::agent::{Agent, Host};
 
-impl Agent {
+impl Host {
     /// Makes sure that no other member uses this member's slot. It keeps an alternative slot for as long as the cluster knows the member.
-    pub(in crate::agent) fn choose_slot(&mut self, cluster: &Cluster) {
-        let has_just_come = self.last_cluster.is_none();
+    pub(in crate::agent) fn choose_slot(&mut self, agent: &Agent, cluster: &Cluster) {
+        let has_just_come = agent.last_cluster.is_none();
         let present = self.instance.plan().slot.clone();
-        if present != self.me.slot_name() {
+        if present != agent.me.slot_name() {
             return;
         }
-        let Some(other) = slots::other_slot(&self.me, has_just_come, &cluster.members) else {
+        let Some(other) = slots::other_slot(&agent.me, has_just_come, &cluster.members) else {
             return;
         };
         tracing::warn!(

@@ -2,15 +2,13 @@
 
 use std::path::PathBuf;
 
-use crate::cluster::Initialize;
-use crate::ha::observation::{Observation, StoreView};
 use crate::postgres::files::introspect;
 use crate::postgres::majors;
 use crate::postgres::upgrade::marks;
 use crate::postgres::{Settings, directory};
 use crate::types::PgVersion;
 
-use crate::agent::{Agent, FILE_IO_TIMEOUT};
+use crate::agent::{Agent, FILE_IO_TIMEOUT, Host};
 
 /// Returns the directory of the binaries for the data's major version. Returns `None` if the configured binaries match, there is no data, or no
 /// binaries match.
@@ -29,62 +27,45 @@ pub(in crate::agent) async fn of_data(settings: &Settings) -> Option<PathBuf> {
     Some(programs)
 }
 
-impl Agent {
+impl Host {
     /// Switches to the binaries of the data's major version. An upgrade, or a copy of an upgraded leader, may have changed that version.
-    pub(in crate::agent) async fn select_binaries(&mut self) {
+    pub(in crate::agent) async fn select_binaries(&mut self, agent: &mut Agent) {
         let Some(major) = self.instance.files.major else {
             return;
         };
-        if self.job.running().is_some() || self.instance.binaries_major() == major {
+        if agent.job.running().is_some() || self.instance.binaries_major() == major {
             return;
         }
         let settings = self.instance.plan().effective.settings.clone();
-        let limit = self.budget(FILE_IO_TIMEOUT);
+        let limit = agent.budget(FILE_IO_TIMEOUT);
         let found = tokio::time::timeout(limit, majors::of(&settings, major)).await;
         let Ok(Some(programs)) = found else {
             let line = format!(
                 "the data directory is from PostgreSQL {}, and no binaries of that version were found",
                 major.major()
             );
-            if self.logged.problems.programs.is_new_line(&line) {
+            if self.missing_programs.is_new_line(&line) {
                 tracing::error!("{line}");
             }
             return;
         };
-        self.logged.problems.programs.forget();
+        self.missing_programs.forget();
         tracing::info!(
             "PostgreSQL {} goes on in {}",
             major.major(),
             programs.display()
         );
         self.loaded.config.postgresql.programs = Some(programs);
-        self.apply_configuration();
+        self.apply_configuration(agent);
         let settings = self.instance.plan().effective.settings.clone();
         let version = introspect::programs_version(&settings).await.ok().flatten();
         let known = introspect::known_names(&settings).await.ok();
         self.instance.set_binaries(version.unwrap_or(major), known);
     }
 
-    /// Undoes a local upgrade that has not taken effect for the cluster (`ha::upgrade`), before the core sees its data. Returns `true` if the old
-    /// data is back in place.
-    pub(in crate::agent) async fn undo_upgrade(&mut self, obs: &Observation) -> bool {
-        let files = &self.instance.files;
-        let StoreView::Fresh(cluster) = &obs.store else {
-            return false;
-        };
-        let Initialize::Done(theirs) = &cluster.initialize else {
-            return false;
-        };
-        let is_abandoned = files.unused
-            && files.succeeds.as_ref() == Some(theirs)
-            && !self.lead.is_held()
-            && !cluster.is_led_by(&self.me)
-            && self.job.running().is_none();
-        if !is_abandoned {
-            return false;
-        }
+    pub(in crate::agent) async fn undo_upgrade(&mut self, agent: &Agent) -> bool {
         let data_dir = self.instance.plan().effective.settings.data_dir.clone();
-        let limit = self.budget(FILE_IO_TIMEOUT);
+        let limit = agent.budget(FILE_IO_TIMEOUT);
         let undoing = move || marks::undo(&data_dir);
         let done = self.instance.blocking_worker.run(limit, undoing).await;
         let done = done.map_err(anyhow::Error::from);

@@ -19,7 +19,7 @@ use crate::types::MemberName;
 
 use super::plan::address_of;
 use super::silent_connection::{ReceiverSide, SilentConnection};
-use crate::agent::Agent;
+use crate::agent::Host;
 
 /// The shortest pause between pings of the upstream.
 const MIN_PING_INTERVAL: Duration = Duration::from_millis(20);
@@ -83,7 +83,7 @@ impl ReceiverMonitor {
     }
 }
 
-impl Agent {
+impl Host {
     /// Tells the reconnection task which running standby to watch, if any.
     pub(in crate::agent) fn watch_receiver(&self) {
         self.reconnection.set_standby(self.receiving_standby());

@@ -20,7 +20,7 @@ use super::extensions;
 use super::files::write_into_data;
 use super::plan::StartAs;
 
-use crate::agent::{Agent, FILE_IO_TIMEOUT};
+use crate::agent::{Agent, FILE_IO_TIMEOUT, Host};
 
 /// The settings that the agent controls outside of `postgresql.parameters`, each with the variable that sets it.
 const MANAGED_SETTINGS: [(&str, &str); 3] = [
@@ -140,22 +140,22 @@ fn is_same(written: &str, used: &str) -> bool {
             && value::parse_bool(&written) == value::parse_bool(&used))
 }
 
-impl Agent {
+impl Host {
     /// Reads the files again after a new cluster was created. See [`ServerFiles::expect_changes`].
-    pub(in crate::agent) async fn read_changed_server_files(&mut self) {
+    pub(in crate::agent) async fn read_changed_server_files(&mut self, agent: &mut Agent) {
         if std::mem::take(&mut self.server_files.is_stale) {
-            self.read_server_files().await;
+            self.read_server_files(agent).await;
         }
     }
 
     /// Writes down which of an argument and a stored value was changed last, if there is data to keep that with.
-    pub(in crate::agent) async fn save_arguments(&mut self) {
+    pub(in crate::agent) async fn save_arguments(&mut self, agent: &Agent) {
         let Some(text) = self.server_files.arguments.unsaved() else {
             return;
         };
         let data_dir = self.instance.plan().effective.settings.data_dir.clone();
         let writing = move || write_into_data(&data_dir, arguments::FILE, &text);
-        let limit = self.budget(FILE_IO_TIMEOUT);
+        let limit = agent.budget(FILE_IO_TIMEOUT);
         match self
             .instance
             .blocking_worker
@@ -173,8 +173,8 @@ impl Agent {
     }
 
     /// Reads the server's own files before a start, to pick up what users have written since the last one.
-    pub(in crate::agent) async fn read_server_files(&mut self) {
-        self.save_arguments().await;
+    pub(in crate::agent) async fn read_server_files(&mut self, agent: &mut Agent) {
+        self.save_arguments(agent).await;
         let effective = &self.instance.plan().effective;
         let (settings, custom) = (effective.settings.clone(), effective.custom_conf.clone());
         let reading = move || {
@@ -186,7 +186,7 @@ impl Agent {
                 of_extensions,
             )
         };
-        let limit = self.budget(FILE_IO_TIMEOUT);
+        let limit = agent.budget(FILE_IO_TIMEOUT);
         match self.instance.blocking_worker.run(limit, reading).await {
             Ok((taken, found, of_extensions)) => {
                 if let Err(error) = taken {
@@ -197,7 +197,7 @@ impl Agent {
                 {
                     self.server_files.of_extensions = of_extensions;
                     self.server_files.statements = found;
-                    self.apply_configuration();
+                    self.apply_configuration(agent);
                 }
             }
             Err(error) => tracing::warn!("cannot read PostgreSQL's own files: {error}"),

@@ -6,30 +6,21 @@
 
 use std::time::Duration;
 
+pub(super) use howdah_member::agent::leadership::leader_monitor::SilentConnection;
 use hyper::Method;
 use rustix::process::Signal;
 use serde_json::json;
 
-use crate::peers::{Client, ExpectedIdentity};
+use crate::peers::Client;
 use crate::postgres::Settings;
 use crate::postgres::process::{Postmaster, Process};
 use crate::postgres::promote::receivers;
 use crate::postgres::sql::{SqlError, Target};
-use crate::types::Moment;
 
 /// How long to watch for incoming messages. A leader that writes sends one within this time.
 const MESSAGE_TIMEOUT: Duration = Duration::from_millis(400);
 /// How long the leader may take to close its end of the connection. A reachable leader answers at once.
 const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// Reports that a persistent connection to the leader has gone silent although the leader is alive.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(in crate::agent) struct SilentConnection {
-    pub(in crate::agent) leader: ExpectedIdentity,
-    pub(in crate::agent) api_url: String,
-    /// When the silence was noticed.
-    pub(in crate::agent) at: Moment,
-}
 
 /// The standby's side of its replication connection.
 pub(in crate::agent) struct ReceiverSide<'a> {
@@ -52,9 +43,9 @@ impl ReceiverSide<'_> {
             "the connections to {leader} have gone silent and new ones work: receiving WAL on a new one"
         );
         // The leader closes its end first, because that end holds the slot that the new connection needs.
-        let client = client.only(forgotten.leader.clone());
+        let client = crate::agent::peers::only(client, &forgotten.leader);
         let body = json!({ "standby": self.name }).to_string();
-        let url = &forgotten.api_url;
+        let url = &forgotten.leader.api_url;
         let call = client.call(
             Method::DELETE,
             url,

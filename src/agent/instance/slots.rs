@@ -29,8 +29,8 @@ use crate::slots::{
 use crate::types::{Lsn, MemberName, PgVersion, Timeline};
 
 use super::plan::address_of;
-use crate::agent::Agent;
 use crate::agent::blocking_worker::BlockingWorker;
+use crate::agent::{Agent, Host};
 
 /// The time limit for one turn's statements that change physical slots or drop slots.
 const STATEMENTS_TIMEOUT: Duration = Duration::from_secs(10);
@@ -155,7 +155,7 @@ impl Slots {
     }
 }
 
-impl Agent {
+impl Host {
     /// The permanent logical slots of the configuration; none in a standby cluster.
     pub(in crate::agent) fn logical_slots(&self) -> BTreeMap<String, LogicalSlot> {
         if self.dynamic.standby_cluster.is_some() {
@@ -191,21 +191,22 @@ impl Agent {
     /// Describes the members for slot planning. `mine` is the timeline of the server that has the slots.
     pub(in crate::agent) fn slot_members(
         &self,
+        agent: &Agent,
         cluster: &Cluster,
         mine: Option<Timeline>,
     ) -> Vec<SlotMember> {
         let members = cluster.members.values();
         members
             .map(|member| {
-                let tags = if member.name == self.me {
-                    &self.tags
+                let tags = if member.name == agent.me {
+                    &agent.tags
                 } else {
                     &member.tags
                 };
                 let own = || self.instance.plan().slot.clone();
                 SlotMember {
                     name: member.name.clone(),
-                    slot: if member.name == self.me {
+                    slot: if member.name == agent.me {
                         own()
                     } else {
                         member.slot_name()
@@ -215,7 +216,14 @@ impl Agent {
                     position: member
                         .xlog_location
                         .filter(|_| slots::is_comparable(mine, member.timeline))
-                        .max(self.failsafe.agreement.positions.get(&member.name).copied()),
+                        .max(
+                            agent
+                                .failsafe
+                                .agreement
+                                .positions
+                                .get(&member.name)
+                                .copied(),
+                        ),
                     nofailover: tags.never_leads(),
                 }
             })
@@ -223,14 +231,14 @@ impl Agent {
     }
 
     /// Compares a running server's slots with those that it should have, and starts the necessary changes (spec/ha.md §16.2).
-    pub(in crate::agent) async fn keep_slots(&mut self, obs: &Observation) {
+    pub(in crate::agent) async fn keep_slots(&mut self, agent: &mut Agent, obs: &Observation) {
         let found = self.slots.collect().await;
         let missing_before = std::mem::take(&mut self.slots.missing);
-        let given = self.failsafe.promise_lock.given(obs.now);
+        let given = agent.failsafe.promise_lock.given(obs.now);
         // In failsafe mode, use the last known snapshot (spec/ha.md §5.13). No slot is dropped then.
-        let last = self.last_cluster.clone();
+        let last = agent.last_cluster.clone();
         let known = obs.cluster().or_else(|| {
-            let agreed = self.failsafe.agreement.until.is_some() || given.is_some();
+            let agreed = agent.failsafe.agreement.until.is_some() || given.is_some();
             last.as_deref().filter(|_| agreed)
         });
         let Some(cluster) = known.filter(|cluster| cluster.config.is_some()) else {
@@ -253,11 +261,11 @@ impl Agent {
             .collect();
         self.slots.on_server(sample.postmaster_start_time);
 
-        let is_leader = self.lead.is_held();
+        let is_leader = agent.lead.is_held();
         // Until the histories are known to agree, this server may be on a different timeline with the same number as the leader's.
-        let proven = is_leader || crate::ha::shares_history(obs, &self.memory, cluster);
+        let proven = is_leader || crate::ha::shares_history(obs, &agent.memory, cluster);
         let mine = position.timeline().filter(|_| proven);
-        let members = self.slot_members(cluster, mine);
+        let members = self.slot_members(agent, cluster, mine);
         let promised = given
             .as_ref()
             .filter(|_| stale || cluster.is_unlocked())
@@ -271,13 +279,13 @@ impl Agent {
         let published = slots::applicable(published, is_leader, mine, leaders);
         let own_slot = self.instance.plan().slot.clone();
         let inputs = SlotInputs {
-            me: &self.me,
+            me: &agent.me,
             own_slot: &own_slot,
             is_leader,
             leader,
-            nofailover: self.tags.never_leads(),
+            nofailover: agent.tags.never_leads(),
             members: &members,
-            use_slots: self.settings.use_slots,
+            use_slots: agent.settings.use_slots,
             retain: !self.dynamic.member_slots_ttl.is_zero(),
             retained: &cluster.status.retain_slots,
             published,
@@ -294,7 +302,7 @@ impl Agent {
             let slot = leader_member
                 .map(cluster::Member::slot_name)
                 .filter(|slot| *slot != own_slot);
-            self.keep_unarchived(&mut desired, slot.map(|slot| (slot, position)));
+            self.keep_unarchived(agent, &mut desired, slot.map(|slot| (slot, position)));
         }
         let configured = self.logical_slots();
         let (mut logical, taken) = slots::permanent_logical(&inputs, &configured);
@@ -320,10 +328,12 @@ impl Agent {
         };
         let follows = !is_leader && standby.is_some() && leader.is_some();
         let promoting = matches!(obs.job, JobView::Running { .. });
-        let feedback =
-            may_be_permanent && !configured.is_empty() && slots::needs_feedback(&members, &self.me);
+        let feedback = may_be_permanent
+            && !configured.is_empty()
+            && slots::needs_feedback(&members, &agent.me);
         self.instance.set_feedback(feedback);
-        let (present, of_users) = self.divide_slots(present, &desired.slots, &mut logical, leader);
+        let (present, of_users) =
+            self.divide_slots(agent, present, &desired.slots, &mut logical, leader);
         let actions = slots::plan(&PlanInputs {
             present: &present,
             desired: &desired.slots,
@@ -331,13 +341,14 @@ impl Agent {
             follows,
             creates_logical: is_leader && writable && !promoting,
             ignored: &ignored,
-            paused: self.settings.pause || stale,
+            paused: agent.settings.pause || stale,
             may_drop_xmin: !stale && !cluster.is_unlocked() && (!is_leader || writable),
             version,
         });
         self.slots.users.announce(&actions, is_leader);
         if is_leader && writable && !promoting && !stale && may_be_permanent {
-            self.record_user_slots(cluster, &of_users, &ignored).await;
+            self.record_user_slots(agent, cluster, &of_users, &ignored)
+                .await;
         }
 
         let settings = self.instance.plan().effective.settings.clone();
@@ -349,7 +360,7 @@ impl Agent {
                 ask: None,
             };
             let feedback_slot = leader
-                .map(|leader| slots::first_hop(&members, &self.me, &own_slot, leader).to_owned());
+                .map(|leader| slots::first_hop(&members, &agent.me, &own_slot, leader).to_owned());
             let address = leader_member
                 .and_then(|leader| {
                     address_of(&Upstream::Member {
@@ -370,7 +381,7 @@ impl Agent {
                 .iter()
                 .any(|slot| !missing_before.contains(slot))
             {
-                self.wake_by(clock::now());
+                agent.wake_by(clock::now());
             }
         }
         self.slots.log_problems(problems);

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use super::Instance;
 use super::plan::{StartAs, WAL_INIT_ZERO};
-use crate::agent::{Agent, FILE_IO_TIMEOUT};
+use crate::agent::{Agent, FILE_IO_TIMEOUT, Host};
 use crate::clock;
 use crate::ha::observation::Upstream;
 use crate::types::Role;
@@ -25,10 +25,10 @@ impl Instance {
     }
 }
 
-impl Agent {
+impl Host {
     /// Turns zero-filling off if this standby is about to follow a leader that has yet to be promoted and will wait for it.
-    pub(in crate::agent) fn begin_sparse_wal(&mut self, upstream: &Upstream) {
-        let cluster = self.last_cluster.as_deref();
+    pub(in crate::agent) fn begin_sparse_wal(&mut self, agent: &Agent, upstream: &Upstream) {
+        let cluster = agent.last_cluster.as_deref();
         let leader = cluster.and_then(|cluster| cluster.leader_member());
         let awaits_promotion = leader.is_some_and(|leader| {
             matches!(upstream, Upstream::Member { name, .. } if *name == leader.name)
@@ -43,15 +43,15 @@ impl Agent {
     }
 
     /// Turns zero-filling on again once `SPARSE_WAL_DURATION` has passed. No job may be running.
-    pub(in crate::agent) async fn end_sparse_wal(&mut self) {
+    pub(in crate::agent) async fn end_sparse_wal(&mut self, agent: &mut Agent) {
         let Some(until) = self.replication.sparse_wal_until else {
             return;
         };
         if clock::now() < until {
-            return self.wake_by(until);
+            return agent.wake_by(until);
         }
         self.replication.sparse_wal_until = None;
-        let limit = self.budget(FILE_IO_TIMEOUT);
+        let limit = agent.budget(FILE_IO_TIMEOUT);
         let instance = &mut self.instance;
         instance.set_sparse_wal(false);
         let is_standby = instance.sample.as_ref().is_some_and(|it| it.in_recovery);

@@ -16,7 +16,7 @@ use crate::types::{PgVersion, Role};
 use super::effective::Effective;
 use super::plan::{Plan, StartAs};
 use super::refusals::{Refusal, Refusals};
-use crate::agent::Agent;
+use crate::agent::Host;
 
 impl Plan {
     /// The configured value of a setting, whichever section has it.
@@ -70,7 +70,7 @@ impl Plan {
     }
 }
 
-impl Agent {
+impl Host {
     /// Returns a line for each setting of this dynamic configuration that the local PostgreSQL would reject. The future can run beside the loop.
     pub(in crate::agent) fn objections(
         &self,

@@ -3,7 +3,7 @@
 
 use std::sync::{Arc, Mutex};
 
-use crate::agent::{Agent, FILE_IO_TIMEOUT};
+use crate::agent::{Agent, FILE_IO_TIMEOUT, Host};
 use crate::cluster::{HistoryEntry, Waypoint};
 use crate::ha::observation::{Damage, Observation, Position, Process};
 use crate::mutex::lock;
@@ -25,26 +25,28 @@ pub(in crate::agent) struct WalState {
     pub(in crate::agent) archive: super::archive::ArchiveState,
 }
 
-impl Agent {
+impl Host {
     /// Runs `work` on the WAL of `timeline`, beside the loop. Returns `None` without a control file, or if the disk does not answer.
     pub(in crate::agent) async fn with_wal<T: Send + 'static>(
         &self,
+        agent: &Agent,
         timeline: Timeline,
         work: impl FnOnce(LocalWal) -> T + Send + 'static,
     ) -> Option<T> {
         let settings = self.instance.plan().effective.settings.clone();
         let (version, control) = (self.instance.version(), self.instance.control.clone()?);
         let working = move || work(LocalWal::of(&settings, version, &control, timeline));
-        let limit = self.budget(FILE_IO_TIMEOUT);
+        let limit = agent.budget(FILE_IO_TIMEOUT);
         self.instance.blocking_worker.run(limit, working).await.ok()
     }
 
     /// See [`crate::ha::observation::Local::lacks`].
     pub(in crate::agent) async fn lacked_waypoint(
         &mut self,
+        agent: &Agent,
         position: Option<&Position>,
     ) -> Option<Waypoint> {
-        let waypoint = self.last_cluster.as_ref()?.status.waypoint.clone()?;
+        let waypoint = agent.last_cluster.as_ref()?.status.waypoint.clone()?;
         let control = self.instance.control.as_ref()?;
         let timeline = position
             .and_then(Position::timeline)
@@ -58,7 +60,7 @@ impl Agent {
             return None;
         }
         let lsn = waypoint.lsn;
-        let digest = self.with_wal(waypoint.timeline, move |wal| {
+        let digest = self.with_wal(agent, waypoint.timeline, move |wal| {
             let is_of_timeline = wal.file(wal.segment_before(lsn))?.1 == waypoint.timeline;
             wal.digest(lsn).filter(|_| is_of_timeline)
         });
@@ -74,26 +76,12 @@ impl Agent {
         Some(waypoint)
     }
 
-    /// The waypoint for the `status` document.
-    pub(in crate::agent) async fn waypoint(&self, obs: &Observation) -> Option<Waypoint> {
-        let published = ha::valid_waypoint(obs, &self.memory).cloned();
-        let Some(mut next) = ha::next_waypoint(obs, &self.memory) else {
-            return published;
-        };
-        let lsn = next.lsn;
-        match self
-            .with_wal(next.timeline, move |wal| wal.digest(lsn))
-            .await
-            .flatten()
-        {
-            Some(digest) => next.digest = digest,
-            None => return published,
-        }
-        Some(next)
-    }
-
     /// Marks the directory of a standby whose replayed WAL has been overwritten, and remembers how far it has replayed.
-    pub(in crate::agent) async fn watch_replayed_wal(&mut self, obs: &Observation) {
+    pub(in crate::agent) async fn watch_replayed_wal(
+        &mut self,
+        agent: &mut Agent,
+        obs: &Observation,
+    ) {
         let shared = Arc::clone(&self.instance.wal.last_replayed);
         let (timeline, replayed, may_reconnect) =
             match (&obs.postgres.position, obs.postgres.process) {
@@ -131,12 +119,12 @@ impl Agent {
             *lock(&shared) = last;
             None
         };
-        match self.with_wal(timeline, watching).await.flatten() {
+        match self.with_wal(agent, timeline, watching).await.flatten() {
             Some(Ok(())) if obs.postgres.unusable.is_none() => {
                 tracing::error!(
                     "the upstream sent WAL that differs from what this standby has replayed: its data has diverged from the cluster"
                 );
-                self.wake_by(clock::now());
+                agent.wake_by(clock::now());
             }
             Some(Err(error)) => tracing::error!(
                 "this standby's data has diverged from the cluster, and recording that failed: {error}"
@@ -146,7 +134,7 @@ impl Agent {
     }
 
     /// Archives the history files of the numbers that this primary's promotion has skipped.
-    pub(in crate::agent) async fn archive_placeholders(&self, obs: &Observation) {
+    pub(in crate::agent) async fn archive_placeholders(&self, agent: &Agent, obs: &Observation) {
         let history = obs.cluster().and_then(|cluster| cluster.history.as_ref());
         let has_skipped = history
             .and_then(|it| it.entries.last())
@@ -159,7 +147,7 @@ impl Agent {
             self.instance.version(),
         );
         let archiving = move || skipped_history::archive_placeholders(&settings, version);
-        let limit = self.budget(FILE_IO_TIMEOUT);
+        let limit = agent.budget(FILE_IO_TIMEOUT);
         if let Err(error) = self
             .instance
             .blocking_worker

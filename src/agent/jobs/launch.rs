@@ -3,7 +3,7 @@
 use std::os::fd::{AsFd, OwnedFd};
 use std::time::{Duration, UNIX_EPOCH};
 
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, Error, bail};
 
 use crate::agent::instance::callbacks::CallbackState;
 use crate::agent::instance::extensions;
@@ -80,13 +80,7 @@ impl JobContext {
         tap: Option<&OwnedFd>,
     ) -> anyhow::Result<Result<Postmaster, StartError>> {
         let standby = directory::is_standby(&self.settings().data_dir);
-        if self.leased && !standby && !self.authority.holds(clock::now()) {
-            bail!("the leader key is not ours any more; not starting PostgreSQL as a primary");
-        }
-        // The job may have been cancelled while a hanging disk blocked it.
-        if self.gate.is_shut() {
-            bail!("cancelled; not starting PostgreSQL");
-        }
+        self.clearance.check_start(standby).map_err(Error::msg)?;
         Ok(start::start_logging_to(
             self.settings(),
             &layout.arguments,

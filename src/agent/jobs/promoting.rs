@@ -2,14 +2,13 @@
 
 use std::time::Duration;
 
-use anyhow::{Context as _, anyhow, bail};
+use anyhow::{Context as _, Error, anyhow, bail};
 
 use crate::agent::instance::callbacks::CallbackState;
 use crate::agent::instance::plan::StartAs;
 use crate::agent::job::{Ended, Reporter};
 use crate::backup::options::is_fetch;
 use crate::citus::event_queue::Phase;
-use crate::clock;
 use crate::ha::observation::{Divergence, JobEnd, Upstream};
 use crate::postgres::conflicts;
 use crate::postgres::control;
@@ -68,12 +67,7 @@ impl JobContext {
                 .with_context(|| format!("make PostgreSQL take timeline {reserved}"))?;
         }
         // The point of no return. Nothing may come between these checks and the signal.
-        if !self.gate.pass() {
-            bail!("cancelled; not promoting");
-        }
-        if !self.authority.holds(clock::now()) {
-            bail!("the leader key is not ours any more; not promoting");
-        }
+        self.clearance.check_promotion().map_err(Error::msg)?;
         promote::promote(settings, &postmaster).await?;
         self.caller
             .run_callback(&self.plan, CallbackState::promoted);

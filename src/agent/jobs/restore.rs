@@ -19,10 +19,10 @@ use crate::postgres::bootstrap;
 use crate::postgres::directory;
 use crate::postgres::directory::exchange::Replacement;
 
+use crate::causes;
 use crate::postgres::files::write;
 use crate::postgres::wal::archive;
 use crate::types::PgVersion;
-use crate::{causes, clock};
 
 use super::JobContext;
 use crate::agent::instance::effective::Effective;
@@ -66,7 +66,7 @@ impl JobContext {
     /// that starts without its store relies on it.
     pub(super) fn take_restored_files(&self) -> anyhow::Result<()> {
         // Without the lease, another leader continues with the full history, and this member must follow it with its present data.
-        if self.leased && !self.authority.holds(clock::now()) {
+        if self.clearance.has_lost_lease() {
             bail!("the leader key is not ours any more; the restored files are not used");
         }
         let data_dir = &self.settings().data_dir;

@@ -100,10 +100,10 @@ impl JobContext {
             .await
             .context("recreate the logical slots")?;
         // Without the lease, another leader continues with the old data, so this member must keep it too.
-        if self.leased && !self.authority.holds(clock::now()) {
+        if self.clearance.has_lost_lease() {
             bail!("the leader key is not ours any more; the data is unchanged");
         }
-        if self.gate.is_shut() {
+        if self.clearance.gate.is_shut() {
             bail!("cancelled; the data is unchanged");
         }
         marks::write(&staged.data_dir, &before.system_id)?;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use rustix::process::Signal;
 use tokio::task::JoinHandle;
 
-use crate::agent::Agent;
+use crate::agent::{Agent, Host};
 use crate::postgres::Settings;
 use crate::postgres::process::{Postmaster, Process};
 use crate::postgres::sql::{Session, Target};
@@ -82,14 +82,14 @@ async fn keep_frozen(settings: Settings, postmaster: Postmaster) {
     }
 }
 
-impl Agent {
+impl Host {
     /// Begins or ends the freeze, as the last decision says.
-    pub(in crate::agent) fn freeze_commits(&mut self) {
+    pub(in crate::agent) fn freeze_commits(&mut self, agent: &Agent) {
         let wanted = self
             .instance
             .postmaster
             .as_ref()
-            .filter(|_| self.memory.freezes_commits());
+            .filter(|_| agent.memory.freezes_commits());
         let state = &mut self.frozen_commits;
         match (wanted, &state.task) {
             (Some(postmaster), None) => {
@@ -107,7 +107,7 @@ impl Agent {
                 state.task = None;
             }
             (None, None)
-                if self.lead.is_held()
+                if agent.lead.is_held()
                     && !std::mem::replace(&mut state.has_thawed_earlier, true) =>
             {
                 // A postmaster that is stopped itself was frozen by init.

@@ -4,12 +4,13 @@ use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use howdah_member::peers::Address;
 use hyper::Method;
 use tokio::net::{TcpStream, lookup_host};
 
-use crate::agent::Agent;
-use crate::ha::decision::PeerTarget;
+use crate::agent::{Agent, Host};
 use crate::ha::observation::{Knock, Observation, Outcome, Position};
+use crate::peers::Client;
 use crate::postgres::files::conninfo::Upstream;
 use crate::postgres::wal::records::{self, Kind};
 
@@ -30,9 +31,14 @@ async fn refusing(conn_url: &str) -> Option<Vec<SocketAddr>> {
     (!addresses.is_empty()).then_some(addresses)
 }
 
-impl Agent {
-    pub(in crate::agent) async fn knock(&self, conn_url: &str, obs: &Observation) -> Knock {
-        let knocking = tokio::time::timeout(self.budget(KNOCK_TIMEOUT), refusing(conn_url));
+impl Host {
+    pub(in crate::agent) async fn knock(
+        &self,
+        agent: &Agent,
+        conn_url: &str,
+        obs: &Observation,
+    ) -> Knock {
+        let knocking = tokio::time::timeout(agent.budget(KNOCK_TIMEOUT), refusing(conn_url));
         let Ok(Some(addresses)) = knocking.await else {
             return Knock::default();
         };
@@ -45,7 +51,7 @@ impl Agent {
                 // Any record after the replayed one would be read too.
                 let limit = crate::types::Lsn(replayed.0 + 1);
                 let reading = move |wal| records::end_near(&wal, limit);
-                self.with_wal(timeline, reading)
+                self.with_wal(agent, timeline, reading)
                     .await
                     .flatten()
                     .filter(|end| end.reach == replayed)
@@ -58,28 +64,30 @@ impl Agent {
             has_shut_down: last.is_some_and(|end| end.last.kind == Kind::ShutdownCheckpoint),
         }
     }
+}
 
-    pub(in crate::agent) async fn ask_to_step_down(&self, target: &PeerTarget) -> Outcome {
-        let client = self.members().member(&target.name);
-        let limit = self.budget(target.time_limit);
-        let name = &target.name;
-        match client
-            .call(Method::POST, &target.api_url, "demote", None, limit)
-            .await
-        {
-            Ok(answer) if answer.status == 202 => Outcome::Done,
-            Ok(answer) => {
-                tracing::warn!(
-                    "{name} does not stop its primary on request: {} {}",
-                    answer.status,
-                    answer.body
-                );
-                Outcome::Refused
-            }
-            Err(error) => {
-                tracing::warn!("{name} could not be asked to stop its primary: {error}");
-                Outcome::Unknown
-            }
+pub(in crate::agent) async fn ask_to_step_down(
+    client: Client,
+    target: &Address,
+    limit: Duration,
+) -> Outcome {
+    let name = &target.name;
+    match client
+        .call(Method::POST, &target.api_url, "demote", None, limit)
+        .await
+    {
+        Ok(answer) if answer.status == 202 => Outcome::Done,
+        Ok(answer) => {
+            tracing::warn!(
+                "{name} does not stop its primary on request: {} {}",
+                answer.status,
+                answer.body
+            );
+            Outcome::Refused
+        }
+        Err(error) => {
+            tracing::warn!("{name} could not be asked to stop its primary: {error}");
+            Outcome::Unknown
         }
     }
 }

@@ -23,7 +23,7 @@ use crate::postgres::sql::{Session, SqlError, Target};
 use crate::types::{MemberName, Moment, PgState, Role};
 
 use super::Context;
-use crate::agent::Agent;
+use crate::agent::{Agent, Host};
 
 /// How long the coordinator may take to answer an event for which it does not have to wait (spec/rest-api.md §15).
 /// It also limits the end of a transaction.
@@ -141,16 +141,20 @@ fn answer(reply: oneshot::Sender<()>) {
     let _gone = reply.send(()).is_err();
 }
 
-impl Agent {
+impl Host {
     /// The notifier for the coordinator, or `None` unless this node leads a worker group.
-    fn notifier(&self) -> Option<CoordinatorNotifier> {
-        let citus = self.citus.as_ref().filter(|_| self.lead.is_held())?;
-        citus.notifier(&self.settings)
+    fn notifier(&self, agent: &Agent) -> Option<CoordinatorNotifier> {
+        let citus = self.citus.as_ref().filter(|_| agent.lead.is_held())?;
+        citus.notifier(&agent.settings)
     }
 
     /// The notifier with which this job informs the coordinator, or `None` if the job has nothing to report.
-    pub(in crate::agent) fn notifier_for(&self, job: &Job) -> Option<CoordinatorNotifier> {
-        let primary = matches!(self.role, Role::Primary | Role::Promoted);
+    pub(in crate::agent) fn notifier_for(
+        &self,
+        agent: &Agent,
+        job: &Job,
+    ) -> Option<CoordinatorNotifier> {
+        let primary = matches!(agent.role, Role::Primary | Role::Promoted);
         let notifies = match job {
             Job::Promote => true,
             Job::Restart { .. } => primary,
@@ -168,14 +172,14 @@ impl Agent {
             | Job::Rewind { .. }
             | Job::Replace { .. } => false,
         };
-        self.notifier().filter(|_| notifies)
+        self.notifier(agent).filter(|_| notifies)
     }
 
     /// Called after this node's state was written to the store. Sends `after_promote` to the coordinator when the node has become a running primary
     /// and has no job that might stop it.
-    pub(in crate::agent) fn announce_primary(&mut self, state: PgState, role: Role) {
-        let notifier = self.notifier();
-        let idle = self.job.running().is_none();
+    pub(in crate::agent) fn announce_primary(&mut self, agent: &Agent, state: PgState, role: Role) {
+        let notifier = self.notifier(agent);
+        let idle = agent.job.running().is_none();
         let Some(citus) = &mut self.citus else { return };
         let runs = idle && state == PgState::Running && role == Role::Primary;
         let news = runs && !std::mem::replace(&mut citus.announced, runs);

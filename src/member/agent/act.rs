@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
+use crate::agent::server::{Notice, Server};
 use crate::clock;
 use crate::cluster::{FailoverRequest, HistoryEntry, wire};
 use crate::dcs::{self, Document, Expect, Freshness};
 use crate::ha::decision::{Job, PeerTarget, Write};
 use crate::ha::observation::{Directory, Observation, Outcome, Peer, Process};
 use crate::ha::{Step, Why};
-use crate::server::{Notice, Server};
 use crate::types::{Lsn, MemberName};
 
 use super::leadership::lease::HeldLease;

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use tokio::sync::{Notify, oneshot, watch};
 
-use super::Authority;
+use super::authority::Authority;
 use crate::clock;
 use crate::ha::decision::Job;
 use crate::ha::observation::{Divergence, JobEnd, JobView};

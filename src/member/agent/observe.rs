@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
+use crate::agent::server::{Notice, Readiness, Server, Sighting};
 use crate::clock;
 use crate::ha::Why;
 use crate::ha::decision::{Job, StopPurpose};
 use crate::ha::observation::{
     Directory, Divergence, JobEnd, Local, Observation, Position, Process,
 };
-use crate::server::{Notice, Readiness, Server, Sighting};
 use crate::types::{Moment, PgState, Role};
 
 use super::Agent;

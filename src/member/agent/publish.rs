@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::agent::server::{Notice, Server};
 use crate::clock;
 use crate::cluster::{CONTRACT_VERSION, Member, Status, Tags, Waypoint, wire};
 use crate::dcs::{Document, Expect, Write};
@@ -11,7 +12,6 @@ use crate::ha::observation::{Observation, Outcome, Position, Process, StoreView}
 use crate::ha::{self, Why};
 use crate::mutex::lock;
 use crate::node::Snapshot;
-use crate::server::{Notice, Server};
 use crate::types::{Lsn, Moment, PgState, Role};
 
 use super::Agent;

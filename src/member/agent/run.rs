@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use tokio::sync::mpsc;
 
+use crate::agent::server::{Event, Notice, Server};
 use crate::clock;
 use crate::cluster::{Cluster, Initialize, Member};
 use crate::dcs::{Freshness, wakeup};
 use crate::ha::observation::{Heard, Observation, StoreView, Tried};
 use crate::ha::{self, Step};
-use crate::server::{Event, Notice, Server};
 use crate::types::Moment;
 
 use super::act::Next;

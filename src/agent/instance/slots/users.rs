@@ -11,7 +11,7 @@ use crate::slots::users::{self, OwnSlots};
 use crate::slots::{IgnoreSlot, LogicalSlot, PresentSlot, SlotAction};
 use crate::types::MemberName;
 
-use super::Agent;
+use super::{Agent, Host};
 
 /// What is known about users' slots.
 #[derive(Default)]
@@ -56,7 +56,7 @@ impl UserSlots {
     }
 }
 
-impl Agent {
+impl Host {
     /// Whether slots that users create on the primary are kept.
     fn keeps_user_slots(&self) -> bool {
         let official = self.loaded.config.bootstrap.official;
@@ -67,6 +67,7 @@ impl Agent {
     /// members need.
     pub(super) fn divide_slots(
         &mut self,
+        agent: &Agent,
         present: Vec<PresentSlot>,
         members: &BTreeMap<String, crate::slots::DesiredSlot>,
         logical: &mut BTreeMap<String, LogicalSlot>,
@@ -75,7 +76,7 @@ impl Agent {
         let wanted = members.keys().chain(self.dynamic.slots.keys());
         self.slots.users.own.note(wanted, &present);
         // A restarting primary is a standby without an upstream until it leads again. That does not count as following.
-        let follows = !self.lead.is_held() && leader.is_some_and(|leader| *leader != self.me);
+        let follows = !agent.lead.is_held() && leader.is_some_and(|leader| *leader != agent.me);
         if follows || !self.keeps_user_slots() {
             self.slots.users.had.clear();
             return (present, Vec::new());
@@ -95,6 +96,7 @@ impl Agent {
     /// Records users' logical slots as permanent in the dynamic configuration, and removes those that are gone.
     pub(super) async fn record_user_slots(
         &mut self,
+        agent: &mut Agent,
         cluster: &Cluster,
         of_users: &[PresentSlot],
         ignored: &[IgnoreSlot],
@@ -123,7 +125,7 @@ impl Agent {
             return;
         };
         let text = wire::config_text(&changed);
-        let written = self.put(Document::Config, &text, Expect::At(revision));
+        let written = agent.put(Document::Config, &text, Expect::At(revision));
         if written.await != Outcome::Done {
             return;
         }

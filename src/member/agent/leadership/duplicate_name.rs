@@ -6,12 +6,12 @@
 
 use std::time::Duration;
 
+use crate::agent::server::{LeftServer, Notice, Server};
 use crate::clock;
 use crate::cluster::Member;
 use crate::dcs::Freshness;
 use crate::ha::observation::{Directory, Observation};
 use crate::peers::Address;
-use crate::server::{LeftServer, Notice, Server};
 use crate::types::Moment;
 
 use super::leftover::Leftover;

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use crate::agent::server::{LeftServer, Notice, Server};
 use crate::clock;
 use crate::cluster::{Cluster, Tags};
 use crate::dcs::{Freshness, Store};
@@ -16,7 +17,6 @@ use crate::ha::{ATTEMPTS, FailsafeRequest, Objection, Recipient, objection};
 use crate::mutex::lock;
 use crate::node::Snapshot;
 use crate::peers::{FailsafeOutcome, FailsafePing, FailsafeRelease};
-use crate::server::{LeftServer, Notice, Server};
 use crate::types::{Lsn, MemberName, Moment, Role};
 
 use super::leftover::Leftover;

@@ -5,6 +5,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use crate::agent::authority::Authority;
 use crate::dcs;
 use crate::ha::observation::{LeaseView, WatchdogView};
 use crate::init::Init;
@@ -12,7 +13,7 @@ use crate::lease::{Margins, margins};
 use crate::types::Moment;
 use crate::watchdog::{Rules, Watchdog};
 
-use super::lease::{Authority, HeldLease};
+use super::lease::HeldLease;
 
 pub struct Leadership {
     held: Option<HeldLease>,
@@ -28,7 +29,7 @@ impl Leadership {
     pub(crate) fn new(guard: Rc<dyn Init>, watchdog: Watchdog) -> Leadership {
         Leadership {
             held: None,
-            authority: Authority::new(),
+            authority: Authority::default(),
             guard,
             has_guard_deadline: true,
             watchdog,

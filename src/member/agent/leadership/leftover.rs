@@ -6,8 +6,8 @@
 
 use std::time::Duration;
 
+use crate::agent::server::LeftServer;
 use crate::clock;
-use crate::server::LeftServer;
 use crate::types::Moment;
 
 /// The server that an earlier agent may have left running.

@@ -170,3 +170,6 @@ impl Signals {
 
 /// How long a turn waits for the few small files that it reads and writes itself (`blocking_worker`).
 const FILE_IO_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The file in the data directory that caches the dynamic configuration (spec/configuration.md §2.3).
+const DYNAMIC_CACHE_FILE: &str = "patroni.dynamic.json";

@@ -20,10 +20,7 @@ use super::instance::files::write_into_data;
 use super::instance::plan::Plan;
 use super::instance::serving::CheckSettings;
 use super::leadership::watchdog;
-use super::{Agent, FILE_IO_TIMEOUT, Host};
-
-/// The file in the data directory that caches the dynamic configuration (spec/configuration.md §2.3).
-pub(super) const DYNAMIC_CACHE_FILE: &str = "patroni.dynamic.json";
+use super::{Agent, DYNAMIC_CACHE_FILE, FILE_IO_TIMEOUT, Host};
 
 pub(super) fn core_settings(
     config: &Config,

@@ -357,7 +357,7 @@ fn passwords(config: &mut Config) -> anyhow::Result<config::secrets::Origin> {
 }
 
 fn cached_dynamic(data_dir: &Path) -> Option<serde_json::Map<String, serde_json::Value>> {
-    let path = data_dir.join(super::settings::DYNAMIC_CACHE_FILE);
+    let path = data_dir.join(super::DYNAMIC_CACHE_FILE);
     let text = std::fs::read_to_string(&path).ok()?;
     match serde_json::from_str(&text) {
         Ok(serde_json::Value::Object(map)) => Some(map),

@@ -8,7 +8,7 @@ use anyhow::{Context as _, anyhow, bail};
 use serde_json::{Map, Value, json};
 use tokio::task::spawn_blocking;
 
-use crate::agent::settings::DYNAMIC_CACHE_FILE;
+use crate::agent::DYNAMIC_CACHE_FILE;
 use crate::agent::tasks::backups::program;
 use crate::agent::tasks::backups::source::{self, Found};
 use crate::backup::inventory::BackupInfo;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use howdah_member::server::LeftServer;
 
-use crate::agent::settings::DYNAMIC_CACHE_FILE;
+use crate::agent::DYNAMIC_CACHE_FILE;
 use crate::postgres::process::pidfile::{self, Found};
 use crate::postgres::stop::{self, Mode};
 use crate::postgres::{Settings, directory};

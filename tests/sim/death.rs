@@ -6,8 +6,8 @@ use howdah::ha::decision::{Decision, Job, Step, Why};
 use howdah::ha::observation::{LeaseView, Observation};
 
 use crate::store::Dynamic;
-use crate::world::World;
-use crate::{broken, is_found_as};
+use crate::world::{Planted, World};
+use crate::{is_found_as, is_found_outside};
 
 fn fast(world: &mut World) {
     world.allowed.fast = true;
@@ -96,12 +96,5 @@ fn planted_start_under_the_lease_of_the_dead_is_found() {
 
 #[test]
 fn planted_belief_in_a_lost_connection_is_found() {
-    let found = (0..3000).any(|seed| {
-        let violation = broken(seed, decide, |world| {
-            fast(world);
-            world.takes_loss_for_death = true;
-        });
-        violation.is_some_and(|violation| violation.rule.starts_with("S1"))
-    });
-    assert!(found, "not found");
+    is_found_outside("S1", 0, Planted::TakesLossForDeath, fast);
 }

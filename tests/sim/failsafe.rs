@@ -5,7 +5,7 @@ use crate::faults::Fault;
 use crate::planted;
 use crate::postgres::Pg;
 use crate::store::Dynamic;
-use crate::world::{Core, World};
+use crate::world::{Core, Planted, World};
 
 const FAILSAFE: Dynamic = Dynamic {
     failsafe: true,
@@ -93,7 +93,10 @@ fn a_leader_that_the_store_refuses_is_replaced_when_its_lease_ends() {
     history_of(3, FAILSAFE, |world, leader| {
         refuse(world, leader, 4 * ttl());
         world.next_writer(leader, ttl() + 4000);
-        assert!(world.did("refuses its word"), "nobody objected");
+        assert!(
+            world.did("does not agree to failsafe mode: status 500: Refused"),
+            "nobody objected"
+        );
     });
 }
 
@@ -117,9 +120,10 @@ fn a_leader_that_is_stopped_without_the_store_binds_nobody_any_more() {
         world.goes_on(leader, 2 * ttl());
         world.inject(Fault::Stop {
             node: number(leader),
+            back: 2000,
         });
         world.next_writer(leader, 5000);
-        assert!(world.did("is released from its word"));
+        assert!(world.did("no longer needs this member's promise"));
     });
 }
 
@@ -221,13 +225,24 @@ fn planted_belief_that_a_leader_without_the_store_has_heard_is_found() {
     });
 }
 
+/// The agent checks its promise again, so a core that ignores the promise does no harm by itself.
 #[test]
 fn planted_broken_word_is_found() {
-    only_breaks(planted::breaks_its_word, |world, leader| {
-        cut_from_store(world, leader);
+    for (bug, expected) in [
+        (None, None),
+        (Some(Planted::BreaksItsPromise), Some("S1 one writer")),
+    ] {
+        let mut world = World::calm(1, 4, FAILSAFE);
+        world.after(15_000);
+        let leader = world.writer().expect("a leader after the beginning");
+        (world.core, world.planted) = (planted::breaks_its_word, bug);
+        cut_from_store(&mut world, leader);
         world.after_regardless(ttl() + 2000);
-        alone_with_the_store(world, other(leader, 4));
-    });
+        alone_with_the_store(&mut world, other(leader, 4));
+        world.run_until(100_000);
+        let rule = world.violation.as_ref().map(|violation| violation.rule);
+        assert_eq!(rule, expected, "{}", world.trace.join("\n"));
+    }
 }
 
 #[test]

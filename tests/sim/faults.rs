@@ -1,6 +1,7 @@
 //! The faults that the simulator injects. The seed determines a plan of faults before the run starts.
 
 mod alone;
+mod bursts;
 mod disk;
 mod impairment;
 mod lost_data;
@@ -11,13 +12,16 @@ mod upgrade;
 mod watchdog;
 mod without_store;
 
-use howdah::ha::decision::Data;
-use howdah::ha::observation::{Request, Synchronous};
+use std::time::Duration;
+
+use howdah::ha::observation::Synchronous;
 use howdah::types::WallTime;
 
 use crate::rng::Rng;
 use crate::store::Dynamic;
-use crate::world::{Stall, TTL, World};
+use crate::world::{Command, RETRY, Stall, TTL, Unreadable, World};
+
+pub(crate) use bursts::interrupt;
 
 /// When faults begin, in milliseconds. The cluster has normally been created by then.
 const BEGIN: u64 = 8_000;
@@ -46,8 +50,20 @@ pub(crate) enum Fault {
     CrashBackend { node: Pick, millis: u64 },
     /// A part of the server stops working until the server is restarted.
     Stall { node: Pick, what: Stall },
-    /// The container is stopped gracefully and started again.
-    Stop { node: Pick },
+    /// The container is stopped gracefully and started again after `back` milliseconds.
+    Stop { node: Pick, back: u64 },
+    /// Init and the agent die, and are started again at once. On a host, PostgreSQL keeps running.
+    KillInit { node: Pick },
+    /// The agent cannot read the data directory, or its control file.
+    DenyAccess {
+        node: Pick,
+        what: Unreadable,
+        millis: u64,
+    },
+    /// A snapshot is taken, to which the machine is reverted after `millis`. It boots after another `back`.
+    Snapshot { node: Pick, millis: u64, back: u64 },
+    /// `ttl` is changed.
+    Ttl(Duration),
     /// The node cannot reach the store.
     CutStore { node: Pick, millis: u64 },
     /// The store rejects the node's requests, as if its user, token or pod had been removed.
@@ -211,7 +227,7 @@ impl Plan {
     }
 
     /// Whether the plan pauses the cluster. A paused cluster enforces neither leases nor the guarantees that depend on them.
-    fn is_paused(&self) -> bool {
+    pub(crate) fn is_paused(&self) -> bool {
         let pauses = |(_, fault): &(u64, Fault)| matches!(fault, Fault::Pause(_));
         self.faults.iter().any(pauses)
     }
@@ -324,7 +340,10 @@ impl Plan {
                 millis: rng.between(100, 2 * ttl),
             },
             5 | 6 => Fault::CrashPostgres { node },
-            7 => Fault::Stop { node },
+            7 => Fault::Stop {
+                node,
+                back: rng.between(500, 4000),
+            },
             8 | 9 => Fault::CutStore {
                 node,
                 millis: rng.between(500, 2 * ttl),
@@ -374,7 +393,32 @@ impl Pick {
 }
 
 impl Fault {
+    /// Whether this fault could leave a primary with neither an agent nor init to stop it in time. docs/guarantees.md excludes that.
+    fn defeats_every_guard(&self, world: &World) -> bool {
+        match *self {
+            Fault::KillInit { node } if world.on_hosts => {
+                let n = &world.nodes[node.of(world)];
+                // A new agent waits for the store once, and then stops the server.
+                let is_late = n
+                    .leads_until
+                    .is_none_or(|until| until < world.now + RETRY + n.settings.ttl / 4);
+                let has_short_lease =
+                    world.allowed.fast && world.allowed.silence_failover_timeout.is_some();
+                let may_write = n.pg.postmaster().is_some() && (!n.pg.recovery || n.pg.promoting);
+                may_write && (is_late || has_short_lease || !n.has_files())
+            }
+            Fault::KillAgent { node }
+            | Fault::Freeze { node, .. }
+            | Fault::Stop { node, .. }
+            | Fault::DenyAccess { node, .. } => world.nodes[node.of(world)].is_unguarded(),
+            _ => false,
+        }
+    }
+
     pub(crate) fn apply(self, world: &mut World) {
+        if self.defeats_every_guard(world) {
+            return;
+        }
         world.say(|| format!("---- {self:?}"));
         match self {
             Fault::KillContainer { node, back } => {
@@ -382,12 +426,14 @@ impl Fault {
                 world.planned = None;
                 world.kill_container(node, back);
             }
-            Fault::KillAgent { node } => {
-                let node = node.of(world);
-                if world.nodes[node].up {
-                    world.boot(node, 200);
-                }
+            Fault::KillAgent { node } => world.kill_agent(node.of(world)),
+            Fault::KillInit { node } if world.on_hosts => world.kill_init(node.of(world)),
+            Fault::KillInit { node } => Fault::KillContainer { node, back: 100 }.apply(world),
+            Fault::DenyAccess { node, what, millis } => {
+                world.deny_access(node.of(world), what, millis)
             }
+            Fault::Snapshot { node, millis, back } => world.snapshot(node.of(world), millis, back),
+            Fault::Ttl(ttl) => world.store.dynamic.ttl = ttl,
             Fault::Freeze { node, millis } => {
                 let node = node.of(world);
                 world.freeze(node, millis);
@@ -399,10 +445,7 @@ impl Fault {
             }
             Fault::CrashBackend { node, millis } => world.crash_backend(node.of(world), millis),
             Fault::Stall { node, what } => world.stall(node.of(world), what),
-            Fault::Stop { node } => {
-                let node = node.of(world);
-                world.ask_to_stop(node);
-            }
+            Fault::Stop { node, back } => world.ask_to_stop(node.of(world), back),
             Fault::CutStore { node, millis } => {
                 let node = node.of(world);
                 world.network.cut_from_store.insert(node);
@@ -477,7 +520,7 @@ impl Fault {
             }
             Fault::Lag { node, millis } => {
                 let node = node.of(world);
-                world.nodes[node].lags_until = world.now + std::time::Duration::from_millis(millis);
+                world.nodes[node].lags_until = world.now + Duration::from_millis(millis);
             }
             Fault::CannotServe { node, millis } => {
                 let node = node.of(world);
@@ -497,7 +540,7 @@ impl Fault {
             }
             Fault::BreakDevice { node, millis } => {
                 let node = node.of(world);
-                let until = world.now + std::time::Duration::from_millis(millis);
+                let until = world.now + Duration::from_millis(millis);
                 world.nodes[node].device.broken_until = until;
             }
             Fault::Mode(mode) => {
@@ -551,18 +594,14 @@ impl Fault {
                 force,
             } => {
                 let node = node.of(world);
-                let request = if reinitialize {
-                    Request::Reinitialize {
-                        force,
-                        from_leader: true,
-                    }
-                } else {
-                    Request::Restart {
-                        timeout: None,
-                        data: Data::Present,
-                    }
-                };
-                world.request(node, request);
+                world.command(
+                    node,
+                    if reinitialize {
+                        Command::Reinitialize { force }
+                    } else {
+                        Command::Restart
+                    },
+                );
             }
             Fault::Room { wanted, restarts } => world.change_max_connections(wanted, &restarts),
             Fault::Upgrade => world.ask_for_upgrade(),
@@ -576,6 +615,7 @@ impl Fault {
             Fault::Mend(mend) => mend.apply(world),
             Fault::Heal => world.heal(),
         }
+        world.nodes.iter_mut().for_each(|node| node.wake());
     }
 }
 
@@ -615,7 +655,7 @@ impl Mend {
                 world.network.store_down = false;
                 if extends {
                     let now = world.now;
-                    world.store.extend(now, TTL);
+                    world.store.extend(now);
                 }
             }
             Mend::Loss => world.network.loss = 0,

@@ -1,5 +1,6 @@
 //! The invariants of every run, one per file. Each is checked at the earliest point where a violation can be seen.
 
+mod data;
 mod edition;
 mod election;
 mod failsafe;
@@ -19,7 +20,7 @@ mod watchdog;
 
 use crate::world::World;
 
-pub(crate) use edition::uses_data;
+pub(crate) use data::begun;
 pub(crate) use election::{may_have_won, won};
 pub(crate) use failsafe::agreed;
 pub(crate) use history::pointed;
@@ -49,10 +50,17 @@ pub(crate) fn committed(world: &mut World, node: usize) {
     watchdog::committed(world, node);
 }
 
+/// Runs the checks for a server that is about to start.
+pub(crate) fn starts(world: &mut World, node: usize) {
+    edition::uses_data(world, node);
+    data::starts(world, node);
+}
+
 /// Runs the checks for a started server that has begun to accept connections.
 pub(crate) fn opened(world: &mut World, node: usize) {
     history::opened(world, node);
     edition::writes(world, node);
+    data::writes(world, node);
     standby_cluster::opened(world, node);
 }
 
@@ -60,6 +68,7 @@ pub(crate) fn opened(world: &mut World, node: usize) {
 pub(crate) fn promoted(world: &mut World, node: usize) {
     planned::promoted(world, node);
     edition::writes(world, node);
+    data::writes(world, node);
     kept::promoted(world, node);
     watchdog::promoted(world, node);
     standby_cluster::opened(world, node);
@@ -67,6 +76,7 @@ pub(crate) fn promoted(world: &mut World, node: usize) {
 
 /// Runs the checks for the end of a run, after a long time without faults.
 pub(crate) fn at_the_end(world: &mut World) {
+    data::at_the_end(world);
     progress::at_the_end(world);
     kept::at_the_end(world);
     slots::at_the_end(world);

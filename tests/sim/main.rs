@@ -1,9 +1,10 @@
-//! Simulates whole clusters: the real decision core runs against a simulated store, network, clock and PostgreSQL.
+//! Simulates whole clusters: the real agent and init's real decisions run against a simulated store, network, clock and PostgreSQL.
 //!
 //! The seed determines the cluster, the faults and every delay. Faults are injected in the first part of a run only. The checks in `invariants` must
-//! hold throughout, and at the end every member must follow one leader. `HOWDAH_SIM_SEEDS` sets the number of seeds. `HOWDAH_SIM_SEED` runs one seed
-//! and prints its trace.
+//! hold throughout, and at the end every member must follow one leader. `HOWDAH_SIM_SEEDS` sets the number of seeds, and `HOWDAH_SIM_FIRST` the first
+//! one. `HOWDAH_SIM_SEED` runs one seed and prints its trace.
 
+#![cfg(test)]
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -15,6 +16,7 @@
 mod availability;
 mod catalogue;
 mod clock;
+mod coverage;
 mod death;
 mod disk;
 mod early_end;
@@ -35,20 +37,24 @@ mod takeover;
 mod watchdog;
 mod world;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use coverage::Coverage;
 use invariants::Violation;
-use world::{Core, SlotFault, World};
+use world::{Core, Planted, World};
 
-/// The number of seeds if `HOWDAH_SIM_SEEDS` is not set. `make test` runs more, in the optimised build.
+/// The number of seeds if `HOWDAH_SIM_SEEDS` is not set. So many reach every step and every job.
 const SEEDS: u64 = 300;
-
+/// From this number of seeds on, a run must also reach the rare decisions, and the other searches go further.
+const MANY_SEEDS: u64 = 2000;
+/// How many seeds are searched for a planted bug.
+const SEARCHED: u64 = 10_000;
 /// A worker stops after this many failing seeds.
 const BROKEN_MAX: usize = 40;
 
-fn run(seed: u64, core: Core, prepare: impl FnOnce(&mut World)) -> World {
-    let mut world = World::new(seed, core);
+fn run(seed: u64, prepare: impl FnOnce(&mut World)) -> World {
+    let mut world = World::new(seed);
     prepare(&mut world);
     world.run_until(faults::END);
     // Messages and starts are occasionally slow even without a fault. If that has just disturbed the cluster, give it time to recover.
@@ -62,16 +68,20 @@ fn run(seed: u64, core: Core, prepare: impl FnOnce(&mut World)) -> World {
 }
 
 /// Runs a seed without recording a trace, and returns its violation, if any.
-fn broken(seed: u64, core: Core, prepare: impl FnOnce(&mut World)) -> Option<Violation> {
+fn broken(seed: u64, prepare: impl FnOnce(&mut World)) -> Option<Violation> {
     let quietly = |world: &mut World| {
         world.no_trace = true;
         prepare(world);
     };
-    run(seed, core, quietly).violation
+    run(seed, quietly).violation
 }
 
 fn number(variable: &str) -> Option<u64> {
     std::env::var(variable).ok()?.parse().ok()
+}
+
+fn seeds() -> u64 {
+    number("HOWDAH_SIM_SEEDS").unwrap_or(SEEDS)
 }
 
 fn explain(seed: u64, world: &World) -> String {
@@ -81,7 +91,7 @@ fn explain(seed: u64, world: &World) -> String {
         .map_or_else(String::new, |v| format!("{}: {}", v.rule, v.detail));
     let tail = world.trace.len().saturating_sub(160);
     format!(
-        "seed {seed} broke a rule\n{}\n\n{violation}\nagain: HOWDAH_SIM_SEED={seed} cargo test --package howdah-sim one_seed -- --nocapture",
+        "seed {seed} broke a rule\n{}\n\n{violation}\nagain: HOWDAH_SIM_SEED={seed} cargo test --profile sim --package howdah-sim one_seed -- --nocapture",
         world.trace[tail..].join("\n")
     )
 }
@@ -89,14 +99,14 @@ fn explain(seed: u64, world: &World) -> String {
 /// What a worker saw over its seeds.
 #[derive(Default)]
 struct Seen {
-    reasons: BTreeSet<String>,
+    coverage: Coverage,
     broken: BTreeMap<u64, String>,
 }
 
 /// Runs the seeds in parallel on all cores.
 #[test]
 fn all_seeds_keep_the_rules() {
-    let seeds = number("HOWDAH_SIM_SEEDS").unwrap_or(SEEDS);
+    let seeds = seeds();
     let first = number("HOWDAH_SIM_FIRST").unwrap_or(0);
     let next = AtomicU64::new(first);
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
@@ -108,7 +118,7 @@ fn all_seeds_keep_the_rules() {
             .into_iter()
             .fold(Seen::default(), |mut all, worker| {
                 let one = worker.join().expect("no panic");
-                all.reasons.extend(one.reasons);
+                all.coverage.add(one.coverage);
                 all.broken.extend(one.broken);
                 all
             })
@@ -121,79 +131,23 @@ fn all_seeds_keep_the_rules() {
             .collect();
         panic!(
             "{}\n\n{} of {seeds} seeds broke a rule:\n{}",
-            explain(*seed, &run(*seed, howdah::ha::decide, |_| {})),
+            explain(*seed, &run(*seed, |_| {})),
             list.len(),
             list.join("\n")
         );
     }
-    // A simulator that no longer reaches the interesting branches proves nothing.
-    for needed in [
-        "RestartingInPlace",
-        "AskingNextLeader",
-        "HandingOver",
-        "Rewinding",
-        "Recloning",
-        "PeerAhead",
-        "LeaseEnds",
-        "Comparing",
-        "PublishingSync",
-        "SettlingSync",
-        "TooFewVotes",
-        "NotSynchronous",
-        "CommitsWait",
-        "PromotionPostponed",
-        "RequestRefused",
-        "BecameStandbyCluster",
-        "LeadingStandbyCluster",
-        "FailsafeLeading",
-        "FailsafeRefused",
-        "BoundByFailsafe",
-        "StoreRefuses",
-        "RenewalRejected",
-        "ReleasingPromises",
-        "FailsafeTakesKeyBack",
-        "FailsafeUncertain",
-        "NotInFailsafe",
-        "HoldingCommits",
-        "ReleasingCommits",
-        "CannotServe",
-        "SteppingDown",
-        "ArmingWatchdog",
-        "WatchdogFailed",
-        "WatchdogUnusable",
-        "(host reset)",
-        "DataGone",
-        "CopyingSlots",
-        "RestartingWithPrimaryLimits",
-        "TakingOver",
-        "LeaderDied",
-        "LastWalArrives",
-        "RevokingTenure",
-        "Frozen",
-        "ReplacedForSilence",
-        "AwaitingReadmission",
-        "ReadmittingStandbys",
-        "CutEnds",
-        "LeaderHeard",
-        "HearingNobody",
-        "AwaitingPreviousLease",
-        "KilledForDisk",
-        "DiskHangs",
-        "UpgradeTakesEffect",
-        "AwaitingUpgradedLeader",
-        "NotServing",
-        "CannotKeepLeading",
-        "RestartingToRecover",
-        "JobStalled",
-        "FetchingWal",
-        "StandbyStalls",
-    ] {
-        assert!(
-            seeds < 1000 || seen.reasons.contains(needed),
-            "no seed reached {needed}; reached: {:?}",
-            seen.reasons
-        );
-    }
+    let (cases, reasons) = (
+        seen.coverage.missing_cases(),
+        seen.coverage.missing_reasons(),
+    );
+    assert!(
+        seeds < SEEDS || cases.is_empty(),
+        "no seed reached {cases:?}"
+    );
+    assert!(
+        seeds < MANY_SEEDS || reasons.is_empty(),
+        "no seed reached {reasons:?}"
+    );
 }
 
 fn work(next: &AtomicU64, end: u64) -> Seen {
@@ -204,12 +158,12 @@ fn work(next: &AtomicU64, end: u64) -> Seen {
             return seen;
         }
         // No trace is recorded here. The first failing seed is run again with one.
-        let world = run(seed, howdah::ha::decide, |world| world.no_trace = true);
+        let world = run(seed, |world| world.no_trace = true);
         if let Some(violation) = &world.violation {
             let what = format!("{}: {}", violation.rule, violation.detail);
             seen.broken.insert(seed, what.chars().take(220).collect());
         }
-        seen.reasons.extend(world.reasons);
+        seen.coverage.add(world.coverage);
     }
 }
 
@@ -217,7 +171,7 @@ fn work(next: &AtomicU64, end: u64) -> Seen {
 #[test]
 fn one_seed() {
     let seed = number("HOWDAH_SIM_SEED").unwrap_or(1);
-    let world = run(seed, howdah::ha::decide, |_| {});
+    let world = run(seed, |_| {});
     if number("HOWDAH_SIM_SEED").is_some() {
         for line in &world.trace {
             println!("{line}");
@@ -230,96 +184,91 @@ fn one_seed() {
 #[test]
 fn a_seed_is_reproducible() {
     for seed in 0..5 {
-        let (one, two) = (
-            run(seed, howdah::ha::decide, |_| {}),
-            run(seed, howdah::ha::decide, |_| {}),
-        );
+        let (one, two) = (run(seed, |_| {}), run(seed, |_| {}));
         assert_eq!(one.trace, two.trace, "seed {seed}");
     }
 }
 
-/// Asserts that one of the first `within` seeds violates an invariant with `core`, but none with the real core under the same conditions.
-fn is_found(name: &str, within: u64, core: Core, prepare: fn(&mut World)) {
-    let breaks = |seed, core| broken(seed, core, prepare).is_some();
-    let found = (0..within).find(|seed| breaks(*seed, core) && !breaks(*seed, howdah::ha::decide));
-    assert!(found.is_some(), "{name}: not found within {within} seeds");
+/// Asserts that a random history violates an invariant whose name starts with `rule` after `plant`, and none without it.
+///
+/// The `known` seed is tried first. A change to the agent can change every history, so the search then goes on, and prints the seed to note.
+fn search(rule: &str, known: u64, prepare: fn(&mut World), plant: impl Fn(&mut World)) {
+    let finds = |seed: &u64| {
+        let planted = broken(*seed, |world| {
+            prepare(world);
+            plant(world);
+        });
+        planted.is_some_and(|it| it.rule.starts_with(rule)) && broken(*seed, prepare).is_none()
+    };
+    let found = std::iter::once(known)
+        .chain(0..SEARCHED)
+        .find(finds)
+        .expect("no history finds the bug");
+    if found != known {
+        println!(
+            "{} is found by seed {found}",
+            std::thread::current().name().unwrap_or(rule)
+        );
+    }
+}
+
+/// Searches for a bug in the core.
+fn is_found_as(rule: &str, known: u64, core: Core, prepare: fn(&mut World)) {
+    search(rule, known, prepare, |world| world.core = core);
+}
+
+/// Searches for a bug at one of the agent's interfaces.
+fn is_found_outside(rule: &str, known: u64, bug: Planted, prepare: fn(&mut World)) {
+    search(rule, known, prepare, |world| world.planted = Some(bug));
 }
 
 #[test]
 fn planted_endless_lease_is_found() {
-    is_found("endless lease", 300, planted::endless_lease, |world| {
+    is_found_as("S1", 300, planted::endless_lease, |world| {
         world.core_alone = true
     });
 }
 
 #[test]
 fn planted_asks_nobody_is_found() {
-    is_found("asks nobody", 500, planted::asks_nobody, |_| {});
+    is_found_as("election", 500, planted::asks_nobody, |_| {});
 }
 
 #[test]
 fn planted_compares_nothing_is_found() {
-    is_found("compares nothing", 300, planted::compares_nothing, |_| {});
+    is_found_as("S3", 300, planted::compares_nothing, |_| {});
 }
 
 #[test]
 fn planted_promotion_without_the_key_is_found() {
-    is_found(
-        "promotes without the key",
-        500,
-        planted::promotes_without_the_key,
-        |world| world.core_alone = true,
-    );
+    is_found_as("S1", 500, planted::promotes_without_the_key, |world| {
+        world.core_alone = true
+    });
 }
 
 #[test]
 fn planted_old_data_are_found() {
-    is_found(
-        "leads with old data",
-        3000,
-        planted::forgets_the_upgrade,
-        |_| {},
-    );
+    is_found_as("one identifier", 3000, planted::forgets_the_upgrade, |_| {});
 }
 
 #[test]
 fn planted_early_release_is_found() {
-    is_found("releases early", 100, planted::releases_early, |_| {});
+    is_found_as("S1", 100, planted::releases_early, |_| {});
 }
 
 #[test]
 fn planted_ignored_leader_is_found() {
-    is_found(
-        "ignores the other leader",
-        300,
-        planted::ignores_the_other_leader,
-        |_| {},
-    );
+    is_found_as("S1", 300, planted::ignores_the_other_leader, |_| {});
 }
 
 #[test]
 fn planted_restart_in_place_is_found() {
-    is_found("restarts in place", 300, planted::restarts_in_place, |_| {});
+    is_found_as("S1", 300, planted::restarts_in_place, |_| {});
 }
 
 #[test]
 fn planted_unconditional_writes_are_found() {
-    let found = (0..300).find(|seed| {
-        let violation = broken(*seed, howdah::ha::decide, |world| {
-            world.store.unconditional = true
-        });
-        violation.is_some_and(|violation| violation.rule == "S5 compare and set")
-    });
-    assert!(found.is_some(), "not found");
-}
-
-/// Like `is_found`, but the name of the violated invariant must start with `rule`.
-fn is_found_as(rule: &str, within: u64, core: Core, prepare: fn(&mut World)) {
-    let found = (0..within).find(|seed| {
-        broken(*seed, core, prepare).is_some_and(|violation| violation.rule.starts_with(rule))
-            && broken(*seed, howdah::ha::decide, prepare).is_none()
-    });
-    assert!(found.is_some(), "{rule}: not found within {within} seeds");
+    search("S5", 0, |_| {}, |world| world.store.unconditional = true);
 }
 
 #[test]
@@ -349,13 +298,7 @@ fn planted_leader_without_votes_is_found() {
 
 #[test]
 fn planted_cancelled_commits_are_found() {
-    let found = (0..1000).find(|seed| {
-        let violation = broken(*seed, howdah::ha::decide, |world| {
-            world.cancels_waiting = true
-        });
-        violation.is_some_and(|violation| violation.rule.starts_with("S2"))
-    });
-    assert!(found.is_some(), "not found");
+    is_found_outside("S2", 0, Planted::CancelsWaitingCommits, |_| {});
 }
 
 #[test]
@@ -408,25 +351,24 @@ fn planted_release_of_held_commits_is_found() {
     is_found_as("isolation", 300, planted::lets_held_commits_go, |_| {});
 }
 
-/// Asserts that the `slots` invariant detects a fault planted in slot maintenance. The core is the real one.
-fn is_found_in_slots(slot_fault: SlotFault) {
-    let found = (0..300).find(|seed| {
-        let violation = broken(*seed, howdah::ha::decide, |world| {
-            world.slot_fault = Some(slot_fault)
-        });
-        violation.is_some_and(|violation| violation.rule == "slots")
-    });
-    assert!(found.is_some(), "not found");
-}
-
 #[test]
 fn planted_neglect_of_absent_members_is_found() {
-    is_found_in_slots(planted::forgets_the_absent);
+    search(
+        "slots",
+        0,
+        |_| {},
+        |world| world.slot_fault = Some(planted::forgets_the_absent),
+    );
 }
 
 #[test]
 fn planted_slots_that_keep_no_wal_are_found() {
-    is_found_in_slots(planted::keeps_no_wal);
+    search(
+        "slots",
+        0,
+        |_| {},
+        |world| world.slot_fault = Some(planted::keeps_no_wal),
+    );
 }
 
 #[test]
@@ -436,11 +378,30 @@ fn planted_standbys_without_logical_slots_are_found() {
 
 #[test]
 fn planted_copies_ahead_of_the_consumer_are_found() {
-    let found = (0..300).find(|seed| {
-        let violation = broken(*seed, howdah::ha::decide, |world| {
-            world.copies_run_ahead = true
-        });
-        violation.is_some_and(|violation| violation.rule == "decoding")
-    });
-    assert!(found.is_some(), "not found");
+    is_found_outside("decoding", 0, Planted::CopiesRunAhead, |_| {});
+}
+
+#[test]
+fn planted_trust_in_a_new_init_is_found() {
+    is_found_outside("S1", 0, Planted::TrustsANewInit, |_| {});
+}
+
+#[test]
+fn planted_promise_for_the_wrong_ttl_is_found() {
+    is_found_outside("S1", 0, Planted::PromisesForItsOwnTtl, |_| {});
+}
+
+#[test]
+fn planted_comparison_by_numbers_is_found() {
+    is_found_outside("S3", 0, Planted::ComparesNumbers, |_| {});
+}
+
+#[test]
+fn planted_leader_from_a_snapshot_is_found() {
+    is_found_as("rows", 0, planted::trusts_its_disk, |_| {});
+}
+
+#[test]
+fn planted_use_of_damaged_data_is_found() {
+    is_found_as("rows", 0, planted::overlooks_damage, |_| {});
 }

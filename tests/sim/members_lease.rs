@@ -67,7 +67,10 @@ fn a_leader_that_reaches_the_store_or_a_member_is_neither_frozen_nor_replaced() 
                 assert!(!world.is_server_frozen(leader), "{fault:?}");
             }
             world.run_until(BEGIN + 30_000);
-            assert!(!world.reasons.contains("RevokingTenure"), "{fault:?}");
+            assert!(
+                !world.coverage.reasons.contains("RevokingTenure"),
+                "{fault:?}"
+            );
         }
     }
 }

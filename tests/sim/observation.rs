@@ -1,17 +1,17 @@
-//! Default observations and settings, which the simulated agents fill in with their current state.
+//! The settings of a run, and default observations for the tests that call the core directly.
 
 use std::time::Duration;
 
 use howdah::cluster::{CrossSite, Member, Tags, WalLink};
 use howdah::ha::observation::{
     Divergence, FailsafeView, Heard, JobView, Local, Observation, Settings, StoreView, Tried,
-    Upstream, WatchdogView,
+    Unusable, Upstream, WatchdogView,
 };
 use howdah::types::{Lsn, MemberName, Moment, PgState, PgVersion, Role, Timeline, WallTime};
 
 use crate::postgres::Pg;
 use crate::store::{Dynamic, system_id};
-use crate::world::{Allowed, DISK_TIMEOUT, LOOP_WAIT, RETRY, SILENCE, TTL, Watchdog};
+use crate::world::{Allowed, DISK_TIMEOUT, LOOP_WAIT, RETRY, SILENCE, Watchdog};
 
 /// Returns an observation with a silent store, no lease, no job and an empty data directory.
 pub(crate) fn plain(
@@ -68,8 +68,8 @@ pub(crate) fn server(pg: &Pg) -> Local {
         version: Some(PgVersion(150_000)),
         standby_configured: pg.standby_signal,
         was_primary_on: pg.mark.map(Timeline),
-        opener: None,
-        unusable: None,
+        opener: pg.opener.clone(),
+        unusable: pg.damage.map(|damage| Unusable { damage, file: None }),
         lacks: None,
         waits_for_standbys: false,
         position: pg.position(),
@@ -90,9 +90,9 @@ pub(crate) fn server(pg: &Pg) -> Local {
     }
 }
 
-fn settings(dynamic: Dynamic, allowed: Allowed) -> Settings {
+pub(crate) fn settings(dynamic: Dynamic, allowed: Allowed) -> Settings {
     Settings {
-        ttl: TTL,
+        ttl: dynamic.ttl,
         loop_wait: LOOP_WAIT,
         retry_timeout: RETRY,
         maximum_lag_on_failover: 1_048_576,
@@ -122,7 +122,7 @@ fn settings(dynamic: Dynamic, allowed: Allowed) -> Settings {
         restores_if_lost: false,
         hand_over: allowed.hand_over,
         silence_failover_timeout: allowed.silence_failover_timeout.filter(|_| allowed.fast),
-        stop_margin: howdah::lease::stop_margin(TTL),
+        stop_margin: howdah::lease::stop_margin(dynamic.ttl),
         reset_margin: Duration::ZERO,
         fast_failover: allowed.fast,
         fast_failover_timeout: allowed.fast.then_some(SILENCE),

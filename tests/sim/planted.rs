@@ -439,3 +439,20 @@ pub(crate) fn forgets_the_paused_primary(obs: &Observation, memory: &Memory) -> 
     }
     decide(&obs, memory)
 }
+
+/// Neither looks for the published WAL in its own, nor asks its standbys what it has sent them.
+pub(crate) fn trusts_its_disk(obs: &Observation, memory: &Memory) -> Decision {
+    let mut obs = obs.clone();
+    obs.postgres.lacks = None;
+    match obs.postgres.process {
+        Process::Down { .. } if obs.lease.is_some() => asks_nobody(&obs, memory),
+        _ => decide(&obs, memory),
+    }
+}
+
+/// Uses a directory whose files do not belong together.
+pub(crate) fn overlooks_damage(obs: &Observation, memory: &Memory) -> Decision {
+    let mut obs = obs.clone();
+    obs.postgres.unusable = None;
+    decide(&obs, memory)
+}

@@ -1,17 +1,19 @@
-//! A model of PostgreSQL: timeline histories, WAL positions, start, stop, promotion and streaming. It holds no data, only the state that a wrong
-//! decision can damage.
+//! A model of PostgreSQL: rows, timeline histories, WAL positions, start, stop, promotion and streaming.
 //!
-//! Every timeline has a *branch*, an ID that is unique in the simulation. PostgreSQL and `pg_rewind` see only the timeline's number. The invariants
-//! see the branch.
+//! Every stretch of WAL belongs to a *branch*, an ID that is unique in the simulation, and each of its positions stands for one row. PostgreSQL and
+//! `pg_rewind` see only the timeline's number. The invariants see the branch.
 
 use std::collections::BTreeMap;
 
-use howdah::ha::observation::{Control, ControlState, Directory, Position, Process, Upstream};
-use howdah::types::{Lsn, Moment, ReplicationState, SystemId, Timeline};
+use howdah::cluster::Waypoint;
+use howdah::ha::observation::{
+    Control, ControlState, Damage, Directory, Position, Process, Upstream,
+};
+use howdah::types::{Lsn, MemberName, Moment, ReplicationState, SystemId, Timeline};
 
 use crate::world::Stall;
 
-/// One timeline of a history.
+/// One branch of a history. It begins with a promotion, or within a timeline when a primary comes back from a snapshot.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Segment {
     pub(crate) timeline: u32,
@@ -29,7 +31,10 @@ pub(crate) enum Server {
 #[derive(Debug, Clone)]
 pub(crate) struct Pg {
     pub(crate) present: bool,
+    /// The WAL, up to `end`.
     pub(crate) history: Vec<Segment>,
+    /// The rows in the tables, by the WAL that wrote them. An upstream can overwrite the WAL, but that takes back no row.
+    pub(crate) rows: Vec<Segment>,
     pub(crate) end: u64,
     pub(crate) control: ControlState,
     pub(crate) checkpoint: u64,
@@ -79,6 +84,24 @@ pub(crate) struct Pg {
     pub(crate) succeeds: Option<u64>,
     /// The data from before the upgrade, kept until a server has been started on the new data.
     pub(crate) before: Option<Box<Pg>>,
+    /// The marker of a directory whose files do not belong together.
+    pub(crate) damage: Option<Damage>,
+    /// The marker that says which member has opened the timeline.
+    pub(crate) opener: Option<(Timeline, MemberName)>,
+    /// The edition of the dynamic settings that is cached in the directory.
+    pub(crate) cached_settings: Option<usize>,
+    /// The files make transactions read-only by default. The simulated clients override that.
+    pub(crate) waits_for_standbys: bool,
+    /// The directory has come back from a snapshot.
+    pub(crate) is_reverted: bool,
+    /// The process ID of the last postmaster.
+    pub(crate) pid: u64,
+    /// This postmaster has accepted connections.
+    pub(crate) was_ready: bool,
+    /// The postmaster has been told to shut down.
+    pub(crate) stopping: bool,
+    /// The server's processes are suspended by SIGSTOP.
+    pub(crate) suspended: bool,
     /// Scheduled events of an older generation are ignored.
     pub(crate) generation: u64,
 }
@@ -91,6 +114,7 @@ impl Pg {
         Pg {
             present: false,
             history: Vec::new(),
+            rows: Vec::new(),
             end: 0,
             control: ControlState::ShutDown,
             checkpoint: 0,
@@ -120,6 +144,15 @@ impl Pg {
             edition: 0,
             succeeds: None,
             before: None,
+            damage: None,
+            opener: None,
+            cached_settings: None,
+            waits_for_standbys: false,
+            is_reverted: false,
+            pid: 0,
+            was_ready: false,
+            stopping: false,
+            suspended: false,
             generation: 0,
         }
     }
@@ -140,15 +173,17 @@ impl Pg {
             open: true,
             never_led: true,
             was_primary: true,
+            was_ready: true,
             generation,
             ..Pg::empty()
         };
+        self.rows.clone_from(&self.history);
     }
 
     /// Creates the server from a backup of another cluster that had been promoted once. Recovery has reached its target.
     pub(crate) fn restored(&mut self, branch: u64) {
         self.initdb(branch);
-        self.history.push(Segment {
+        self.begin_branch(Segment {
             timeline: 2,
             start: 50,
             branch,
@@ -165,6 +200,9 @@ impl Pg {
         *self = Pg {
             present: true,
             history: source.history.clone(),
+            rows: source.rows.clone(),
+            opener: source.opener.clone(),
+            cached_settings: source.cached_settings,
             end: source.end,
             checkpoint: source.checkpoint,
             control: ControlState::InProduction,
@@ -200,13 +238,65 @@ impl Pg {
             edition,
             succeeds: Some(before.edition),
             generation: before.generation + 1,
+            cached_settings: before.cached_settings,
             before: Some(before),
             ..Pg::empty()
         };
+        self.rows.clone_from(&self.history);
     }
 
     pub(crate) fn timeline(&self) -> u32 {
         self.history.last().map_or(0, |segment| segment.timeline)
+    }
+
+    fn begin_branch(&mut self, segment: Segment) {
+        self.rows.push(segment.clone());
+        self.history.push(segment);
+    }
+
+    /// A primary that has come back from a snapshot writes other WAL at the positions that it has used before.
+    pub(crate) fn fork_if_reverted(&mut self, branch: u64) {
+        if self.is_reverted {
+            self.begin_branch(Segment {
+                timeline: self.timeline(),
+                start: self.end,
+                branch,
+            });
+        }
+    }
+
+    pub(crate) fn has_rows_of_its_wal(&self) -> bool {
+        self.rows == self.history
+    }
+
+    /// The digest of the WAL before `lsn`, for which its branch stands.
+    pub(crate) fn digest(&self, timeline: Timeline, lsn: Lsn) -> Option<u32> {
+        let segment = self.history.iter().rfind(|it| it.start < lsn.0)?;
+        u32::try_from(segment.branch)
+            .ok()
+            .filter(|_| segment.timeline == timeline.0 && lsn.0 <= self.end)
+    }
+
+    /// See `Local::lacks`.
+    pub(crate) fn lacks(&self, waypoint: &Waypoint) -> bool {
+        self.present
+            && self.timeline() <= waypoint.timeline.0
+            && self.digest(waypoint.timeline, waypoint.lsn) != Some(waypoint.digest)
+            && crate::store::system_id(self.edition) == waypoint.system_id
+    }
+
+    pub(crate) fn postmaster(&self) -> Option<u64> {
+        (!matches!(self.server, Server::Down { .. })).then_some(self.pid)
+    }
+
+    /// Whether the server answers a query on a new connection.
+    pub(crate) fn answers(&self) -> bool {
+        self.server == Server::Up && !self.stopping && !self.suspended
+    }
+
+    /// The position of the shutdown checkpoint, if that is the end of the WAL.
+    pub(crate) fn shut_down_at(&self) -> Option<Lsn> {
+        (self.present && self.control == ControlState::ShutDown).then_some(Lsn(self.end))
     }
 
     pub(crate) fn cannot_replay(&self) -> bool {
@@ -220,7 +310,7 @@ impl Pg {
     /// The process ends without a shutdown checkpoint.
     pub(crate) fn kill(&mut self, crashed: bool) {
         self.generation += 1;
-        if self.server == Server::Up {
+        if self.server == Server::Up && self.shut_down_at().is_none() {
             self.control = if self.recovery {
                 ControlState::InArchiveRecovery
             } else {
@@ -231,7 +321,7 @@ impl Pg {
         self.streaming = false;
         self.promoting = false;
         self.open = false;
-        self.stall = None;
+        (self.stall, self.stopping, self.suspended) = (None, false, false);
     }
 
     /// The process ends after its shutdown checkpoint.
@@ -247,7 +337,7 @@ impl Pg {
         self.streaming = false;
         self.promoting = false;
         self.open = false;
-        self.stall = None;
+        (self.stall, self.stopping, self.suspended) = (None, false, false);
     }
 
     pub(crate) fn begin_start(&mut self, now: Moment) {
@@ -260,7 +350,7 @@ impl Pg {
     }
 
     pub(crate) fn ready(&mut self) {
-        self.server = Server::Up;
+        (self.server, self.was_ready) = (Server::Up, true);
         self.recovery = self.standby_signal;
         self.open = !self.recovery;
         self.backup_label = false;
@@ -280,7 +370,7 @@ impl Pg {
     pub(crate) fn open_timeline(&mut self, branch: u64) {
         let timeline = self.next_timeline();
         self.reserved = 0;
-        self.history.push(Segment {
+        self.begin_branch(Segment {
             timeline,
             start: self.end,
             branch,
@@ -296,13 +386,19 @@ impl Pg {
         self.control = ControlState::InProduction;
     }
 
-    /// Whether both histories have a timeline with the same number that was opened by different promotions.
+    /// Whether the two histories have different branches under one timeline number.
     pub(crate) fn has_twin_timeline(&self, other: &Pg) -> bool {
-        self.history.iter().any(|mine| {
-            let is_twin =
-                |theirs: &Segment| theirs.timeline == mine.timeline && theirs.branch != mine.branch;
-            other.history.iter().any(is_twin)
-        })
+        let has_twin = |one: &[Segment], other: &[Segment]| {
+            one.iter().any(|it| {
+                !other.contains(it) && other.iter().any(|theirs| theirs.timeline == it.timeline)
+            })
+        };
+        has_twin(&self.history, &other.history) || has_twin(&other.history, &self.history)
+    }
+
+    /// Whether the next record of `other` seems to follow this server's last one. Records of another history do if they have the same sizes.
+    pub(crate) fn links_to(&self, other: &Pg) -> bool {
+        self.is_prefix_of(other) || self.end.is_multiple_of(2)
     }
 
     /// Whether `other` has all WAL of this server. This compares branches, which PostgreSQL cannot see.
@@ -341,7 +437,7 @@ impl Pg {
         let Some(at) = other
             .history
             .iter()
-            .position(|segment| segment.timeline == self.timeline())
+            .rposition(|segment| segment.timeline == self.timeline())
         else {
             return false;
         };
@@ -359,28 +455,38 @@ impl Pg {
 
     /// Receives the WAL of `history` up to `end`.
     pub(crate) fn receive_history(&mut self, history: &[Segment], end: u64) {
+        let replayed = self.end;
         self.end = end.max(self.end);
         let reached = history
             .iter()
             .take_while(|segment| segment.start <= self.end)
             .count();
-        if self.history.len() != reached {
+        if self.history != history[..reached] {
+            for segment in history[..reached]
+                .iter()
+                .filter(|it| !self.history.contains(it))
+            {
+                self.rows.push(Segment {
+                    start: segment.start.max(replayed),
+                    ..*segment
+                });
+            }
             self.history = history[..reached].to_vec();
         }
     }
 
-    /// Models `pg_rewind`, which leaves a copy of the source's state. It compares timelines by number and rewinds nothing if they are equal.
+    /// Models `pg_rewind`, which leaves a copy of the source's state. It takes timelines with one number for the same, and keeps their rows.
     pub(crate) fn rewind_to(&mut self, source: &Pg, upstream: Upstream) {
-        if self.timeline() != source.timeline() {
-            self.history.clone_from(&source.history);
-            self.end = source.end;
-            self.checkpoint = source.end;
-            (self.asked, self.replayed) = (source.asked, source.replayed);
-            self.slots.clear();
-            self.decoder = None;
-            self.was_primary = false;
-            self.mark = None;
+        if !self.has_twin_timeline(source) {
+            self.rows.clone_from(&source.rows);
         }
+        self.history.clone_from(&source.history);
+        self.opener.clone_from(&source.opener);
+        (self.end, self.checkpoint) = (source.end, source.end);
+        (self.asked, self.replayed) = (source.asked, source.replayed);
+        self.slots.clear();
+        (self.decoder, self.mark, self.damage) = (None, None, None);
+        (self.was_primary, self.is_reverted) = (false, false);
         self.backup_label = true;
         self.standby_signal = true;
         self.follows = Some(upstream);

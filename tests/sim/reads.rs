@@ -84,7 +84,7 @@ fn it_is_compared_with_whoever_leads_by_then() {
         world.await_reads(leader);
         world.after(SOON + 2 * ttl());
         assert_eq!(world.writer(), Some(new));
-        assert!(world.did(&format!("n{leader}: \"Start(CheckDivergence")));
+        assert!(world.did(&format!("n{leader}: Start(CheckDivergence")));
     });
 }
 

@@ -25,6 +25,10 @@ impl Rng {
         low + self.below(high - low + 1)
     }
 
+    pub(crate) fn one_of<T: Clone>(&mut self, all: &[T]) -> T {
+        all[self.below(all.len() as u64) as usize].clone()
+    }
+
     /// Returns `true` with a probability of `chance` in 1000.
     pub(crate) fn per_mille(&mut self, chance: u64) -> bool {
         self.below(1000) < chance

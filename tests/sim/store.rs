@@ -4,13 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use howdah::cluster::{
-    Cluster, ConfigDocument, FailoverRequest, History, HistoryEntry, Initialize, Leader, Member,
-    Primaries, Schedule, SyncState, Waypoint,
-};
-use howdah::ha::decision::Write;
-use howdah::ha::observation::{Outcome, Synchronous};
+use howdah::cluster::{Cluster, FailoverRequest, HistoryEntry, Leader, Schedule, wire};
+use howdah::ha::observation::Synchronous;
 use howdah::types::{Lsn, MemberName, Moment, Revision, SystemId, Timeline, WallTime};
+use member::dcs::{Document, Expect};
 
 /// The settings in the store that change during a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -19,6 +16,7 @@ pub(crate) struct Dynamic {
     pub(crate) synchronous: Synchronous,
     pub(crate) standby_cluster: bool,
     pub(crate) failsafe: bool,
+    pub(crate) ttl: Duration,
 }
 
 impl Dynamic {
@@ -27,6 +25,7 @@ impl Dynamic {
         synchronous: Synchronous::Off,
         standby_cluster: false,
         failsafe: false,
+        ttl: crate::world::TTL,
     };
 }
 
@@ -36,69 +35,25 @@ impl Default for Dynamic {
     }
 }
 
-#[derive(Debug, Clone, PartialEq)]
-pub(crate) enum Op {
-    Load {
-        /// The read reflects every earlier write. Otherwise it may be served from the watch's cache.
-        latest: bool,
-    },
-    Acquire,
-    Adopt,
-    Take,
-    TakeOver {
-        /// The leader key as the core saw it when it decided to take over.
-        from: Option<Leader>,
-    },
-    Renew {
-        session: u64,
-        publish: Option<Lsn>,
-        waypoint: Option<Box<Waypoint>>,
-    },
-    Release {
-        session: u64,
-        publish: Option<Lsn>,
-    },
-    HandOver {
-        session: u64,
-        to: MemberName,
-        publish: Lsn,
-    },
-    PutMember {
-        member: Box<Member>,
-        /// The slots that a leader also writes to `status`.
-        slots: Option<Box<PublishedSlots>>,
-    },
-    Write {
-        write: Write,
-        seen: Box<Cluster>,
-        history: Vec<HistoryEntry>,
-    },
-}
-
-/// The slot information in the `status` document.
-#[derive(Debug, Clone, PartialEq)]
-pub(crate) struct PublishedSlots {
-    pub(crate) positions: BTreeMap<String, Lsn>,
-    pub(crate) retained: Vec<String>,
-}
-
+/// The agent process from which a request comes.
 #[derive(Debug, Clone)]
-pub(crate) struct Reply {
-    pub(crate) outcome: Outcome,
-    pub(crate) session: u64,
-    pub(crate) cluster: Arc<Cluster>,
-    pub(crate) dynamic: Dynamic,
+pub(crate) struct Client {
+    pub(crate) name: MemberName,
+    pub(crate) process: u64,
+    pub(crate) ttl: Duration,
 }
 
 #[derive(Debug)]
 struct Session {
-    id: u64,
+    id: String,
+    client: Client,
     expires: Moment,
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct Store {
     pub(crate) cluster: Arc<Cluster>,
+    /// The settings that the operator has chosen.
     pub(crate) dynamic: Dynamic,
     /// Planted fault: writes ignore their precondition.
     pub(crate) unconditional: bool,
@@ -106,8 +61,8 @@ pub(crate) struct Store {
     pub(crate) overwrote: Option<String>,
     /// The members whose slots any leader has ever published as retained.
     pub(crate) ever_retained: BTreeSet<String>,
-    sessions: BTreeMap<MemberName, Session>,
-    leader_session: u64,
+    revisions: BTreeMap<Document, Revision>,
+    sessions: Vec<Session>,
     last: u64,
 }
 
@@ -117,81 +72,83 @@ impl Store {
         Arc::make_mut(&mut self.cluster)
     }
 
-    fn next(&mut self) -> u64 {
+    fn next(&mut self) -> Revision {
         self.last += 1;
-        self.last
+        Revision(self.last)
     }
 
     /// Ends the expired sessions, and returns whether there were any.
     pub(crate) fn expire(&mut self, now: Moment) -> bool {
-        let over: Vec<MemberName> = self
-            .sessions
-            .iter()
-            .filter(|(_, s)| s.expires <= now)
-            .map(|(name, _)| name.clone())
-            .collect();
-        for name in &over {
-            if let Some(session) = self.sessions.remove(name) {
-                self.changing().members.remove(name);
-                if self.leader_session == session.id {
-                    self.changing().leader = None;
-                    self.leader_session = 0;
-                }
-            }
+        self.end_sessions(|it| it.expires <= now)
+    }
+
+    /// Ends the member's sessions at once, as if the store had lost them.
+    pub(crate) fn end_session(&mut self, name: &MemberName) {
+        self.end_sessions(|it| it.client.name == *name);
+    }
+
+    fn end_sessions(&mut self, is_over: impl Fn(&Session) -> bool) -> bool {
+        let over: Vec<_> = self.sessions.extract_if(.., |it| is_over(it)).collect();
+        for Session { id, .. } in &over {
+            let cluster = self.changing();
+            cluster
+                .members
+                .retain(|_, it| it.session.as_ref() != Some(id));
+            cluster.leader.take_if(|it| it.session.as_ref() == Some(id));
         }
         !over.is_empty()
     }
 
-    /// Ends the member's session at once, as if the store had lost it.
-    pub(crate) fn end_session(&mut self, name: &MemberName) {
-        if let Some(session) = self.sessions.get_mut(name) {
-            session.expires = Moment(Duration::ZERO);
-        }
-        self.expire(Moment(Duration::ZERO));
-    }
-
     /// Gives every session a fresh time to live after an outage, as etcd does after a leader change.
-    pub(crate) fn extend(&mut self, now: Moment, ttl: Duration) {
-        for session in self.sessions.values_mut() {
-            session.expires = session.expires.max(now + ttl);
+    pub(crate) fn extend(&mut self, now: Moment) {
+        for session in &mut self.sessions {
+            session.expires = now + session.client.ttl;
         }
     }
 
-    /// Renews the session of `node`, or creates one if `known` is not its current session. A restarted agent has forgotten its session.
-    fn session(&mut self, node: &MemberName, known: u64, now: Moment, ttl: Duration) -> u64 {
-        let expires = now + ttl;
-        if let Some(session) = self.sessions.get_mut(node)
-            && session.id == known
-        {
-            session.expires = session.expires.max(expires);
-            return known;
-        }
-        let id = self.next();
-        if let Some(old) = self.sessions.insert(node.clone(), Session { id, expires })
-            && old.id == self.leader_session
-            && self.cluster.is_led_by(node)
-        {
-            // In a real store the old session lives until it expires, and `Adopt` binds the key to the new one. This model has one session per node,
-            // so it keeps the key alive by moving it here.
-            self.leader_session = id;
-        }
+    /// Renews the client's session, or creates one. A lower `ttl` shortens it.
+    pub(crate) fn keep_alive(&mut self, client: &Client, now: Moment) -> String {
+        let known = self
+            .sessions
+            .iter()
+            .position(|it| it.client.process == client.process);
+        let id = match known {
+            Some(at) => self.sessions.remove(at).id,
+            None => self.next().0.to_string(),
+        };
+        self.sessions.push(Session {
+            id: id.clone(),
+            client: client.clone(),
+            expires: now + client.ttl,
+        });
         id
     }
 
-    fn lead(&mut self, node: &MemberName, session: u64) {
-        let revision = Revision(self.next());
-        self.leader_session = session;
+    pub(crate) fn has_session(&self, id: &str) -> bool {
+        self.sessions.iter().any(|it| it.id == id)
+    }
+
+    pub(crate) fn is_led_under(&self, session: Option<&String>) -> bool {
+        (self.cluster.leader.as_ref()).is_some_and(|it| it.session.as_ref() == session)
+    }
+
+    pub(crate) fn lead(&mut self, name: MemberName, session: String) {
+        let (revision, session) = (self.next(), Some(session));
         self.changing().leader = Some(Leader {
-            name: node.clone(),
+            name,
             revision,
-            session: Some(session.to_string()),
+            session,
         });
     }
 
-    fn publish(&mut self, at: Option<Lsn>) {
-        if let Some(at) = at {
-            self.changing().status.optime = at;
+    /// Whether a write of `key` goes through, given whether its precondition holds.
+    pub(crate) fn admits(&mut self, key: &str, holds: bool) -> bool {
+        if !holds && self.unconditional {
+            self.overwrote = Some(format!(
+                "a member replaced a value of {key} that it had not read"
+            ));
         }
+        holds || self.unconditional
     }
 
     pub(crate) fn request(
@@ -200,284 +157,72 @@ impl Store {
         candidate: Option<MemberName>,
         scheduled_at: Option<WallTime>,
     ) {
-        let revision = Revision(self.next());
-        self.changing().failover_revision = Some(revision);
-        self.changing().failover = Some(FailoverRequest {
-            revision,
+        let request = FailoverRequest {
+            revision: Revision(0),
             leader,
             candidate,
             scheduled_at: scheduled_at.map(Schedule::At),
             site: None,
-        });
+        };
+        let text = wire::failover_text(Some(&request));
+        self.write(Document::Failover, Some(&text), Expect::Anything);
     }
 
-    /// Applies one operation. `known` is the session the node believes to have.
-    pub(crate) fn apply(
+    /// Writes a document, or deletes it if there is no `value`. Returns `None` if the precondition does not hold.
+    pub(crate) fn write(
         &mut self,
-        node: &MemberName,
-        known: u64,
-        op: Op,
-        now: Moment,
-        ttl: Duration,
-    ) -> Reply {
-        self.expire(now);
-        let mut session = known;
-        let owns = |store: &Store, session: u64| {
-            store.cluster.is_led_by(node) && store.leader_session == session
+        document: Document,
+        value: Option<&str>,
+        expect: Expect,
+    ) -> Option<Revision> {
+        let (key, present) = (document.key(), self.revisions.get(&document).copied());
+        if !self.admits(
+            key,
+            expect == Expect::Anything || expect == Expect::unchanged(present),
+        ) {
+            return None;
+        }
+        let revision = self.next();
+        match value {
+            Some(_) => self.revisions.insert(document, revision),
+            None => self.revisions.remove(&document),
         };
-        let done = match op {
-            Op::Load { .. } => true,
-            Op::Acquire | Op::Take => {
-                session = self.session(node, known, now, ttl);
-                let free = self.cluster.leader.is_none() || self.unconditional;
-                if free {
-                    if let Some(before) = &self.cluster.leader {
-                        self.overwrote = Some(format!("{node} took the key from {}", before.name));
-                    }
-                    self.lead(node, session);
-                }
-                free
+        // Only the written document is parsed, because parsing all of them would take most of a run's time.
+        let new = wire::assemble(value.map(|value| wire::Entry {
+            key,
+            value,
+            revision,
+            session: None,
+        }));
+        assert_eq!(new.unreadable, []);
+        self.ever_retained
+            .extend(new.status.retain_slots.iter().cloned());
+        let all = self.changing();
+        match document {
+            Document::Initialize => {
+                (all.initialize, all.initialize_revision) =
+                    (new.initialize, new.initialize_revision)
             }
-            Op::Adopt => {
-                let mine = self.cluster.is_led_by(node);
-                if mine {
-                    session = self.session(node, known, now, ttl);
-                    self.lead(node, session);
-                }
-                mine
+            Document::Config => {
+                (all.config, all.config_revision) = (new.config, new.config_revision)
             }
-            Op::TakeOver { from } => {
-                let unchanged = |held: &Leader, from: &Leader| {
-                    held.name == from.name && held.revision == from.revision
-                };
-                let same = match (&self.cluster.leader, &from) {
-                    (Some(held), Some(from)) => unchanged(held, from),
-                    _ => false,
-                };
-                if same {
-                    session = self.session(node, known, now, ttl);
-                    self.lead(node, session);
-                }
-                same
+            Document::Failover => {
+                (all.failover, all.failover_revision) = (new.failover, new.failover_revision)
             }
-            Op::Renew {
-                session: lease,
-                publish,
-                waypoint,
-            } => {
-                let mine = owns(self, lease);
-                if mine {
-                    session = self.session(node, lease, now, ttl);
-                    self.publish(publish);
-                    if publish.is_some() {
-                        self.changing().status.waypoint = waypoint.map(|it| *it);
-                    }
-                }
-                mine
+            Document::History => {
+                (all.history, all.history_revision) = (new.history, new.history_revision)
             }
-            Op::Release {
-                session: lease,
-                publish,
-            } => {
-                let mine = owns(self, lease);
-                if mine {
-                    self.publish(publish);
-                    self.changing().leader = None;
-                    self.leader_session = 0;
-                }
-                mine
+            Document::Failsafe => {
+                (all.failsafe, all.failsafe_revision) = (new.failsafe, new.failsafe_revision)
             }
-            Op::HandOver {
-                session: lease,
-                to,
-                publish,
-            } => {
-                let target = self.sessions.get(&to).map(|s| s.id);
-                match target {
-                    Some(target) if owns(self, lease) && self.cluster.members.contains_key(&to) => {
-                        self.publish(Some(publish));
-                        self.lead(&to, target);
-                        true
-                    }
-                    Some(_) | None => false,
-                }
+            Document::Tenure => {
+                (all.tenure, all.tenure_revision) = (new.tenure, new.tenure_revision)
             }
-            Op::PutMember { member, slots } => {
-                session = self.session(node, known, now, ttl);
-                if let Some(told) = slots {
-                    self.ever_retained.extend(told.retained.iter().cloned());
-                    self.changing().status.slots = told.positions;
-                    self.changing().status.retain_slots = told.retained;
-                }
-                self.changing().members.insert(node.clone(), *member);
-                true
-            }
-            Op::Write {
-                write,
-                seen,
-                history,
-            } => self.write(node, write, &seen, history),
-        };
-        let outcome = if done {
-            Outcome::Done
-        } else {
-            Outcome::Refused
-        };
-        Reply {
-            outcome,
-            session,
-            cluster: Arc::clone(&self.cluster),
-            dynamic: self.dynamic,
+            Document::Status | Document::LegacyOptime => all.status = new.status,
+            Document::Sync => all.sync = new.sync,
+            Document::Primaries => all.primaries = new.primaries,
         }
-    }
-
-    fn write(
-        &mut self,
-        node: &MemberName,
-        write: Write,
-        seen: &Cluster,
-        history: Vec<HistoryEntry>,
-    ) -> bool {
-        let revision = Revision(self.next());
-        match write {
-            Write::ClaimInitialize => {
-                let free = self.cluster.initialize == Initialize::Absent;
-                if free {
-                    self.changing().initialize = Initialize::InProgress;
-                    self.changing().initialize_revision = Some(revision);
-                }
-                free
-            }
-            Write::Status(at) => {
-                self.changing().status.optime = at;
-                true
-            }
-            Write::WithdrawClaim(claimed) => {
-                let same = self.cluster.initialize == Initialize::InProgress
-                    && self.cluster.initialize_revision == Some(claimed);
-                if same {
-                    self.changing().initialize = Initialize::Absent;
-                    self.changing().initialize_revision = None;
-                }
-                same
-            }
-            Write::Initialize(id) => {
-                let same = self.cluster.initialize_revision == seen.initialize_revision;
-                if same {
-                    self.changing().initialize = Initialize::Done(id);
-                    self.changing().initialize_revision = Some(revision);
-                }
-                same
-            }
-            Write::Config => {
-                let free = self.cluster.config.is_none();
-                if free {
-                    self.changing().config = Some(ConfigDocument {
-                        data: serde_json::Map::new(),
-                        revision,
-                    });
-                }
-                free
-            }
-            Write::ClearFailover | Write::FailoverWithoutLeader => {
-                let same = self.cluster.failover_revision == seen.failover_revision;
-                if same {
-                    self.changing().failover = None;
-                    self.changing().failover_revision = Some(revision);
-                }
-                same
-            }
-            Write::History if seen.history_revision != self.cluster.history_revision => false,
-            Write::History => {
-                let mut entries = history;
-                let opened_at = entries.iter().rposition(|it| !it.is_skipped()).unwrap_or(0);
-                for last in &mut entries[opened_at..] {
-                    last.timestamp = Some("now".to_owned());
-                    last.new_leader = Some(node.clone());
-                }
-                let old = self.changing().history.take().unwrap_or_default().entries;
-                for entry in &mut entries {
-                    let known = old
-                        .iter()
-                        .find(|o| o.timeline == entry.timeline && o.lsn == entry.lsn);
-                    if entry.new_leader.is_none() {
-                        entry.new_leader = known.and_then(|o| o.new_leader.clone());
-                    }
-                }
-                let upgrades = old.into_iter().filter(|it| it.predecessor().is_some());
-                entries.splice(0..0, upgrades);
-                self.changing().history = Some(History { entries });
-                self.changing().history_revision = Some(revision);
-                true
-            }
-            Write::RecordUpgrade(before) => {
-                let same = seen.history_revision == self.cluster.history_revision;
-                if same {
-                    let entry = HistoryEntry::of_upgrade(
-                        &before,
-                        Lsn::ZERO,
-                        "now".to_owned(),
-                        node.clone(),
-                    );
-                    let before = self.changing().history.take().unwrap_or_default();
-                    self.changing().history = Some(before.after_upgrade(entry));
-                    self.changing().history_revision = Some(revision);
-                }
-                same
-            }
-            Write::Sync(sync) => {
-                let based_on = sync.revision;
-                let value = SyncState {
-                    revision: Some(revision),
-                    ..sync
-                };
-                self.replace_sync(node, based_on, value)
-            }
-            Write::Tenure(tenure) => {
-                let same = seen.tenure_revision == self.cluster.tenure_revision;
-                if same {
-                    self.changing().tenure = Some(tenure);
-                    self.changing().tenure_revision = Some(revision);
-                }
-                same
-            }
-            Write::Primaries(primaries) => {
-                let same = primaries.revision == self.cluster.primaries.revision;
-                if same {
-                    self.changing().primaries = Primaries {
-                        revision: Some(revision),
-                        ..primaries
-                    };
-                }
-                same
-            }
-            Write::DropSync => self.replace_sync(node, seen.sync.revision, SyncState::default()),
-            Write::Failsafe(topology) => {
-                let same = seen.failsafe_revision == self.cluster.failsafe_revision;
-                if same {
-                    self.changing().failsafe = Some(topology);
-                    self.changing().failsafe_revision = Some(revision);
-                }
-                same
-            }
-        }
-    }
-
-    /// Replaces the `sync` document by compare-and-set on `based_on`.
-    fn replace_sync(
-        &mut self,
-        node: &MemberName,
-        based_on: Option<Revision>,
-        value: SyncState,
-    ) -> bool {
-        let same = self.cluster.sync.revision == based_on;
-        if same || self.unconditional {
-            self.changing().sync = value;
-        }
-        if !same && self.unconditional {
-            self.overwrote = Some(format!("{node} replaced a sync document it had not read"));
-        }
-        same || self.unconditional
+        Some(revision)
     }
 }
 
@@ -485,6 +230,7 @@ impl Store {
 pub(crate) fn entries(segments: &[crate::postgres::Segment]) -> Vec<HistoryEntry> {
     segments
         .windows(2)
+        .filter(|pair| pair[0].timeline != pair[1].timeline)
         .flat_map(|pair| {
             let entry = HistoryEntry {
                 timeline: Timeline(pair[0].timeline),

@@ -1,53 +1,51 @@
-//! The simulated world: a store, a network, clients, and nodes that run the real core in a simulated agent. Events run one at a time, in an order
-//! that depends only on the seed.
+//! The simulated world: a store, a network, clients, and nodes that run the real agent and init's real decisions.
+//!
+//! `scheduler` runs it and `process` starts an agent. `dcs`, `instance`, `peers`, `init` and `watchdog` implement the agent's interfaces.
 
-mod agent;
+mod dcs;
+mod decisions;
 mod disk;
-mod failsafe;
+mod init;
+mod instance;
 mod job;
-mod leader_monitor;
-mod lifeline;
+mod log;
 mod logical;
 mod malfunction;
-mod members_lease;
 mod network;
 mod node;
-mod peer_heartbeat;
+mod peers;
+mod process;
 mod replication;
 mod room;
+mod scheduler;
 mod server;
 mod slots;
-mod turn;
-mod unleased;
-mod upgrade;
 mod variety;
-mod view;
 mod watchdog;
-mod waypoint;
 
-use std::collections::{BTreeMap, BTreeSet, HashSet};
-use std::mem::Discriminant;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use howdah::cluster::Tags;
-use howdah::ha::Memory;
-use howdah::ha::decision::{Decision, Why};
-use howdah::ha::observation::{Observation, Upstream};
+use howdah::cluster::{Initialize, Tags};
+use howdah::ha::{Decision, Memory, Observation};
 use howdah::types::{MemberName, Moment};
+use member::dcs::{Document, Expect};
 
+use crate::coverage::Coverage;
 use crate::faults::{Fault, Plan};
-use crate::invariants;
-use crate::invariants::{Promise, Violation};
+use crate::invariants::{self, Promise, Violation};
 use crate::postgres::Pg;
 use crate::rng::Rng;
-use crate::store::{Dynamic, Op, Store};
-use agent::AgentEvent;
+use crate::store::{Dynamic, Store};
+
+pub(crate) use disk::Unreadable;
+pub(crate) use instance::Command;
 pub(crate) use logical::Consumed;
 pub(crate) use malfunction::Stall;
 use network::Network;
 pub(crate) use node::Node;
 use room::Room;
-use server::PgEvent;
+use scheduler::{Program, Scheduler};
 pub(crate) use slots::SlotFault;
 use variety::Backups;
 pub(crate) use watchdog::Watchdog;
@@ -63,47 +61,34 @@ pub(crate) const DISK_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a leader may be silent when fast failover is on.
 pub(crate) const SILENCE: Duration = Duration::from_millis(1200);
 const TICK: u64 = 25;
-const STEPS_MAX: u32 = 24;
+/// The true time at which a run begins.
+const EPOCH: Moment = Moment(Duration::from_secs(1000));
 /// Multiples of this constant are combined with the seed to derive independent random streams.
 const STREAM: u64 = 0x1000_0000_0000;
 
-#[derive(Debug)]
-enum Event {
-    Tick,
-    Agent {
-        node: usize,
-        incarnation: u32,
-        what: AgentEvent,
-    },
-    Pg {
-        node: usize,
-        generation: u64,
-        what: PgEvent,
-    },
-    Arrive {
-        node: usize,
-        incarnation: u32,
-        id: u64,
-        op: Op,
-        answered: bool,
-    },
-    Guard {
-        node: usize,
-        token: u64,
-    },
-    /// A watchdog device fires.
-    Reset {
-        node: usize,
-        token: u64,
-    },
-    Fault(Fault),
-    Back {
-        node: usize,
-    },
+type Event = Box<dyn FnOnce(&mut World)>;
+
+/// A bug that is planted at one of the agent's interfaces.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Planted {
+    /// A stop cancels the waiting commits, which PostgreSQL then reports as successful.
+    CancelsWaitingCommits,
+    /// A standby treats a lost connection to the leader's container as that container's death.
+    TakesLossForDeath,
+    /// A standby advances its copy of the logical slot to its own replay position.
+    CopiesRunAhead,
+    /// An agent leaves a running primary to an init that knows no deadline for it.
+    TrustsANewInit,
+    /// A failsafe promise lasts for the member's `ttl`, and not for the leader's.
+    PromisesForItsOwnTtl,
+    /// A member agrees to failsafe mode without being bound by that.
+    BreaksItsPromise,
+    /// Histories are compared by timeline number and position, and not by content.
+    ComparesNumbers,
 }
 
 /// What the settings of a run allow.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Allowed {
     pub(crate) rewind: bool,
     pub(crate) replace: bool,
@@ -139,6 +124,17 @@ pub(crate) struct World {
     /// The event queue, ordered by time and then by the order of scheduling.
     events: BTreeMap<(Moment, u64), Event>,
     order: u64,
+    scheduler: Option<Scheduler>,
+    /// The agents that have been started and not polled yet, each with its node and process ID.
+    spawned: Vec<(usize, u64, Program)>,
+    /// Every edition of the settings, the initial one first.
+    settings: Vec<(Dynamic, Allowed)>,
+    /// The members run as services on hosts, where PostgreSQL can outlive init.
+    pub(crate) on_hosts: bool,
+    /// Agents and containers are killed within jobs.
+    pub(crate) interrupts_jobs: bool,
+    /// Two timelines may have one number, because the store forgets the reservations.
+    pub(crate) allows_twins: bool,
     pub(crate) nodes: Vec<Node>,
     pub(crate) store: Store,
     /// The primary of another cluster, which a standby cluster follows.
@@ -164,13 +160,10 @@ pub(crate) struct World {
     pub(crate) key_free_since: Option<Moment>,
     /// How long the leader key was free before its latest holder took it.
     pub(crate) key_was_free: Duration,
-    /// Planted fault: a stop cancels the waiting commits, which PostgreSQL then reports as successful.
-    pub(crate) cancels_waiting: bool,
-    /// Disables init's guard, the lease checks of the start and promotion jobs, and the agent's check of its failsafe promise. These safeguards would
-    /// hide some faults that are planted in the core.
+    pub(crate) planted: Option<Planted>,
+    /// Disables init's guard, and the lease checks of the start and promotion jobs. These safeguards would hide some faults that are planted in the
+    /// core.
     pub(crate) core_alone: bool,
-    /// Planted fault: a standby treats a lost connection to the leader's container as that container's death.
-    pub(crate) takes_loss_for_death: bool,
     /// Planted fault: changes the set of slots that a node should have.
     pub(crate) slot_fault: Option<SlotFault>,
     /// The store keeps the leader key for a full `ttl` after each renewal.
@@ -179,19 +172,15 @@ pub(crate) struct World {
     pub(crate) decodes: bool,
     /// What the logical slot's consumer has received from each history, the latest last.
     pub(crate) consumed: Vec<Consumed>,
-    /// Planted fault: a standby advances its copy of the logical slot to its own replay position.
-    pub(crate) copies_run_ahead: bool,
     room: Room,
-    pub(crate) reasons: BTreeSet<String>,
-    /// The variants of `Why` seen so far. Discriminants are cheaper to compare than the names in `reasons`.
-    whys: HashSet<Discriminant<Why>>,
+    pub(crate) coverage: Coverage,
     /// The edition and number of every timeline opened so far.
     opened: BTreeSet<(u64, u32)>,
     pub(crate) core: Core,
 }
 
 impl World {
-    pub(crate) fn new(seed: u64, core: Core) -> Self {
+    pub(crate) fn new(seed: u64) -> Self {
         let mut rng = Rng::new(seed);
         let count = usize::try_from(rng.between(2, 7)).unwrap_or(3);
         let mut allowed = Allowed {
@@ -238,14 +227,26 @@ impl World {
             let from = chance.below(count as u64 - 1);
             nodes[count - 1].tags.replicatefrom = MemberName::new(format!("n{from}")).ok();
         }
-        let mut world = World::of(rng, nodes, allowed, plan.dynamic, core);
+        let mut chance = Rng::new(seed ^ (22 * STREAM));
+        let mut on_hosts = false;
+        match chance.below(20) {
+            0..6 => {
+                plan.bursts(&mut chance, count);
+                on_hosts = chance.per_mille(500);
+            }
+            6 => plan.snapshot(&mut chance, count),
+            _ => {}
+        }
+        let mut world = World::of(rng, nodes, allowed, plan.dynamic);
+        world.on_hosts = on_hosts;
+        world.interrupts_jobs = chance.per_mille(150) && !plan.is_paused();
         world.vary(Rng::new(seed ^ (8 * STREAM)));
         if upgrades {
             // Backups and logical slots from before an upgrade are useless after it.
             (world.allowed.restore, world.decodes) = (false, false);
         }
         for (millis, fault) in &plan.faults {
-            world.at(*millis, Event::Fault(fault.clone()));
+            world.later(*millis, fault.clone());
         }
         world
     }
@@ -271,18 +272,24 @@ impl World {
         for node in &mut nodes {
             (node.tags, node.slow) = (Tags::default(), false);
         }
-        World::of(rng, nodes, allowed, dynamic, howdah::ha::decide)
+        World::of(rng, nodes, allowed, dynamic)
     }
 
-    fn of(rng: Rng, nodes: Vec<Node>, allowed: Allowed, dynamic: Dynamic, core: Core) -> Self {
+    fn of(rng: Rng, nodes: Vec<Node>, allowed: Allowed, dynamic: Dynamic) -> Self {
         let count = nodes.len();
         let mut remote = Pg::empty();
         remote.initdb(0);
         let mut world = World {
-            now: Moment(Duration::from_secs(1000)),
+            now: EPOCH,
             rng,
             events: BTreeMap::new(),
             order: 0,
+            scheduler: None,
+            spawned: Vec::new(),
+            settings: Vec::new(),
+            on_hosts: false,
+            interrupts_jobs: false,
+            allows_twins: false,
             nodes,
             store: Store::default(),
             remote,
@@ -299,45 +306,50 @@ impl World {
             healed: None,
             key_free_since: None,
             key_was_free: Duration::ZERO,
-            cancels_waiting: false,
+            planted: None,
             core_alone: false,
-            takes_loss_for_death: false,
             slot_fault: None,
             guarantees_full_ttl: true,
             decodes: false,
             consumed: Vec::new(),
-            copies_run_ahead: false,
             room: Room::default(),
-            reasons: BTreeSet::new(),
-            whys: HashSet::new(),
+            coverage: Coverage::default(),
             opened: BTreeSet::new(),
-            core,
+            core: howdah::ha::decide,
         };
         world.store.dynamic = dynamic;
-        world.at(TICK, Event::Tick);
+        world.soon(TICK, World::tick);
         for node in 0..count {
             world.boot(node, node as u64 * 40);
         }
         world
     }
 
-    fn at(&mut self, millis: u64, event: Event) {
+    /// Returns a number that no other call returns.
+    fn unique(&mut self) -> u64 {
         self.order += 1;
-        let when = self.now + Duration::from_millis(millis);
-        self.events.insert((when, self.order), event);
+        self.order
     }
 
-    fn moment(&mut self, when: Moment, event: Event) {
-        let micros = self.now.until(when).as_micros();
-        let millis = u64::try_from(micros.div_ceil(1000)).unwrap_or(0);
-        self.at(millis, event);
+    fn at(&mut self, when: Moment, event: impl FnOnce(&mut World) + 'static) {
+        let order = self.unique();
+        self.events
+            .insert((when.max(self.now), order), Box::new(event));
+    }
+
+    fn soon(&mut self, millis: u64, event: impl FnOnce(&mut World) + 'static) {
+        self.at(self.now + Duration::from_millis(millis), event);
+    }
+
+    fn next_event(&self) -> Option<Moment> {
+        self.events.first_key_value().map(|((at, _), _)| *at)
     }
 
     pub(crate) fn say(&mut self, text: impl FnOnce() -> String) {
         if self.no_trace {
             return;
         }
-        let at = self.now.0.as_millis() - 1_000_000;
+        let at = self.now.since(EPOCH).as_millis();
         self.trace
             .push(format!("{:>7}.{:03} {}", at / 1000, at % 1000, text()));
     }
@@ -349,28 +361,26 @@ impl World {
         }
     }
 
-    /// Runs until `millis` after the start of the run, or until the first violation.
-    pub(crate) fn run_until(&mut self, millis: u64) {
-        let end = Moment(Duration::from_millis(1_000_000 + millis));
-        while self.violation.is_none() {
-            let Some(next) = self.events.first_entry().filter(|it| it.key().0 <= end) else {
-                break;
-            };
-            let ((at, _), event) = next.remove_entry();
-            self.now = at;
-            self.handle(event);
+    /// Sets the time and handles the events that are due, up to the first violation.
+    fn advance_to(&mut self, now: Moment) {
+        self.now = now;
+        while self.violation.is_none()
+            && let Some(next) = self.events.first_entry().filter(|it| it.key().0 <= now)
+        {
+            next.remove()(self);
             invariants::after_every_step(self);
         }
-        self.now = self.now.max(end);
     }
 
     pub(crate) fn later(&mut self, millis: u64, fault: Fault) {
-        self.at(millis, Event::Fault(fault));
+        self.soon(millis, |world| {
+            fault.apply(world);
+            world.publish_settings();
+        });
     }
 
     /// Ends the faults, except for `Fault::CannotServe`. The cluster must recover from their effects by itself.
     pub(crate) fn heal(&mut self) {
-        use howdah::cluster::Initialize;
         self.healed = Some(self.now);
         if !self.network.cut.is_empty() {
             // An election in progress may have missed a member that was unreachable until now.
@@ -379,87 +389,22 @@ impl World {
             }
         }
         self.network = Network::default();
-        self.store.dynamic.pause = false;
+        (self.store.dynamic.pause, self.store.dynamic.ttl) = (false, TTL);
         // A member that died while creating the cluster leaves its claim on `initialize`. Only an operator can know that it will not come back, so do
         // the operator's part here.
         if self.store.cluster.initialize == Initialize::InProgress
             && self.store.cluster.leader.is_none()
         {
-            self.store.changing().initialize = Initialize::Absent;
-            self.store.changing().initialize_revision = None;
+            self.store
+                .write(Document::Initialize, None, Expect::Anything);
         }
         for node in 0..self.nodes.len() {
             self.thaw(node);
             self.nodes[node].disk = None;
-            self.nodes[node].device.repair(self.now);
-            if !self.nodes[node].up {
-                self.boot(node, 10);
-            }
+            self.nodes[node].unreadable = None;
+            self.repair_device(node);
+            self.boot(node, 10);
         }
         self.notify_all();
-    }
-
-    fn handle(&mut self, event: Event) {
-        match event {
-            Event::Tick => self.tick(),
-            Event::Agent {
-                node,
-                incarnation,
-                what,
-            } => {
-                if self.nodes[node].incarnation != incarnation || !self.nodes[node].up {
-                    return;
-                }
-                let thaw = self.nodes[node].frozen_until;
-                if self.now < thaw {
-                    // Events for a frozen agent are delivered when it resumes.
-                    self.moment(
-                        thaw,
-                        Event::Agent {
-                            node,
-                            incarnation,
-                            what,
-                        },
-                    );
-                    return;
-                }
-                self.agent_event(node, what);
-            }
-            Event::Pg {
-                node,
-                generation,
-                what,
-            } => {
-                let hangs = self.nodes[node].disk_hangs(self.now);
-                let thaw = self.nodes[node].halted_until.max(hangs.unwrap_or(self.now));
-                if self.now < thaw {
-                    self.moment(
-                        thaw,
-                        Event::Pg {
-                            node,
-                            generation,
-                            what,
-                        },
-                    );
-                } else if self.nodes[node].pg.generation == generation {
-                    self.pg_event(node, what);
-                }
-            }
-            Event::Arrive {
-                node,
-                incarnation,
-                id,
-                op,
-                answered,
-            } => self.arrive(node, incarnation, id, op, answered),
-            Event::Guard { node, token } => self.guard(node, token),
-            Event::Reset { node, token } => self.reset(node, token),
-            Event::Fault(fault) => fault.apply(self),
-            Event::Back { node } => {
-                if !self.nodes[node].up {
-                    self.boot(node, 0);
-                }
-            }
-        }
     }
 }

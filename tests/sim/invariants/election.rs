@@ -63,12 +63,12 @@ pub(crate) fn won(world: &mut World, node: usize) {
 /// Whether `other` was eligible to lead, and `node` could have asked it and seen its current position.
 pub(super) fn may_have_been_asked(world: &World, node: usize, other: usize) -> bool {
     // The winner decided when it sent its request, however late the store answered.
-    let now = world.nodes[node].last_request().unwrap_or(world.now);
+    let now = world.nodes[node].knows.at.unwrap_or(world.now);
     let peer = &world.nodes[other];
     let failsafe = world.store.cluster.failsafe.as_ref();
     other != node
         && world.reaches(node, other)
-        && peer.is_up()
+        && peer.reports_position()
         // The peer's agent has been responsive for long enough.
         && now.since(peer.frozen_until) > SETTLED
         && now.since(peer.halted_until) > SETTLED

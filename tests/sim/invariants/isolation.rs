@@ -27,8 +27,23 @@ pub(super) fn committed(world: &mut World, node: usize) {
     let n = &world.nodes[node];
     let since = n.alone_since.map(|since| since.max(n.stable_since + TURN));
     let late = since.is_some_and(|since| world.now > since + SOON);
-    if late && world.is_to_hold(node) {
+    if late && is_to_hold(world, node) {
         let detail = format!("n{node} acknowledged a commit although it hears nobody");
         world.fail("isolation", detail);
     }
+}
+
+/// Whether this leader must hold back its commits once it is isolated, judging by what its agent can know.
+fn is_to_hold(world: &World, node: usize) -> bool {
+    let n = &world.nodes[node];
+    let mut others = n.knows.cluster.iter().flat_map(|it| it.members.values());
+    world.allowed.hold
+        && others.any(|it| it.name != n.name && !it.tags.never_leads())
+        && !n.knows.has_job
+        && !n.pg.stopping
+        && n.knows.agreed_until.is_none_or(|until| until <= world.local(node))
+        && !n.settings.pause
+        && !n.settings.standby_cluster
+        // If the setting is already on disk, the agent has done its part and the server is only slow to apply it.
+        && !n.pg.names_on_disk.contains("isolated")
 }

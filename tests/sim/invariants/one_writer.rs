@@ -17,11 +17,11 @@ pub(crate) fn at_most_one(world: &mut World) {
 
 /// Checks that a commit was acknowledged under a lease. A primary that has seen a pause and not its end needs none.
 pub(super) fn committed(world: &mut World, node: usize) {
-    if world.store.dynamic.pause || world.nodes[node].cached.pause {
+    if world.store.dynamic.pause || world.nodes[node].settings.pause {
         return;
     }
     // Until the stop that follows the end of the pause is over, the store lists it, and no other member is elected.
-    if world.is_stopping(node)
+    if world.nodes[node].knows.is_stopping
         && world
             .store
             .cluster

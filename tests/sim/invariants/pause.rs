@@ -8,13 +8,15 @@ use crate::world::World;
 pub(crate) fn begun_in_pause(world: &mut World, node: usize, job: &Job) {
     let name = &world.nodes[node].name;
     let named = world.nodes[node].is_named(name);
+    let known = world.nodes[node].knows.cluster.as_ref();
+    let is_listed = known.is_some_and(|it| it.primaries.unleased.contains_key(name));
     let asked = match job {
         Job::Restart { .. } => true,
         Job::Replace { because, .. } => because.on_request(),
         Job::Stop { purpose, .. } => {
             // A primary keeps to its lease until it knows that the store lists it as running without one.
             matches!(purpose, StopPurpose::Switchover | StopPurpose::Maintenance)
-                || (*purpose == StopPurpose::StoreSilent && !world.knows_itself_unleased(node))
+                || (*purpose == StopPurpose::StoreSilent && !is_listed)
 // The candidate of a manual failover asks a primary without the key to stop.
 || (*purpose == StopPurpose::LostLease && world.store.cluster.failover.as_ref().is_some_and(|it| it.candidate.is_some()))
         }
@@ -25,7 +27,9 @@ pub(crate) fn begun_in_pause(world: &mut World, node: usize, job: &Job) {
         Job::Rewind { .. } | Job::StartStandby { .. } | Job::StartPrimary { .. } => {
             world.nodes[node].comes_back
         }
-        Job::CrashRecovery => world.nodes[node].comes_back || world.nodes[node].is_asked_to_start(),
+        Job::CrashRecovery => {
+            world.nodes[node].comes_back || world.nodes[node].knows.is_asked_to_start
+        }
         // Standbys keep following the leader (spec/ha.md §11). Before PostgreSQL 13, that takes a restart.
         Job::RestartToFollow { .. } => true,
         // A requested reinitialization has failed and is retried.

@@ -22,7 +22,8 @@ pub(super) fn at_the_end(world: &mut World) {
         let cannot_mend = |leader: usize| {
             // `pg_rewind` treats two timelines with the same number as identical.
             let twins = world.nodes[leader].pg.has_twin_timeline(&world.remote);
-            !world.allowed.replace && (!world.allowed.rewind || twins)
+            !world.allowed.replace
+                && (!world.allowed.rewind || twins || world.nodes[leader].pg.damage.is_some())
         };
         if converted && world.leader().is_some_and(cannot_mend) {
             return;
@@ -91,7 +92,7 @@ fn everybody_follows(world: &mut World, leader: usize) {
         let twins = pg.has_twin_timeline(&world.nodes[leader].pg);
         let is_older = pg.edition != world.nodes[leader].pg.edition;
         let may = world.allowed.replace || (world.allowed.rewind && !twins) || is_older;
-        if diverged && !may {
+        if (diverged && !may) || (pg.damage.is_some() && !world.allowed.replace) {
             // The settings allow no way to bring this member back. It must report that and stay down.
             continue;
         }

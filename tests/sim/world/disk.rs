@@ -1,60 +1,86 @@
-//! A hung disk. Operations that need the disk block, and everything else continues.
+//! A disk that hangs, cannot be read, or comes back from a snapshot. Operations that do not need the disk continue.
 
 use std::time::Duration;
 
-use howdah::ha::decision::Job;
-use howdah::ha::observation::{JobEnd, Outcome};
 use howdah::types::Moment;
 
 use super::World;
 use super::node::Node;
-use crate::postgres::Server;
+use super::process::Host;
+use super::scheduler::{pause, with};
+
+/// What the agent cannot read. A running server has its files open, and keeps working.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Unreadable {
+    Directory,
+    ControlFile,
+}
 
 impl Node {
-    /// Returns until when the disk hangs, if it hangs now.
-    pub(super) fn disk_hangs(&self, now: Moment) -> Option<Moment> {
-        let (_, until) = self.disk?;
-        (now < until).then_some(until)
+    pub(crate) fn disk_hangs(&self, now: Moment) -> bool {
+        self.disk.is_some_and(|(_, until)| now < until)
     }
 
     /// Returns since when the disk has hung, by the node's clock.
     pub(super) fn disk_hangs_since(&self, now: Moment) -> Option<Moment> {
-        self.disk_hangs(now)?;
-        self.disk.map(|(since, _)| self.clock.read(since))
+        self.disk
+            .filter(|_| self.disk_hangs(now))
+            .map(|(since, _)| self.clock.read(since))
+    }
+
+    /// Whether there is a data directory that the agent can use.
+    pub(crate) fn has_files(&self) -> bool {
+        self.pg.present && self.unreadable != Some(Unreadable::Directory)
+    }
+
+    pub(super) fn cached_settings(&self) -> Option<usize> {
+        self.pg.cached_settings.filter(|_| self.has_files())
+    }
+}
+
+impl Host {
+    pub(super) fn disk_hangs(self) -> bool {
+        with(|world| world.nodes[self.0].disk_hangs(world.now))
+    }
+
+    /// Waits until the disk answers.
+    pub(super) async fn disk(self) {
+        while self.disk_hangs() {
+            pause(20, 100).await;
+        }
     }
 }
 
 impl World {
     pub(crate) fn hang_disk(&mut self, node: usize, millis: u64) {
         let (now, until) = (self.now, self.now + Duration::from_millis(millis));
-        let before = self.nodes[node].disk.filter(|(_, until)| now < *until);
-        let (since, end) = before.unwrap_or((now, until));
-        self.nodes[node].disk = Some((since, end.max(until)));
-        self.nodes[node].changed(end.max(until));
+        let n = &mut self.nodes[node];
+        let (since, end) = n
+            .disk
+            .filter(|(_, until)| now < *until)
+            .unwrap_or((now, until));
+        n.disk = Some((since, end.max(until)));
+        n.reads_are_cached = self.rng.per_mille(500);
+        n.changed(end.max(until));
         self.planned = None;
     }
 
-    /// Whether the running job is a stop. A stop only sends signals, so a hung disk does not block it.
-    pub(crate) fn is_stopping(&mut self, node: usize) -> bool {
-        let job = self.running(node).map(|running| &running.job);
-        matches!(job, Some(Job::Stop { .. }))
+    pub(crate) fn deny_access(&mut self, node: usize, what: Unreadable, millis: u64) {
+        self.nodes[node].unreadable = Some(what);
+        self.nodes[node].changed(self.now + Duration::from_millis(millis));
+        self.soon(millis, move |world| world.nodes[node].unreadable = None);
     }
 
-    /// Sends SIGKILL to every PostgreSQL process. None of them does any more work, however long it takes to exit.
-    pub(super) fn kill_postgres(&mut self, node: usize) {
-        if let Some(job) = self.running(node) {
-            job.cancelled = true;
-            job.end = Some(JobEnd::Cancelled);
-        }
-        if !matches!(self.nodes[node].pg.server, Server::Down { .. }) {
-            self.nodes[node].pg.kill(true);
-        }
-        self.look_at_server(node);
-        if let Some(agent) = self.nodes[node].agent.as_mut() {
-            agent.dirty = true;
-            if let Some(obs) = agent.obs.as_mut() {
-                obs.tried.killed = Some(Outcome::Done);
-            }
-        }
+    /// Takes a snapshot of the node's disk. After `millis` milliseconds the machine is reverted to it, and boots after another `back`.
+    pub(crate) fn snapshot(&mut self, node: usize, millis: u64, back: u64) {
+        let mut pg = self.nodes[node].pg.clone();
+        pg.kill(false);
+        pg.is_reverted = true;
+        self.soon(millis, move |world| {
+            world.say(|| format!("---- n{node} is reverted to {} of {:?}", pg.end, pg.history));
+            world.nodes[node].was_reset = true;
+            world.kill_container(node, back);
+            (world.nodes[node].pg, world.planned) = (pg, None);
+        });
     }
 }

@@ -1,408 +1,426 @@
-//! The simulated agent's jobs. One job runs at a time, as a series of timed stages.
+//! What the jobs do to the simulated PostgreSQL. Each takes time, can fail, and can be cancelled or killed at any wait.
 
-use howdah::ha::decision::{Data, Job, ReplaceReason};
-use howdah::ha::observation::{Divergence, JobEnd, Upstream};
-use howdah::types::{Lsn, Moment};
+use std::time::Duration;
 
-use super::agent::AgentEvent;
-use super::server::PgEvent;
-use super::{Event, World};
-use crate::invariants;
+use howdah::ha::Memory;
+use howdah::ha::decision::{Data, Job, ReplaceReason, StopMode, StopPurpose};
+use howdah::ha::observation::{ControlState, Damage, Divergence, JobEnd, ShutdownEnd, Upstream};
+use howdah::types::{Lsn, Timeline};
+use member::agent::job::{Assignment, Clearance, Ended, Reporter};
+use tokio::time::timeout;
+
+use super::World;
+use super::instance::Configuration;
+use super::process::Host;
+use super::scheduler::{pause, until, with};
 use crate::postgres::{Pg, Server};
 
-#[derive(Debug)]
-pub(super) struct Running {
-    pub(super) id: u64,
-    pub(super) job: Job,
-    pub(super) since: Moment,
-    pub(super) shut_down_at: Option<Lsn>,
-    pub(super) cancelled: bool,
-    /// The job began under a lease.
-    pub(super) leased: bool,
-    /// The job has started the server. If the server is down after that, the start has failed.
-    pub(super) started: bool,
-    /// The position of the logical slot that the job has read from the leader.
-    pub(super) slot: Option<u64>,
-    pub(super) end: Option<JobEnd>,
+const STANDBY_START_TIMEOUT: Duration = Duration::from_secs(300);
+/// How long a standby that copies the logical slot waits for the WAL up to the slot's position.
+const SLOT_COPY_TIMEOUT: Duration = Duration::from_secs(5);
+
+type Result<T = Ended> = std::result::Result<T, &'static str>;
+
+/// What a job knows from when it began.
+struct Work {
+    host: Host,
+    clearance: Clearance,
+    reporter: Reporter,
+    configuration: Configuration,
+    was_primary_on: Option<Timeline>,
+    reserved: Option<Timeline>,
+    sent_to_standbys: Option<Lsn>,
 }
 
-impl World {
-    pub(super) fn start_job(&mut self, node: usize, job: Job) {
-        self.order += 1;
-        let id = self.order;
-        let since = self.local(node);
-        if let Some(agent) = self.nodes[node].agent.as_mut() {
-            agent.job = Some(Running {
-                id,
-                job: job.clone(),
-                since,
-                shut_down_at: None,
-                cancelled: false,
-                leased: agent.held.is_some() && !agent.dynamic.pause,
-                started: false,
-                slot: None,
-                end: None,
-            });
+pub(super) fn start(
+    host: Host,
+    assignment: Assignment,
+    configuration: Configuration,
+    memory: &Memory,
+) {
+    let (job, clearance) = (assignment.job.clone(), assignment.clearance.clone());
+    let (was_primary_on, reserved, sent_to_standbys) = (
+        memory.was_primary_on(),
+        memory.reserved_timeline(),
+        memory.sent_to_standbys(),
+    );
+    with(|world| {
+        crate::invariants::begun(world, host.0, &job);
+        crate::faults::interrupt(world, host.0);
+    });
+    tokio::task::spawn_local(assignment.run(move |reporter| async move {
+        let work = Work {
+            host,
+            clearance,
+            reporter,
+            configuration,
+            was_primary_on,
+            reserved,
+            sent_to_standbys,
+        };
+        work.run(job)
+            .await
+            .unwrap_or_else(|why| JobEnd::Failed(why.to_owned()).into())
+    }));
+}
+
+fn done(divergence: Option<Divergence>) -> Result {
+    Ok(Ended {
+        end: JobEnd::Done,
+        divergence,
+    })
+}
+
+fn may_fail(per_mille: u64, why: &'static str) -> Result<()> {
+    if with(|world| world.rng.per_mille(per_mille)) {
+        Err(why)
+    } else {
+        Ok(())
+    }
+}
+
+/// Ignores a failed check of the lease if the core is tested without its safeguards.
+fn guarded(check: Result<()>) -> Result<()> {
+    if with(|world| world.core_alone) {
+        Ok(())
+    } else {
+        check
+    }
+}
+
+impl Host {
+    async fn server(self, holds: impl Fn(&Pg) -> bool) {
+        until(self.0, |world| holds(&world.nodes[self.0].pg)).await;
+    }
+
+    async fn stop_immediately(self) {
+        with(|world| world.shut_down_immediately(self.0));
+        self.server(|pg| pg.postmaster().is_none()).await;
+    }
+
+    /// Runs a fast shutdown, which becomes an immediate one after `bound`.
+    pub(super) async fn stop_fast(self, bound: Option<Duration>, reporter: Option<&Reporter>) {
+        with(|world| world.shut_down_fast(self.0));
+        let stopping = async {
+            self.server(|pg| pg.postmaster().is_none() || pg.shut_down_at().is_some())
+                .await;
+            if let Some((reporter, at)) = reporter.zip(self.node(|n| n.pg.shut_down_at())) {
+                reporter.send_modify(|it| it.shut_down_at = Some(at));
+            }
+            self.server(|pg| pg.postmaster().is_none()).await;
+        };
+        if timeout(bound.unwrap_or(Duration::from_secs(60)), stopping)
+            .await
+            .is_err()
+        {
+            self.stop_immediately().await;
         }
+    }
+}
+
+impl Work {
+    async fn run(&self, job: Job) -> Result {
         match job {
-            Job::Bootstrap => self.stage(node, id, 1, 400, 900),
-            Job::Clone { .. } => {
-                let pg = &self.nodes[node].pg;
-                let runs = !matches!(pg.server, Server::Down { .. });
-                if pg.present || runs {
-                    self.fail(
-                        "S4",
-                        format!(
-                            "n{node} clones into a directory that is not empty, or below a server"
-                        ),
-                    );
-                }
-                self.stage(node, id, 1, 200, 800);
-            }
+            Job::Bootstrap => self.bootstrap().await,
+            Job::Clone { from } => self.copy(from).await,
             Job::StartPrimary { timeout } => {
-                if self.nodes[node].pg.standby_signal {
-                    self.finish(node, JobEnd::Failed("standby.signal is there".to_owned()));
-                    return;
+                self.on_disk(1, 10).await?;
+                if self.pg(|pg| Some(Lsn(pg.end))) < self.sent_to_standbys {
+                    return Err("a standby has WAL that this data directory lacks");
                 }
-                self.stage(node, id, 1, 1, 30);
-                let millis = u64::try_from(timeout.as_millis()).unwrap_or(0);
-                self.stage(node, id, 9, millis, millis);
+                if self.pg(|pg| pg.standby_signal) {
+                    return Err("standby.signal is there");
+                }
+                self.launch(timeout).await
             }
-            Job::StartStandby { of } => {
-                invariants::pointed(self, node, &of);
-                let agent = self.nodes[node].agent.as_ref();
-                let was = agent.and_then(|agent| agent.memory.was_primary_on());
-                let pg = &mut self.nodes[node].pg;
-                pg.mark = match of {
-                    Upstream::Nobody => was.map(|timeline| timeline.0).or(pg.mark),
-                    Upstream::Member { .. } | Upstream::Remote { .. } => None,
-                };
-                pg.standby_signal = true;
-                pg.follows = Some(of);
-                self.start_under_lease(node);
-            }
+            Job::StartStandby { of } => self.start_standby(&of).await,
             Job::RestartToFollow { of } => {
-                invariants::pointed(self, node, &of);
-                let pg = &mut self.nodes[node].pg;
-                pg.shut_down();
-                pg.mark = None;
-                pg.follows = Some(of);
-                self.start_under_lease(node);
+                self.stop_for_restart().await;
+                self.start_standby(&of).await
             }
-            // An earlier agent has requested the promotion, so this job only waits for it to finish.
-            Job::Promote if self.nodes[node].pg.promoting => {}
-            Job::Promote => {
-                let agent = self.nodes[node].agent.as_ref();
-                let reserved = agent.and_then(|it| it.memory.reserved_timeline());
-                self.nodes[node].pg.reserved = reserved.map_or(0, |it| it.0);
-                self.stage(node, id, 1, 5, 20);
-            }
+            Job::Promote => self.promote().await,
             Job::Stop {
                 mode,
                 bound,
+                checkpoint,
                 purpose,
-                ..
-            } => self.stop_postgres(node, id, mode, bound, purpose),
-            Job::Restart { .. } => {
-                // The server shuts down even if the job is cancelled or the agent dies.
-                self.nodes[node].pg.generation += 1;
-                self.nodes[node].pg.open = false;
-                let millis = self.rng.between(30, 500);
-                self.pg_at(node, millis, PgEvent::Exited);
-            }
-            Job::CheckDivergence { .. } | Job::CopySlots { .. } => {
-                self.stage(node, id, 1, 20, 60);
-            }
-            Job::CrashRecovery => self.stage(node, id, 1, 100, 300),
-            Job::Rewind { .. } => self.stage(node, id, 1, 200, 600),
-            Job::Replace { .. } => {
-                if !self.allowed.replace && !self.reinit_requested(node) {
-                    self.fail(
-                        "S4",
-                        format!("n{node} replaces its directory although that is not allowed"),
-                    );
+            } => Ok(self.stop(mode, bound, checkpoint, purpose).await.into()),
+            Job::Restart { timeout, data } => {
+                self.stop_for_restart().await;
+                if data != Data::Upgraded {
+                    return self.launch(timeout).await;
                 }
-                if let Job::Replace {
-                    because: ReplaceReason::Upgraded,
-                    ..
-                } = job
-                {
-                    self.nodes[node].pg.shut_down();
+                let upgraded = self.upgrade().await;
+                if upgraded.is_err() {
+                    self.launch(timeout).await?;
                 }
-                self.stage(node, id, 1, 300, 900);
+                upgraded
             }
-        }
-    }
-
-    pub(super) fn reinit_requested(&self, node: usize) -> bool {
-        self.nodes[node].agent.as_ref().is_some_and(|agent| {
-            matches!(
-                &agent.job,
-                Some(Running {
-                    job: Job::Replace { because, .. },
-                    ..
-                }) if because.on_request()
-            )
-        })
-    }
-
-    pub(super) fn stage(&mut self, node: usize, job: u64, stage: u8, low: u64, high: u64) {
-        let millis = self.rng.between(low, high);
-        let incarnation = self.nodes[node].incarnation;
-        self.at(
-            millis,
-            Event::Agent {
-                node,
-                incarnation,
-                what: AgentEvent::Stage { job, stage },
-            },
-        );
-    }
-
-    pub(super) fn running(&mut self, node: usize) -> Option<&mut Running> {
-        let agent = self.nodes[node].agent.as_mut()?;
-        agent.job.as_mut()
-    }
-
-    pub(super) fn finish(&mut self, node: usize, end: JobEnd) {
-        if let Some(job) = self.running(node) {
-            job.end = Some(end);
-        }
-        self.wake(node);
-    }
-
-    /// Returns the node behind `upstream`, if it is reachable and running, so that it can be cloned or compared with.
-    pub(super) fn source(&self, node: usize, upstream: &Upstream) -> Option<usize> {
-        let Upstream::Member { name, .. } = upstream else {
-            return None;
-        };
-        let source = self.index(name)?;
-        let pg = &self.nodes[source].pg;
-        let serves = pg.server == Server::Up && pg.present;
-        (source != node && self.reaches(node, source) && serves).then_some(source)
-    }
-
-    pub(super) fn job_stage(&mut self, node: usize, id: u64, stage: u8) {
-        let Some(agent) = self.nodes[node].agent.as_ref() else {
-            return;
-        };
-        let Some(running) = agent
-            .job
-            .as_ref()
-            .filter(|job| job.id == id && job.end.is_none())
-        else {
-            return;
-        };
-        let job = running.job.clone();
-        let serve_until = self.act_by(node);
-        let is_beside = matches!(
-            job,
-            Job::Replace {
-                because: ReplaceReason::Upgraded,
-                ..
-            }
-        );
-        match job {
-            Job::Bootstrap => {
-                if self.rng.per_mille(50) {
-                    self.nodes[node].pg = Pg::empty();
-                    self.finish(node, JobEnd::Failed("initdb failed".to_owned()));
-                } else {
-                    if self.elsewhere.creates {
-                        self.nodes[node].pg.restored(id);
-                    } else {
-                        self.nodes[node].pg.initdb(id);
-                    }
-                    self.finish(node, JobEnd::Done);
-                    self.postgres_changed(node);
-                }
-            }
-            Job::Clone { from } | Job::Replace { from, .. } => match self.source(node, &from) {
-                None if matches!(from, Upstream::Remote { .. }) && !self.rng.per_mille(50) => {
-                    let copy = self.remote.clone();
-                    self.nodes[node].pg.copy_of(&copy, from);
-                    self.set_divergence(node, Divergence::Unchecked);
-                    self.finish(node, JobEnd::Done);
-                }
-                Some(source) if !self.rng.per_mille(50) => {
-                    let copy = self.nodes[source].pg.clone();
-                    self.nodes[node].pg.copy_of(&copy, from);
-                    self.set_divergence(node, Divergence::Unchecked);
-                    self.finish(node, JobEnd::Done);
-                }
-                None if from == Upstream::Nobody && self.elsewhere.backup.is_some() => {
-                    if let Some(backup) = self.elsewhere.backup.clone() {
-                        self.nodes[node].pg.copy_of(&backup, from);
-                    }
-                    self.set_divergence(node, Divergence::Unchecked);
-                    self.finish(node, JobEnd::Done);
-                }
-                Some(_) | None => {
-                    // Upgraded data are cloned beside the old data, which therefore survive a failure.
-                    if !is_beside {
-                        self.nodes[node].pg = Pg::empty();
-                    }
-                    self.finish(node, JobEnd::Failed("base backup failed".to_owned()));
-                }
-            },
-            Job::StartPrimary { .. } if stage == 9 => {
-                self.finish(node, JobEnd::Failed("not up in time".to_owned()));
-            }
-            Job::Restart {
-                data: Data::Upgraded,
-                ..
-            } if stage == 1 => self.stage(node, id, 2, 500, 4000),
-            Job::Restart {
-                data: Data::Upgraded,
-                ..
-            } => self.upgrade(node),
-            Job::StartPrimary { .. } | Job::Restart { .. } => self.start_under_lease(node),
-            Job::Promote => self.promote_stage(node, id, stage, serve_until),
-            Job::Stop { .. } => {
-                self.nodes[node].pg.kill(false);
-                self.postgres_changed(node);
-            }
-            Job::CheckDivergence { with } => self.compare(node, &with),
+            Job::CopySlots { from, .. } => self.copy_slot(&from).await,
+            Job::CheckDivergence { with } => self.compare(&with).await,
             Job::CrashRecovery => {
-                let pg = &mut self.nodes[node].pg;
-                pg.control = howdah::ha::observation::ControlState::ShutDown;
-                pg.checkpoint = pg.end;
-                self.finish(node, JobEnd::Done);
+                self.on_disk(100, 300).await?;
+                self.pg(|pg| (pg.control, pg.checkpoint) = (ControlState::ShutDown, pg.end));
+                done(None)
             }
-            Job::Rewind { from } => self.rewind(node, &from),
-            Job::CopySlots { from, .. } => self.copy_slot(node, id, stage, &from),
-            Job::StartStandby { .. } | Job::RestartToFollow { .. } => {}
+            Job::Rewind { from } => self.rewind(&from).await,
+            Job::Replace { from, because } => {
+                self.on_disk(5, 20).await?;
+                self.source(&from)?;
+                self.host.stop_immediately().await;
+                self.on_disk(20, 100).await?;
+                self.source(&from)?;
+                // Upgraded data are cloned beside the old data, which therefore survive a failure.
+                if because != ReplaceReason::Upgraded {
+                    self.pg(|pg| *pg = Pg::empty());
+                }
+                self.copy(from).await
+            }
         }
     }
 
-    /// Starts PostgreSQL for the running job. If the job began under a lease, it starts a primary only while the lease is still valid.
-    pub(super) fn start_under_lease(&mut self, node: usize) {
-        if !self.nodes[node].pg.present {
-            self.finish(node, JobEnd::Failed("no data directory".to_owned()));
-            return;
-        }
-        let agent = self.nodes[node].agent.as_mut();
-        let leased = agent
-            .and_then(|agent| agent.job.as_mut())
-            .is_some_and(|job| {
-                job.started = true;
-                job.leased
-            });
-        let over = self
-            .act_by(node)
-            .is_none_or(|until| self.local(node) >= until);
-        if leased && over && !self.core_alone && !self.nodes[node].pg.standby_signal {
-            self.finish(node, JobEnd::Failed("no authority to start".to_owned()));
-        } else {
-            self.start_postgres(node);
-        }
+    fn pg<T>(&self, work: impl FnOnce(&mut Pg) -> T) -> T {
+        self.host.node(|n| work(&mut n.pg))
     }
 
-    pub(super) fn promote_stage(
-        &mut self,
-        node: usize,
-        id: u64,
-        stage: u8,
-        serve_until: Option<Moment>,
-    ) {
-        if stage == 1 {
-            let pg = &mut self.nodes[node].pg;
-            pg.follows = Some(Upstream::Nobody);
-            pg.streaming = false;
-            if self.rng.per_mille(20) {
-                self.finish(node, JobEnd::Failed("pre_promote failed".to_owned()));
+    /// Works on the data directory for `low..=high` milliseconds, or until its disk answers.
+    async fn on_disk(&self, low: u64, high: u64) -> Result<()> {
+        pause(low, high).await;
+        self.host.disk().await;
+        self.host
+            .node(|n| n.unreadable)
+            .map_or(Ok(()), |_| Err("permission denied"))
+    }
+
+    /// Returns a snapshot of the server or backup behind `upstream`.
+    fn source(&self, upstream: &Upstream) -> Result<Pg> {
+        let source = with(|world| match upstream {
+            Upstream::Member { name, .. } => {
+                let node = world
+                    .index(name)
+                    .filter(|it| *it != self.host.0 && world.reaches(self.host.0, *it))?;
+                Some(&world.nodes[node].pg)
+                    .filter(|pg| pg.answers() && pg.present)
+                    .cloned()
+            }
+            Upstream::Remote { .. } => (!world.rng.per_mille(20)).then(|| world.remote.clone()),
+            Upstream::Nobody => world.elsewhere.backup.clone(),
+        });
+        source.ok_or("the source does not answer")
+    }
+
+    fn primary(&self, upstream: &Upstream) -> Result<Pg> {
+        Some(self.source(upstream)?)
+            .filter(|pg| !pg.recovery)
+            .ok_or("the source is in recovery")
+    }
+
+    async fn bootstrap(&self) -> Result {
+        self.on_disk(400, 900).await?;
+        may_fail(50, "initdb failed")?;
+        with(|world| {
+            let id = world.unique();
+            let pg = &mut world.nodes[self.host.0].pg;
+            if world.elsewhere.creates {
+                pg.restored(id)
             } else {
-                self.stage(node, id, 2, 10, 100);
+                pg.initdb(id)
             }
-            return;
+            pg.pid = id;
+        });
+        done(None)
+    }
+
+    async fn copy(&self, from: Upstream) -> Result {
+        self.on_disk(200, 800).await?;
+        may_fail(50, "base backup failed")?;
+        let source = self.source(&from)?;
+        self.pg(|pg| pg.copy_of(&source, from));
+        done(Some(Divergence::Unchecked))
+    }
+
+    async fn launch(&self, limit: Duration) -> Result {
+        self.on_disk(1, 20).await?;
+        if self.pg(|pg| !pg.present || pg.postmaster().is_some()) {
+            return Err("the data directory is missing or in use");
         }
-        if !self.core_alone && serve_until.is_none_or(|until| self.local(node) >= until) {
-            self.finish(node, JobEnd::Failed("no authority to promote".to_owned()));
+        with(|world| world.configure(self.host.0, &self.configuration));
+        guarded(self.clearance.check_start(self.pg(|pg| pg.standby_signal)))?;
+        with(|world| world.start_postgres(self.host.0));
+        let starting = self
+            .host
+            .server(|pg| !matches!(pg.server, Server::Starting { .. }));
+        timeout(limit, starting)
+            .await
+            .map_err(|_| "not up in time")?;
+        self.pg(|pg| pg.postmaster()).ok_or("did not start")?;
+        done(None)
+    }
+
+    async fn start_standby(&self, of: &Upstream) -> Result {
+        self.on_disk(1, 10).await?;
+        if self.pg(|pg| pg.present) {
+            self.pg(|pg| {
+                (pg.standby_signal, pg.mark) =
+                    (true, self.was_primary_on.map(|it| it.0).or(pg.mark))
+            });
+            with(|world| world.point(self.host.0, of));
+        }
+        self.launch(STANDBY_START_TIMEOUT).await
+    }
+
+    async fn promote(&self) -> Result {
+        pause(5, 20).await;
+        if !self.pg(|pg| pg.promoting) {
+            may_fail(20, "pre_promote failed")?;
+            self.on_disk(1, 5).await?;
+            with(|world| world.point(self.host.0, &Upstream::Nobody));
+            self.on_disk(10, 100).await?;
+            self.pg(|pg| pg.reserved = self.reserved.map_or(0, |it| it.0));
+        }
+        guarded(self.clearance.check_promotion())?;
+        with(|world| world.promote(self.host.0));
+        self.reporter.send_modify(|_| {});
+        self.host.server(|pg| !pg.promoting).await;
+        self.pg(|pg| pg.postmaster().filter(|_| !pg.recovery))
+            .ok_or("PostgreSQL died")?;
+        done(Some(Divergence::Unchecked))
+    }
+
+    /// Takes the time of a checkpoint or a drain, in which clients go on committing. It is occasionally long.
+    async fn serve_on(&self, limit: Duration) {
+        let most = if with(|world| world.rng.per_mille(100)) {
+            4000
         } else {
-            let millis = self.rng.between(10, 150);
-            // A server that has died since the agent's last observation does not get the request to promote.
-            let pg = &mut self.nodes[node].pg;
-            pg.promoting = pg.server == Server::Up;
-            self.pg_at(node, millis, PgEvent::Opened);
+            50
+        };
+        if self.pg(|pg| pg.answers()) {
+            let _ = timeout(limit, pause(1, most)).await;
         }
     }
 
-    /// Returns a snapshot of the upstream server, if it answers and is a primary.
-    fn primary_at(&mut self, node: usize, upstream: &Upstream) -> Option<Pg> {
-        let pg = match upstream {
-            Upstream::Remote { .. } if self.rng.per_mille(50) => return None,
-            Upstream::Remote { .. } => &self.remote,
-            Upstream::Member { .. } | Upstream::Nobody => {
-                &self.nodes[self.source(node, upstream)?].pg
+    async fn prepare_stop(&self) {
+        self.serve_on(Duration::from_secs(60)).await;
+        self.reporter.send_modify(|it| it.is_prepared = true);
+    }
+
+    async fn stop_for_restart(&self) {
+        self.prepare_stop().await;
+        self.host.stop_fast(None, None).await;
+    }
+
+    async fn stop(
+        &self,
+        mode: StopMode,
+        bound: Option<Duration>,
+        checkpoint: bool,
+        purpose: StopPurpose,
+    ) -> JobEnd {
+        if checkpoint {
+            self.prepare_stop().await;
+        }
+        if mode == StopMode::Immediate {
+            self.host.stop_immediately().await;
+        } else {
+            let began = tokio::time::Instant::now();
+            if matches!(
+                purpose,
+                StopPurpose::Switchover | StopPurpose::Shutdown | StopPurpose::DemoteCluster
+            ) {
+                self.serve_on(bound.unwrap_or(Duration::from_secs(60)) / 4)
+                    .await;
+            }
+            let bound = bound.map(|it| it.saturating_sub(began.elapsed()));
+            self.host.stop_fast(bound, Some(&self.reporter)).await;
+        }
+        let stopped = |at| {
+            JobEnd::StoppedAt(ShutdownEnd {
+                commits: at,
+                checkpoint: at,
+            })
+        };
+        self.pg(|pg| pg.shut_down_at())
+            .map_or(JobEnd::Done, stopped)
+    }
+
+    /// Upgrades the stopped server's data directory, which also gives it a new system identifier.
+    async fn upgrade(&self) -> Result {
+        self.on_disk(500, 4000).await?;
+        may_fail(100, "pg_upgrade failed")?;
+        self.clearance.check_start(false)?;
+        let edition = with(World::unique);
+        self.pg(|pg| pg.upgraded(edition));
+        done(None)
+    }
+
+    async fn copy_slot(&self, from: &Upstream) -> Result {
+        self.on_disk(20, 60).await?;
+        let slot = self
+            .primary(from)?
+            .decoder
+            .ok_or("the leader has no slot")?;
+        let catching_up = async {
+            while self.pg(|pg| pg.end < slot) {
+                pause(20, 50).await;
             }
         };
-        (!pg.recovery).then(|| pg.clone())
+        timeout(SLOT_COPY_TIMEOUT, catching_up)
+            .await
+            .map_err(|_| "this server does not get as far as the slot")?;
+        self.host.stop_fast(None, None).await;
+        self.pg(|pg| pg.decoder = Some(slot));
+        self.launch(STANDBY_START_TIMEOUT).await
     }
 
     /// Compares the content of two histories.
-    pub(super) fn compare(&mut self, node: usize, with: &Upstream) {
-        let Some(theirs) = self.primary_at(node, with) else {
-            self.finish(
-                node,
-                JobEnd::Failed("the leader does not answer".to_owned()),
-            );
-            return;
-        };
-        let (mine, theirs) = (&self.nodes[node].pg, &theirs);
-        let diverged = !mine.is_prefix_of(theirs);
-        let is_rewindable = !mine.has_twin_timeline(theirs);
-        let Some(name) = with.source() else {
-            return;
-        };
-        let source = name.clone();
-        let verdict = if diverged {
-            Divergence::Diverged {
-                from: name,
-                detail: "timelines forked".to_owned(),
-                is_rewindable,
-            }
-        } else {
-            Divergence::Prefix { of: name }
-        };
-        self.say(|| format!("n{node}: compared with {source}: {verdict:?}"));
-        self.set_divergence(node, verdict);
-        self.finish(node, JobEnd::Done);
-    }
-
-    pub(super) fn rewind(&mut self, node: usize, from: &Upstream) {
-        if !self.allowed.rewind {
-            self.fail(
-                "S4",
-                format!("n{node} rewinds although that is not possible"),
-            );
-        }
-        let (Some(copy), Some(name)) = (self.primary_at(node, from), from.source()) else {
-            self.finish(
-                node,
-                JobEnd::Failed("the leader does not answer".to_owned()),
-            );
-            return;
-        };
-        if self.rng.per_mille(100) {
-            let from = name;
-            self.set_divergence(
-                node,
-                Divergence::RewindFailed {
-                    from,
-                    is_permanent: false,
+    async fn compare(&self, upstream: &Upstream) -> Result {
+        self.on_disk(20, 60).await?;
+        let (theirs, of) = (
+            self.primary(upstream)?,
+            upstream.source().ok_or("no source")?,
+        );
+        let by_numbers = with(|world| world.planted == Some(super::Planted::ComparesNumbers));
+        done(Some(self.pg(|mine| {
+            match mine.is_prefix_of(&theirs) || (by_numbers && mine.may_stream_from(&theirs)) {
+                true => Divergence::Prefix { of },
+                false => Divergence::Diverged {
+                    from: of,
+                    detail: "timelines forked".to_owned(),
+                    is_rewindable: !mine.has_twin_timeline(&theirs),
                 },
-            );
-            self.finish(node, JobEnd::Failed("pg_rewind failed".to_owned()));
-            return;
-        }
-        self.nodes[node].pg.rewind_to(&copy, from.clone());
-        self.set_divergence(node, Divergence::Unchecked);
-        self.finish(node, JobEnd::Done);
+            }
+        })))
     }
 
-    pub(super) fn set_divergence(&mut self, node: usize, verdict: Divergence) {
-        if let Some(agent) = self.nodes[node].agent.as_mut() {
-            agent.divergence = verdict;
+    async fn rewind(&self, upstream: &Upstream) -> Result {
+        let from = upstream.source().ok_or("no source")?;
+        let failed = |is_permanent| {
+            let divergence = Some(Divergence::RewindFailed {
+                from: from.clone(),
+                is_permanent,
+            });
+            Ok(Ended {
+                end: JobEnd::Failed("pg_rewind failed".to_owned()),
+                divergence,
+            })
+        };
+        self.on_disk(5, 20).await?;
+        self.primary(upstream)?;
+        self.host.stop_fast(None, None).await;
+        self.on_disk(100, 300).await?;
+        let Ok(source) = may_fail(100, "").and_then(|()| self.primary(upstream)) else {
+            return failed(false);
+        };
+        // `pg_rewind` compares timelines by number, and finds nothing to do if they are equal.
+        if self.pg(|pg| pg.timeline() == source.timeline()) {
+            return failed(true);
         }
+        self.pg(|pg| pg.damage = Some(Damage::HalfRewound));
+        self.on_disk(100, 300).await?;
+        let Ok(source) = self.primary(upstream) else {
+            return failed(false);
+        };
+        self.pg(|pg| pg.rewind_to(&source, upstream.clone()));
+        done(Some(Divergence::Prefix { of: from }))
     }
 }

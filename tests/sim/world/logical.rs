@@ -3,20 +3,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use howdah::ha::observation::{JobEnd, Upstream};
 use howdah::slots::{self, LogicalSlot, PresentSlot};
 use howdah::types::Lsn;
 
 use super::World;
 use crate::invariants;
-use crate::postgres::{Segment, Server};
+use crate::postgres::Segment;
 use crate::store::Dynamic;
 
 /// The name of the logical slot.
 pub(crate) const SLOT: &str = "decoder";
-
-/// How long a standby that copies the slot waits for the WAL up to the slot's position, in milliseconds.
-const COPY_LIMIT: u64 = 5_000;
 
 /// What the consumer has received from one server's history.
 #[derive(Debug, Clone)]
@@ -57,61 +53,25 @@ impl World {
         })
     }
 
-    /// Advances a standby's copy of the logical slot at the end of a turn, and records whether the copy is missing.
+    /// Advances a standby's copy of the logical slot at the end of a turn, and returns the slots of which it has no copy.
     pub(super) fn tend_copies(
         &mut self,
         node: usize,
         logical: &BTreeMap<String, LogicalSlot>,
         published: &BTreeMap<String, Lsn>,
-    ) {
+    ) -> Vec<String> {
         let present: Vec<PresentSlot> = self.logical_slot(node).into_iter().collect();
         let replayed = Lsn(self.nodes[node].pg.end);
         let copies = slots::copies(&present, logical, published, &BTreeSet::new(), replayed);
         for (_, _, to) in copies.behind {
-            let to = if self.copies_run_ahead { replayed } else { to };
+            let to = if self.planted == Some(super::Planted::CopiesRunAhead) {
+                replayed
+            } else {
+                to
+            };
             self.nodes[node].pg.decoder = Some(to.0);
         }
-        let Some(agent) = self.nodes[node].agent.as_mut() else {
-            return;
-        };
-        let is_new = copies.missing != agent.missing_slots && !copies.missing.is_empty();
-        agent.missing_slots = copies.missing;
-        agent.dirty |= is_new;
-    }
-
-    /// Runs one stage of copying the slot. The job reads the slot from the leader and waits until the local server has the WAL up to that position.
-    /// It then stops the server, installs the copy and starts the server again.
-    pub(super) fn copy_slot(&mut self, node: usize, id: u64, stage: u8, from: &Upstream) {
-        if stage == 1 {
-            let source = self.source(node, from).map(|source| &self.nodes[source].pg);
-            let slot = source.filter(|pg| !pg.recovery).and_then(|pg| pg.decoder);
-            if let Some(job) = self.running(node) {
-                job.slot = slot;
-            }
-            self.stage(node, id, 9, COPY_LIMIT, COPY_LIMIT);
-        }
-        let Some(slot) = self
-            .running(node)
-            .filter(|job| !job.started)
-            .map(|job| job.slot)
-        else {
-            return;
-        };
-        match slot {
-            Some(at) if at <= self.nodes[node].pg.end => {
-                self.nodes[node].changed(self.now);
-                if !matches!(self.nodes[node].pg.server, Server::Down { .. }) {
-                    self.nodes[node].pg.shut_down();
-                }
-                self.nodes[node].pg.decoder = slot;
-                self.start_under_lease(node);
-            }
-            Some(_) if stage != 9 => self.stage(node, id, 2, 20, 20),
-            Some(_) | None => {
-                let why = "the leader's slot could not be read, or this server does not get as far";
-                self.finish(node, JobEnd::Failed(why.to_owned()));
-            }
-        }
+        copies.missing
     }
 
     /// Lets the consumer read a random amount of changes from the primary `node`.

@@ -2,13 +2,10 @@
 
 use std::time::Duration;
 
-use howdah::ha::decision::Job;
 use howdah::ha::observation::Malfunction;
-use howdah::types::{Lsn, Moment};
+use howdah::types::Lsn;
 
 use super::World;
-use super::agent::Agent;
-use super::server::PgEvent;
 use crate::faults::{Fault, Pick};
 use crate::postgres::Server;
 
@@ -48,32 +45,34 @@ impl World {
             self.later(RELAPSE_INTERVAL, Fault::CrashBackend { node, millis });
         }
         let (now, local) = (self.now, self.local(node));
-        let has_job = self.running(node).is_some();
+        let has_job = self.nodes[node].knows.has_job;
         let is_synchronous = self.is_synchronous() && !self.store.dynamic.pause;
         let n = &mut self.nodes[node];
-        if !n.pg.accepts_writes() || n.freeze_at.is_some_and(|at| at <= now) || has_job {
+        if !n.pg.accepts_writes() || !n.pg.answers() || has_job {
             return;
         }
         n.pg.kill(true);
         // In the synchronous modes `restart_after_crash` is off, so the postmaster exits.
         if is_synchronous {
-            n.crashed_at = Some(local);
             self.planned = None;
             return self.postgres_changed(node);
         }
         n.pg.begin_start(local);
         n.senders.clear();
-        n.crashed_at = Some(local);
         n.changed(now);
         self.planned = None;
         let recovery = self.rng.between(100, 900);
-        self.pg_at(node, recovery, PgEvent::Recovered);
-        self.wake(node);
+        self.server_does(node, recovery, |world, node| {
+            world.nodes[node].pg.ready();
+            world.postgres_changed(node);
+        });
+        // The check of logins notices the crash, and wakes the loop.
+        self.command(node, super::Command::Wake);
     }
 
-    pub(super) fn malfunction(&self, node: usize, agent: &Agent) -> Option<Malfunction> {
+    pub(super) fn malfunction(&self, node: usize) -> Option<Malfunction> {
         let pg = &self.nodes[node].pg;
-        let (what, since) = pg.stall.filter(|_| agent.job.is_none())?;
+        let (what, since) = pg.stall?;
         match what {
             _ if self.now.since(since) < NOTICED_AFTER => None,
             Stall::Logins => Some(Malfunction::NoLogins("no shared memory".to_owned())),
@@ -82,11 +81,5 @@ impl World {
             }),
             Stall::Promotion => None,
         }
-    }
-
-    pub(super) fn job_stalled_since(&self, node: usize, agent: &Agent) -> Option<Moment> {
-        let pg = &self.nodes[node].pg;
-        let running = agent.job.as_ref()?;
-        (running.job == Job::Promote && pg.promoting && pg.cannot_replay()).then_some(running.since)
     }
 }

@@ -1,18 +1,13 @@
-//! Messages between agents, and between an agent and the store. A message can be delayed or lost, and its answer can be missing, an error, or stale.
+//! What becomes of a message between agents, or between an agent and the store.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use howdah::cluster::{Cluster, Member};
-use howdah::ha::decision::PeerTarget;
-use howdah::ha::observation::{Outcome, Peer};
+use howdah::cluster::Cluster;
 use howdah::types::Moment;
 
-use super::agent::{AgentEvent, Phase};
-use super::peer_heartbeat::ISOLATED_CALL_TIMEOUT;
-use super::{Event, RETRY, TTL, World};
-use crate::store::{Dynamic, Op, Reply};
+use super::World;
 
 /// What is wrong with the network and with the store's answers.
 #[derive(Debug, Clone, Default)]
@@ -45,8 +40,6 @@ pub(crate) struct Network {
 #[derive(Debug, Clone)]
 pub(crate) struct Copy {
     cluster: Arc<Cluster>,
-    dynamic: Dynamic,
-    since: Moment,
     /// When the store client notices that the watch has stopped.
     until: Moment,
 }
@@ -79,251 +72,81 @@ impl World {
             && self.now >= self.nodes[to].halted_until
     }
 
-    pub(crate) fn notify_all(&mut self) {
-        for node in 0..self.nodes.len() {
-            let hears = self.nodes[node].up
-                && self.nodes[node].copy.is_none()
-                && !self.network.store_down
-                && !self.network.cut_from_store.contains(&node)
-                && !self.network.unanswered.contains(&node)
-                && !self.network.refused.contains(&node)
-                && !self.network.watch_stalled.contains(&node);
-            if hears {
-                let delay = self.rng.between(1, 20.max(self.network.delay));
-                self.agent_at(node, delay, AgentEvent::Notified);
-            }
-        }
+    /// Whether `watcher` sees its connections close when a process on `node` exits.
+    pub(super) fn sees_exits(&self, watcher: usize, node: usize) -> bool {
+        !self.nodes[node].was_reset && !self.network.cut.contains(&(watcher, node))
     }
 
-    pub(super) fn agent_at(&mut self, node: usize, millis: u64, what: AgentEvent) {
-        let incarnation = self.nodes[node].incarnation;
-        self.at(
-            millis,
-            Event::Agent {
-                node,
-                incarnation,
-                what,
-            },
-        );
+    fn has_live_watch(&self, node: usize) -> bool {
+        self.hears_store(node) && !self.network.watch_stalled.contains(&node)
+    }
+
+    pub(crate) fn notify_all(&mut self) {
+        self.notify_except(None);
+    }
+
+    /// Triggers the agents' watches on the store.
+    pub(super) fn notify_except(&mut self, spared: Option<usize>) {
+        for node in 0..self.nodes.len() {
+            if Some(node) != spared && self.has_live_watch(node) && self.nodes[node].copy.is_none()
+            {
+                let delay = self.rng.between(1, 20.max(self.network.delay));
+                self.soon(delay, move |world| {
+                    if let Some(agent) = &world.nodes[node].agent {
+                        agent.changes.send_modify(|count| *count += 1);
+                    }
+                });
+            }
+        }
     }
 
     /// Stops a node's watch. Its cache stays stale until the store client notices, after `millis` milliseconds.
     pub(crate) fn stop_watch(&mut self, node: usize, millis: u64) {
         self.nodes[node].copy = Some(Box::new(Copy {
             cluster: self.store.cluster.clone(),
-            dynamic: self.store.dynamic,
-            since: self.now,
             until: self.now + Duration::from_millis(millis),
         }));
     }
 
-    /// Returns the stale cache of a stopped watch, if there is one. The cache is discarded if it is older than this node's last write.
-    fn recent(&mut self, node: usize) -> Option<Reply> {
-        let n = &mut self.nodes[node];
-        n.copy
-            .take_if(|copy| self.now >= copy.until || n.wrote >= copy.since);
-        let copy = n.copy.as_ref()?;
-        let session = n.agent.as_ref().map_or(0, |agent| agent.session);
-        Some(Reply {
-            outcome: Outcome::Done,
-            session,
-            cluster: copy.cluster.clone(),
-            dynamic: copy.dynamic,
-        })
+    /// Returns the cache of the node's watch, unless the store client knows that it is unreliable.
+    pub(super) fn watched(&mut self, node: usize) -> Option<Arc<Cluster>> {
+        self.nodes[node].copy.take_if(|copy| self.now >= copy.until);
+        let Network {
+            loss,
+            errors,
+            delay,
+            ..
+        } = self.network;
+        let is_current = self.has_live_watch(node) && (loss, errors, delay) == (0, 0, 0);
+        let stale = self.nodes[node].copy.as_ref().map(|copy| &copy.cluster);
+        stale.or(is_current.then_some(&self.store.cluster)).cloned()
     }
 
-    /// Returns the timeout for an operation: `wanted`, or less if PostgreSQL must be stopped sooner.
-    pub(super) fn budget(&self, node: usize, wanted: Duration) -> Duration {
-        let now = self.local(node);
-        self.act_by(node).map_or(wanted, |act_by| {
-            if act_by > now {
-                wanted.min(act_by.since(now))
-            } else {
-                wanted.min(Duration::from_millis(200))
-            }
-        })
-    }
-
-    /// Like `budget`, but for a store request. A leader that may have to ask the members instead keeps two thirds of its time for that.
-    fn store_budget(&self, node: usize) -> Duration {
-        match self.act_by(node) {
-            Some(act_by) if self.may_need_failsafe(node) => {
-                let third = act_by.since(self.local(node)) / 3;
-                self.budget(node, RETRY.min(third.max(Duration::from_millis(200))))
-            }
-            Some(_) | None => self.budget(node, RETRY),
-        }
-    }
-
-    /// Sends one operation to the store; the answer, or its timeout, comes as an event.
-    pub(super) fn send(&mut self, node: usize, op: Op) {
-        self.order += 1;
-        let id = self.order;
-        let timeout = u64::try_from(self.store_budget(node).as_millis())
-            .unwrap_or(0)
-            .max(1);
-        let (now, local) = (self.now, self.local(node));
-        let Some(agent) = self.nodes[node].agent.as_mut() else {
-            return;
-        };
-        agent.waiting = id;
-        agent.sent = (now, local);
-        agent.recent = op == (Op::Load { latest: false });
-        let timeout = if agent.peer_heartbeat.silent {
-            timeout.min(ISOLATED_CALL_TIMEOUT)
-        } else {
-            timeout
-        };
-        if op == (Op::Load { latest: false })
-            && let Some(reply) = self.recent(node)
-        {
-            let reply = Box::new(reply);
-            self.agent_at(node, 1, AgentEvent::Reply { id, reply });
-            return;
-        }
-        if self.is_refused(node) {
-            // The request fails at once and has no effect.
-            self.agent_at(node, 3, AgentEvent::Timeout { id });
-            return;
-        }
-        let failed = self.rng.per_mille(self.network.errors);
-        let timeout = if failed {
-            self.rng.between(1, 10)
-        } else {
-            timeout
-        };
-        self.agent_at(node, timeout, AgentEvent::Timeout { id });
-        self.post(node, id, op, failed);
-    }
-
-    /// Schedules the arrival of a request at the store, unless it is lost. With `failed`, the sender gets an error whether or not it arrives.
-    pub(super) fn post(&mut self, node: usize, id: u64, op: Op, failed: bool) {
+    /// Returns the delay of a request to the store in milliseconds, or `None` if it is lost. One that `fails` may arrive all the same.
+    pub(super) fn way_to_store(&mut self, node: usize, fails: bool) -> Option<u64> {
         let network = &self.network;
         let cut = network.cut_from_store.contains(&node)
             || network.store_down
             || network.refused.contains(&node);
-        let loss = network.loss;
-        if cut || self.rng.per_mille(loss) || (failed && self.rng.per_mille(500)) {
-            return;
+        if cut || self.rng.per_mille(network.loss) || (fails && self.rng.per_mille(500)) {
+            return None;
         }
-        let delay = match self.network.delay {
+        Some(match network.delay {
             0 if self.rng.per_mille(3) => self.rng.between(100, 4000),
             0 => self.rng.between(1, 4),
             most => self.rng.between(1, most),
-        };
-        let answered = !failed && !self.rng.per_mille(loss);
-        let incarnation = self.nodes[node].incarnation;
-        self.at(
-            delay,
-            Event::Arrive {
-                node,
-                incarnation,
-                id,
-                op,
-                answered,
-            },
-        );
+        })
     }
 
-    pub(super) fn arrive(
-        &mut self,
-        node: usize,
-        incarnation: u32,
-        id: u64,
-        op: Op,
-        answered: bool,
-    ) {
-        if self.network.store_down {
-            return;
-        }
-        let known = self.nodes[node]
-            .agent
-            .as_ref()
-            .map_or(0, |agent| agent.session);
-        let name = self.nodes[node].name.clone();
-        // Changes of position and lease renewals do not trigger the watches.
-        let told = |m: &Member| (m.state, m.role, m.timeline, m.tags.clone(), m.wal_link);
-        let watched = match &op {
-            Op::Load { .. } | Op::Renew { .. } => false,
-            Op::PutMember { member, .. } => {
-                self.store.cluster.members.get(&name).map(told) != Some(told(member))
-            }
-            Op::Acquire
-            | Op::Adopt
-            | Op::Take
-            | Op::TakeOver { .. }
-            | Op::Release { .. }
-            | Op::HandOver { .. }
-            | Op::Write { .. } => true,
-        };
-        let reads = matches!(op, Op::Load { .. });
-        let taken_from = match &op {
-            Op::TakeOver { from } => from.as_ref().map(|from| from.name.clone()),
-            _ => None,
-        };
-        let reply = self.store.apply(&name, known, op, self.now, TTL);
-        if reply.outcome == Outcome::Done {
-            self.supersede(taken_from);
-        }
-        if let Some(detail) = self.store.overwrote.take() {
-            self.fail("S5 compare and set", detail);
-        }
-        if watched && reply.outcome == Outcome::Done {
-            self.notify_all();
-        }
-        let heard = !self.network.cut_from_store.contains(&node)
-            && !self.network.unanswered.contains(&node);
-        if answered && heard {
-            if !reads {
-                self.nodes[node].wrote = self.now;
-            }
-            let delay = self.rng.between(1, 4.max(self.network.delay / 4));
-            let what = AgentEvent::Reply {
-                id,
-                reply: Box::new(reply),
-            };
-            let late = Event::Agent {
-                node,
-                incarnation,
-                what,
-            };
-            self.at(delay, late);
-        }
+    /// Returns the delay of the store's answer in milliseconds, or `None` if it is lost.
+    pub(super) fn way_from_store(&mut self, node: usize) -> Option<u64> {
+        let arrives = self.hears_store(node) && !self.rng.per_mille(self.network.loss);
+        arrives.then(|| self.rng.between(1, 4.max(self.network.delay / 4)))
     }
 
-    pub(super) fn ask(&mut self, node: usize, targets: Vec<PeerTarget>) {
-        self.order += 1;
-        let id = self.order;
-        if let Some(agent) = self.nodes[node].agent.as_mut() {
-            agent.phase = Phase::Asking;
-            agent.waiting = id;
-            agent.asked = targets.iter().map(|asked| asked.name.clone()).collect();
-        }
-        self.expect_silence(node);
-        let took = self.rng.between(1, 8);
-        self.agent_at(node, took, AgentEvent::PeersAt { id, targets, took });
-    }
-
-    /// Collects the peers' answers at the moment the requests reach them.
-    pub(super) fn poll(&mut self, node: usize, id: u64, targets: &[PeerTarget], took: u64) {
-        let mut peers = Vec::new();
-        let mut wait = took;
-        for asked in targets {
-            let index = self.index(&asked.name);
-            let talks = index.filter(|i| {
-                self.reaches(node, *i) && !self.frozen(*i) && self.nodes[*i].agent.is_some()
-            });
-            let answer = talks.and_then(|i| self.nodes[i].answer(self.now));
-            if talks.is_none() {
-                wait = wait.max(u64::try_from(asked.time_limit.as_millis()).unwrap_or(0));
-            }
-            peers.push(Peer {
-                name: asked.name.clone(),
-                answer,
-                state: talks.map(|i| self.nodes[i].state()),
-                error: None,
-            });
-        }
-        self.agent_at(node, wait, AgentEvent::Peers { id, peers });
+    /// Returns the delay of a message on a connection between agents in milliseconds, or `None` if it is lost.
+    pub(super) fn way_between(&mut self, from: usize, to: usize) -> Option<u64> {
+        let arrives = self.reaches(from, to) && !self.rng.per_mille(self.network.peer_loss);
+        arrives.then(|| self.rng.between(1, self.network.peer_delay.max(4)))
     }
 }

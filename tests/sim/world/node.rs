@@ -1,26 +1,26 @@
 //! A simulated node: a container with an agent, PostgreSQL and init's guard.
 
 use std::collections::BTreeMap;
+use std::task::Waker;
 use std::time::Duration;
 
 use howdah::cluster::Tags;
-use howdah::ha::Memory;
-use howdah::ha::decision::Job;
-use howdah::ha::observation::{PeerAnswer, Process, Request, Synchronous};
-use howdah::types::{Lsn, MemberName, Moment, PgState, Revision};
+use howdah::ha::observation::Process;
+use howdah::types::{MemberName, Moment, Revision};
 
-use super::agent::{Agent, AgentEvent};
+use super::decisions::Knowledge;
+use super::init::Init;
 use super::network::Copy;
 use super::replication::Sender;
 use super::watchdog::Device;
-use super::{Event, World};
+use super::{Command, Unreadable, World, process};
 use crate::clock::Clock;
 use crate::postgres::{Pg, Server};
 use crate::rng::Rng;
-use crate::store::{Dynamic, system_id};
+use crate::store::Dynamic;
 
 /// How long init needs to act after its container resumes from a halt.
-const INIT_WAKES: Duration = Duration::from_millis(50);
+pub(super) const INIT_WAKES: Duration = Duration::from_millis(50);
 
 pub(crate) struct Node {
     pub(crate) name: MemberName,
@@ -28,10 +28,17 @@ pub(crate) struct Node {
     pub(crate) tags: Tags,
     /// The container runs.
     pub(crate) up: bool,
-    pub(super) incarnation: u32,
+    /// The machine went down without closing its connections.
+    pub(super) was_reset: bool,
+    pub(super) init: Option<Init>,
+    /// A postmaster that has outlived its init, and of which the new init has not been told.
+    pub(super) orphan: Option<u64>,
+    pub(crate) knows: Knowledge,
+    /// The tasks that wait for a change on this node.
+    pub(super) waiting: Vec<Waker>,
     /// How many times the container has exited.
     pub(super) life: u32,
-    pub(super) agent: Option<Box<Agent>>,
+    pub(super) agent: Option<Box<process::Process>>,
     pub(crate) clock: Clock,
     /// The agent is frozen until then.
     pub(crate) frozen_until: Moment,
@@ -39,24 +46,17 @@ pub(crate) struct Node {
     pub(crate) halted_until: Moment,
     /// The stale cache of the node's watch, while the watch has stopped unnoticed.
     pub(super) copy: Option<Box<Copy>>,
-    /// When the node's last write to the store was answered.
-    pub(super) wrote: Moment,
     /// The server's connections to its standbys, by node index.
     pub(super) senders: BTreeMap<usize, Sender>,
-    pub(super) promise: Option<(Moment, u64)>,
-    /// When init freezes PostgreSQL, in true time.
-    pub(super) freeze_at: Option<Moment>,
     /// When the node's last confirmed lease ends, in true time. The invariants use it, so it survives a restart of the agent.
     pub(crate) leads_until: Option<Moment>,
     pub(crate) slow: bool,
-    /// The dynamic settings that are cached in the data directory.
-    pub(crate) cached: Dynamic,
+    /// The settings that an agent of this node has last read from the store.
+    pub(crate) settings: Dynamic,
     /// The standby stays connected but receives no WAL until then.
     pub(crate) lags_until: Moment,
     /// The server may be brought back even in a paused cluster. A switchover stopped it or an operator asked for it, and it has not run since.
     pub(crate) comes_back: bool,
-    /// When the server last crashed, by the node's clock.
-    pub(crate) crashed_at: Option<Moment>,
     /// When the standby last received new WAL.
     pub(crate) moved: Moment,
     /// When the node's server, agent or network last changed.
@@ -71,6 +71,9 @@ pub(crate) struct Node {
     pub(crate) stepped_down: Option<Moment>,
     /// The start and end of the period in which the disk hangs.
     pub(super) disk: Option<(Moment, Moment)>,
+    /// The files that the agent reads are in memory, so only writes wait for a hung disk.
+    pub(super) reads_are_cached: bool,
+    pub(crate) unreadable: Option<Unreadable>,
     /// Since when the node has been a primary that is cut off from the store and from every member.
     pub(crate) alone_since: Option<Moment>,
     /// The cut-off marker beside the data directory. The node must receive no WAL until `sync` has a revision other than this one.
@@ -103,22 +106,22 @@ impl Node {
             pg: Pg::empty(),
             tags,
             up: false,
-            incarnation: 0,
+            was_reset: false,
+            init: None,
+            orphan: None,
+            knows: Knowledge::default(),
+            waiting: Vec::new(),
             life: 0,
             agent: None,
             clock: Clock::new(rng),
             frozen_until: Moment(Duration::ZERO),
             halted_until: Moment(Duration::ZERO),
             copy: None,
-            wrote: Moment(Duration::ZERO),
             senders: BTreeMap::new(),
-            promise: None,
-            freeze_at: None,
             leads_until: None,
             slow: rng.per_mille(200),
-            cached: Dynamic::default(),
+            settings: Dynamic::default(),
             comes_back: false,
-            crashed_at: None,
             lags_until: Moment(Duration::ZERO),
             moved: Moment(Duration::ZERO),
             stable_since: Moment(Duration::ZERO),
@@ -126,6 +129,8 @@ impl Node {
             device: Device::new(),
             ails: None,
             disk: None,
+            reads_are_cached: true,
+            unreadable: None,
             stepped_down: None,
             alone_since: None,
             cut: None,
@@ -134,28 +139,27 @@ impl Node {
         }
     }
 
-    pub(super) fn answer(&self, now: Moment) -> Option<PeerAnswer> {
-        let runs = self.freeze_at.is_none_or(|at| now < at);
-        let position = self.pg.position().filter(|_| runs)?;
-        let grantor = self.agent.as_ref().map(|it| it.members_lease.grantor);
-        let memory = self.agent.as_ref().map(|agent| &agent.memory);
-        Some(PeerAnswer {
-            in_recovery: self.pg.recovery,
-            lsn: position.lsn(),
-            timeline: position.timeline(),
-            system_id: Some(system_id(self.pg.edition)),
-            tags: self.tags.clone(),
-            watchdog_failed: false,
-            // A slow node is behind with its replay, which its own position does not show.
-            unreplayed: if self.slow { 64 << 20 } else { 0 },
-            cannot_serve: self.cannot_serve(),
-            replaying: false,
-            streaming: self.pg.streaming,
-            wal_link: memory.map(Memory::wal_link).unwrap_or_default(),
-            suspects: memory.and_then(Memory::suspects).cloned(),
-            received: memory.and_then(Memory::received).cloned(),
-            grant: grantor.and_then(|it| it.report(self.clock.read(now))),
-        })
+    pub(crate) fn wake(&mut self) {
+        self.waiting.drain(..).for_each(Waker::wake);
+    }
+
+    /// Whether the agent with this process ID runs.
+    pub(super) fn runs(&self, pid: u64) -> bool {
+        self.agent.as_ref().is_some_and(|it| it.pid == pid)
+    }
+
+    pub(super) fn is_signalled(&self) -> bool {
+        self.agent.as_ref().is_some_and(|it| it.is_signalled)
+    }
+
+    /// Whether the API tells other members the server's position.
+    pub(crate) fn reports_position(&self) -> bool {
+        self.pg.answers() && self.agent.as_ref().is_some_and(|it| it.view.answers)
+    }
+
+    /// Whether PostgreSQL has outlived its init, so that only the new agent can stop it.
+    pub(crate) fn is_unguarded(&self) -> bool {
+        self.orphan.is_some() && self.orphan == self.pg.postmaster()
     }
 
     /// Records a change to the node at `now`. For a node that is frozen or blocked, callers pass the time at which it resumes.
@@ -165,78 +169,22 @@ impl Node {
 
     /// Whether the agent knows a reason to let other members lead first: a serving problem, or a history that has diverged from theirs.
     pub(crate) fn cannot_serve(&self) -> bool {
-        let agent = self.agent.as_ref();
-        agent.is_some_and(|agent| agent.memory.cannot_serve().is_some())
-    }
-
-    /// When the agent last sent a request to the store, in true time.
-    pub(crate) fn last_request(&self) -> Option<Moment> {
-        self.agent.as_ref().map(|agent| agent.sent.0)
+        self.knows.cannot_serve
     }
 
     /// The reason for the agent's last decision.
     pub(crate) fn reason(&self) -> String {
-        self.agent
+        self.knows
+            .why
             .as_ref()
-            .map_or_else(|| "no agent".to_owned(), |agent| agent.why.to_string())
+            .map_or_else(|| "no agent".to_owned(), ToString::to_string)
     }
 
     /// Whether the failover or switchover request that this agent has seen names `name` as the candidate.
     pub(crate) fn is_named(&self, name: &MemberName) -> bool {
-        let cluster = self
-            .agent
-            .as_ref()
-            .and_then(|agent| agent.obs.as_ref())
-            .and_then(|obs| obs.cluster());
-        let request = cluster.and_then(|cluster| cluster.failover.as_ref());
-        request.is_some_and(|request| request.candidate.as_ref() == Some(name))
-    }
-
-    /// Returns a member with a higher priority than `to` that has reported all WAL up to `at`, on the same timeline as `to`.
-    pub(crate) fn preferred_to(&self, to: &MemberName, at: Lsn) -> Option<MemberName> {
-        let obs = self.agent.as_ref()?.obs.as_ref()?;
-        let sync = obs.cluster()?.sync.leader.is_some();
-        // In the synchronous modes, priority is not the only criterion. In a standby cluster, the timeline is not this leader's.
-        if sync
-            || obs.settings.synchronous != Synchronous::Off
-            || obs.settings.standby_cluster.is_some()
-        {
-            return None;
-        }
-        let answers = || {
-            let peers = obs.peers.iter().flatten();
-            peers.filter_map(|peer| Some((&peer.name, peer.answer.as_ref()?)))
-        };
-        let (_, chosen) = answers().find(|(name, _)| *name == to)?;
-        let is_better = |answer: &PeerAnswer| {
-            answer.in_recovery
-                && !answer.cannot_serve
-                && !answer.watchdog_failed
-                && answer.lsn >= at
-                && answer.timeline.is_some()
-                && answer.timeline == chosen.timeline
-                && answer.tags.leader_priority() > chosen.tags.leader_priority()
-        };
-        let (better, _) = answers().find(|(_, answer)| is_better(answer))?;
-        Some(better.clone())
-    }
-
-    /// Whether an operator has requested a restart while the server is not up.
-    pub(crate) fn is_asked_to_start(&self) -> bool {
-        let asked = self.agent.as_ref().and_then(|agent| agent.requests.first());
-        matches!(asked, Some(Request::Restart { .. })) && !self.is_up()
-    }
-
-    /// The server state that the agent reports.
-    pub(super) fn state(&self) -> PgState {
-        let job = self.agent.as_ref().and_then(|agent| agent.job.as_ref());
-        match (self.pg.server, job.map(|running| &running.job)) {
-            (Server::Up, _) => PgState::Running,
-            (Server::Starting { .. }, _) => PgState::Starting,
-            (Server::Down { .. }, Some(Job::Bootstrap)) => PgState::InitializingNewCluster,
-            (Server::Down { .. }, Some(Job::Clone { .. })) => PgState::CreatingReplica,
-            (Server::Down { .. }, Some(_) | None) => PgState::Stopped,
-        }
+        self.knows
+            .request()
+            .is_some_and(|request| request.candidate.as_ref() == Some(name))
     }
 
     pub(crate) fn is_up(&self) -> bool {
@@ -245,46 +193,20 @@ impl Node {
 }
 
 impl World {
-    /// Starts (or restarts) the agent of a node, and its container if that is down.
-    pub(crate) fn boot(&mut self, node: usize, delay: u64) {
-        let n = &mut self.nodes[node];
-        n.up = true;
-        n.incarnation += 1;
-        n.frozen_until = self.now;
-        n.stable_since = self.now;
-        n.agent = None;
-        n.device.leave();
-        n.stepped_down = None;
-        n.copy = None;
-        let incarnation = n.incarnation;
-        self.at(
-            delay + 1,
-            Event::Agent {
-                node,
-                incarnation,
-                what: AgentEvent::Boot,
-            },
-        );
-    }
-
     pub(crate) fn kill_container(&mut self, node: usize, back: u64) {
         let n = &mut self.nodes[node];
-        n.up = false;
+        (n.up, n.init, n.halted_until) = (false, None, self.now);
         n.life += 1;
-        n.agent = None;
-        n.device.leave();
-        n.incarnation += 1;
-        n.promise = None;
-        n.freeze_at = None;
-        n.pg.kill(false);
         n.senders.clear();
-        n.halted_until = self.now;
-        self.at(back, Event::Back { node });
+        n.wake();
+        self.kill_agent(node);
+        self.kill_postgres(node);
+        self.boot(node, back);
     }
 
     pub(crate) fn freeze(&mut self, node: usize, millis: u64) {
         let until = self.now + Duration::from_millis(millis);
-        self.nodes[node].frozen_until = until;
+        self.nodes[node].frozen_until = self.nodes[node].frozen_until.max(until);
         self.nodes[node].changed(until);
     }
 
@@ -316,39 +238,22 @@ impl World {
         n.frozen_until = n.frozen_until.min(now);
         if now < n.halted_until {
             n.halted_until = now + INIT_WAKES;
-            let due = n
-                .promise
-                .filter(|(until, _)| *until <= n.clock.read(now))
-                .map(|(_, token)| token);
-            if let Some(token) = due {
-                self.guard(node, token);
-            }
+            self.tell_init(node, |_| {});
         }
     }
 
     /// Returns the current time by the node's clock.
-    pub(super) fn local(&self, node: usize) -> Moment {
+    pub(crate) fn local(&self, node: usize) -> Moment {
         self.nodes[node].clock.read(self.now)
     }
 
-    /// Schedules `event` for when the node's clock reads `shown`.
-    pub(super) fn local_moment(&mut self, node: usize, shown: Moment, event: Event) {
-        let when = self.nodes[node].clock.when(shown);
-        self.moment(when, event);
-    }
-
-    pub(crate) fn ask_to_stop(&mut self, node: usize) {
-        if let Some(agent) = self.nodes[node].agent.as_mut() {
-            agent.stopping = true;
+    /// Requests an upgrade, as an operator would. Its checks pass only while every member streams from the leader.
+    pub(crate) fn ask_for_upgrade(&mut self) {
+        let Some(leader) = self.leader() else { return };
+        let follows = |node: usize| node == leader || self.sends_to(leader, node);
+        if self.nodes[leader].pg.accepts_writes() && (0..self.nodes.len()).all(follows) {
+            self.command(leader, Command::Upgrade);
         }
-        self.wake(node);
-    }
-
-    pub(crate) fn request(&mut self, node: usize, request: Request) {
-        if let Some(agent) = self.nodes[node].agent.as_mut() {
-            agent.requests.push(request);
-        }
-        self.wake(node);
     }
 
     /// Removes the node's data directory, while a running server keeps running. Does nothing unless a connected member that may lead has a copy.
@@ -374,7 +279,6 @@ impl World {
         let n = &mut self.nodes[node];
         if n.pg.present && !matches!(n.pg.server, Server::Down { .. }) {
             n.pg.kill(true);
-            n.crashed_at = Some(n.clock.read(self.now));
             self.postgres_changed(node);
         }
     }
@@ -382,10 +286,7 @@ impl World {
     /// Whether any node runs a job, or its server, agent or network has changed in the last `millis` milliseconds or is about to.
     pub(crate) fn changed_within(&self, millis: u64) -> bool {
         let since = Duration::from_millis(millis);
-        let changes = |node: &Node| {
-            let works = node.agent.as_ref().is_some_and(|agent| agent.job.is_some());
-            works || self.now < node.stable_since + since
-        };
+        let changes = |node: &Node| node.knows.has_job || self.now < node.stable_since + since;
         self.nodes.iter().any(changes)
     }
 
@@ -404,53 +305,5 @@ impl World {
             .leader
             .as_ref()
             .and_then(|leader| self.index(&leader.name))
-    }
-
-    /// Tells init until when PostgreSQL may run as a primary.
-    pub(super) fn promise(&mut self, node: usize) {
-        let margin = self.guard_margin(node);
-        let Some(agent) = self.nodes[node].agent.as_ref() else {
-            return;
-        };
-        // A read-only server needs no guard, however little of the lease is left.
-        let pg = &self.nodes[node].pg;
-        let promotes = matches!(&agent.job, Some(job) if job.job == Job::Promote);
-        let is_read = pg.standby_signal && !pg.promoting && !promotes;
-        let until = agent
-            .held
-            .as_ref()
-            .filter(|_| !agent.dynamic.pause && !is_read)
-            .map(|held| Moment(held.expires.0.saturating_sub(margin)));
-        let Some(until) = until else {
-            // A restarted agent keeps the previous agent's deadline while a primary runs or a promotion is in progress.
-            let pg = &self.nodes[node].pg;
-            if agent.dynamic.pause || !(pg.accepts_writes() || pg.promoting) {
-                self.nodes[node].promise = None;
-            }
-            return;
-        };
-        self.order += 1;
-        let token = self.order;
-        self.nodes[node].promise = Some((until, token));
-        self.local_moment(node, until, Event::Guard { node, token });
-    }
-
-    pub(super) fn guard(&mut self, node: usize, token: u64) {
-        let thaw = Moment(self.nodes[node].halted_until.0.saturating_sub(INIT_WAKES));
-        if self.now < thaw {
-            self.moment(thaw, Event::Guard { node, token });
-            return;
-        }
-        let n = &mut self.nodes[node];
-        let due = n.promise.is_some_and(|(_, current)| current == token);
-        if due && n.up && !self.core_alone {
-            n.promise = None;
-            if !matches!(n.pg.server, Server::Down { .. }) {
-                n.pg.kill(false);
-                self.say(|| format!("n{node}: init stops PostgreSQL at the promised time"));
-                self.postgres_changed(node);
-                self.disarm_by_init(node);
-            }
-        }
     }
 }

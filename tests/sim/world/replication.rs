@@ -7,7 +7,7 @@ use howdah::ha::observation::{
 };
 use howdah::types::{Lsn, Moment};
 
-use super::{Event, TICK, World};
+use super::{TICK, World};
 use crate::invariants;
 use crate::postgres::{Pg, Server};
 use crate::synchronous::Rule;
@@ -22,10 +22,8 @@ pub(crate) struct Sender {
 
 impl World {
     pub(super) fn tick(&mut self) {
-        self.at(TICK, Event::Tick);
-        if self.store.expire(self.now) {
-            self.notify_all();
-        }
+        self.soon(TICK, World::tick);
+        self.expire_sessions();
         for node in &mut self.nodes {
             node.superseded &= node.may_write(self.now);
         }
@@ -44,9 +42,6 @@ impl World {
             }
         }
         self.tend_remote();
-        self.tend_leader_monitors();
-        self.tend_lifelines();
-        self.ask_for_members_leases();
         invariants::track_isolation(self);
         for node in 0..self.nodes.len() {
             if self.nodes[node].pg.server == Server::Up {
@@ -62,14 +57,12 @@ impl World {
     /// Whether clients can write to this node now.
     pub(crate) fn writes(&self, node: usize) -> bool {
         let n = &self.nodes[node];
-        let stands = self.now < n.halted_until || n.disk_hangs(self.now).is_some();
-        n.pg.accepts_writes() && !n.pg.never_led && !stands && !self.is_server_frozen(node)
+        n.pg.accepts_writes() && !n.pg.never_led && !self.stands_still(node)
     }
 
     fn replicate(&mut self, node: usize) {
         let n = &self.nodes[node];
-        let stands = self.now < n.halted_until || n.disk_hangs(self.now).is_some();
-        if n.pg.server != Server::Up || !n.pg.recovery || stands {
+        if n.pg.server != Server::Up || !n.pg.recovery || self.stands_still(node) {
             return;
         }
         if let Some(Upstream::Remote { .. }) = &n.pg.follows {
@@ -96,7 +89,7 @@ impl World {
             self.nodes[node].pg.streaming = false;
             return;
         };
-        if !n.pg.is_prefix_of(&self.nodes[source].pg) {
+        if !n.pg.links_to(&self.nodes[source].pg) {
             self.nodes[node].pg.streaming = false;
             return;
         }
@@ -166,12 +159,9 @@ impl World {
     /// distinguished.
     pub(crate) fn promote_remote(&mut self) {
         if self.remote.recovery {
-            self.order += 1;
-            let branch = self.order;
+            let branch = self.unique();
+            self.remote.reserved = self.remote.timeline() + 21;
             self.remote.open_timeline(branch);
-            if let Some(opened) = self.remote.history.last_mut() {
-                opened.timeline += 20;
-            }
         }
     }
 
@@ -205,13 +195,17 @@ impl World {
         self.nodes[source].pg.history = history;
     }
 
+    pub(super) fn streams_from(&self, standby: usize, source: usize) -> bool {
+        let pg = &self.nodes[standby].pg;
+        standby != source
+            && pg.streaming
+            && matches!(&pg.follows, Some(Upstream::Member { name, .. }) if *name == self.nodes[source].name)
+    }
+
     fn tend_senders(&mut self, node: usize) {
         for other in 0..self.nodes.len() {
-            let (o, name) = (&self.nodes[other], &self.nodes[node].name);
-            let connected = other != node
-                && o.pg.streaming
-                && matches!(&o.pg.follows, Some(Upstream::Member { name: n, .. }) if n == name);
-            if connected {
+            let o = &self.nodes[other];
+            if self.streams_from(other, node) {
                 let (flushed, noticed) = (o.pg.end, None);
                 self.nodes[node]
                     .senders

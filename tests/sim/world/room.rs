@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Event, World};
+use super::World;
 use crate::faults::Fault;
 use crate::postgres::{Pg, Server};
 
@@ -49,7 +49,7 @@ impl World {
     pub(crate) fn change_max_connections(&mut self, wanted: u32, restarts: &[(u64, Fault)]) {
         self.room.wanted = wanted;
         for (after, restart) in restarts {
-            self.at(*after, Event::Fault(restart.clone()));
+            self.later(*after, restart.clone());
         }
     }
 

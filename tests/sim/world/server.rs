@@ -2,295 +2,217 @@
 
 use std::time::Duration;
 
-use howdah::ha::decision::{Job, StopMode, StopPurpose};
-use howdah::ha::observation::{JobEnd, Outcome, ShutdownEnd, StandbyNames, Upstream};
-use howdah::types::Lsn;
+use howdah::ha::observation::{ControlState, Upstream};
 
-use super::agent::{AgentEvent, Phase};
-use super::node::Node;
-use super::{Event, World};
+use super::instance::Configuration;
+use super::{Node, Planted, TICK, World};
 use crate::invariants;
 use crate::postgres::Server;
 
-#[derive(Debug, Clone, Copy)]
-pub(super) enum PgEvent {
-    Ready,
-    /// A postmaster that has survived a crash is ready again. No agent has started it.
-    Recovered,
-    StartFailed,
-    Checkpointed,
-    Exited,
-    Opened,
-    NamesTaken,
-}
-
-/// Returns the text of `synchronous_standby_names` for a decision. The simulated user has configured no value.
-fn text(names: Option<&StandbyNames>) -> String {
-    match names {
-        Some(StandbyNames::Managed(Some(names))) => names.clone(),
-        Some(StandbyNames::Managed(None) | StandbyNames::Configured) | None => String::new(),
+impl Node {
+    pub(super) fn is_configured(&self, wanted: &Configuration) -> bool {
+        self.pg.names_on_disk == wanted.names()
+            && self.pg.waits_for_standbys == wanted.waits_for_standbys
     }
 }
 
 impl World {
-    pub(super) fn pg_at(&mut self, node: usize, millis: u64, what: PgEvent) {
-        let generation = self.nodes[node].pg.generation;
-        self.at(
-            millis,
-            Event::Pg {
-                node,
-                generation,
-                what,
-            },
-        );
+    /// Lets the server do `work` after `millis` milliseconds, or as soon afterwards as it can. A stop or a crash discards the work.
+    pub(super) fn server_does(&mut self, node: usize, millis: u64, work: fn(&mut World, usize)) {
+        let began = (self.nodes[node].pg.pid, self.nodes[node].pg.generation);
+        self.soon(millis, move |world| {
+            let pg = &world.nodes[node].pg;
+            if (pg.pid, pg.generation) != began {
+                return;
+            }
+            if world.stands_still(node) {
+                return world.server_does(node, TICK, work);
+            }
+            work(world, node);
+        });
+    }
+
+    pub(super) fn stands_still(&self, node: usize) -> bool {
+        let n = &self.nodes[node];
+        self.now < n.halted_until || n.disk_hangs(self.now) || n.pg.suspended
+    }
+
+    /// Whether init has frozen PostgreSQL on this node.
+    pub(crate) fn is_server_frozen(&self, node: usize) -> bool {
+        self.nodes[node].pg.suspended
+    }
+
+    /// Wakes whatever waits for a change of the server's state.
+    pub(super) fn postgres_changed(&mut self, node: usize) {
+        self.nodes[node].changed(self.now);
+        self.nodes[node].wake();
+        self.tell_init(node, |_| {});
+    }
+
+    /// Returns a number of milliseconds that is in the second range with a probability of `per_mille`.
+    fn mostly(&mut self, usual: (u64, u64), per_mille: u64, slow: (u64, u64)) -> u64 {
+        let (low, high) = if self.rng.per_mille(per_mille) {
+            slow
+        } else {
+            usual
+        };
+        self.rng.between(low, high)
     }
 
     pub(super) fn start_postgres(&mut self, node: usize) {
-        let now = self.local(node);
+        invariants::starts(self, node);
+        let (now, pid) = (self.local(node), self.unique());
         let n = &mut self.nodes[node];
-        if let Some(agent) = &n.agent {
-            n.pg.names_on_disk = text(agent.names.as_ref());
-        }
         n.senders.clear();
-        invariants::uses_data(self, node);
-        self.nodes[node].pg.begin_start(now);
+        n.pg.begin_start(now);
+        (n.pg.pid, n.pg.was_ready) = (pid, false);
         self.set_max_connections(node);
-        let slow = self.rng.per_mille(40);
-        let millis = if slow {
-            self.rng.between(4000, 15000)
-        } else {
-            self.rng.between(30, 500)
-        };
-        let what = if self.rng.per_mille(30) {
-            PgEvent::StartFailed
-        } else {
-            PgEvent::Ready
-        };
-        self.pg_at(node, millis, what);
-    }
-
-    pub(super) fn stop_postgres(
-        &mut self,
-        node: usize,
-        id: u64,
-        mode: StopMode,
-        bound: Option<Duration>,
-        _purpose: StopPurpose,
-    ) {
-        self.nodes[node].pg.generation += 1;
-        match (self.nodes[node].pg.server, mode) {
-            (Server::Down { .. }, _) => self.finish(node, JobEnd::Done),
-            (Server::Up, StopMode::Fast) => {
-                if self.cancels_waiting && self.nodes[node].pg.accepts_writes() {
-                    self.cancel_waiting(node);
-                }
-                let slow = self.rng.per_mille(80);
-                let millis = if slow {
-                    self.rng.between(3000, 9000)
-                } else {
-                    self.rng.between(30, 300)
-                };
-                let what = if self.nodes[node].pg.recovery {
-                    PgEvent::Exited
-                } else {
-                    PgEvent::Checkpointed
-                };
-                self.pg_at(node, millis, what);
-                if let Some(bound) = bound {
-                    let bound = u64::try_from(bound.as_millis()).unwrap_or(0);
-                    self.stage(node, id, 8, bound, bound);
-                }
-            }
-            (Server::Up, StopMode::Immediate) => self.stage(node, id, 8, 10, 40),
-            (Server::Starting { .. }, _) => {
-                self.stage(node, id, 8, 10, 40);
-                // The signal ends the start even if the agent dies right after sending it.
-                self.pg_at(node, 50, PgEvent::StartFailed);
-            }
-        }
-    }
-
-    /// Planted fault: cancels every waiting COMMIT, for which PostgreSQL then reports success.
-    fn cancel_waiting(&mut self, node: usize) {
-        let end = self.nodes[node].pg.end;
-        self.nodes[node].pg.told = end;
-        invariants::acknowledged(self, node, end);
-    }
-
-    /// Writes `synchronous_standby_names` and makes a running server reload it.
-    pub(super) fn set_names(&mut self, node: usize, names: StandbyNames) {
-        let wanted = text(Some(&names));
-        self.order += 1;
-        let id = self.order;
-        let n = &mut self.nodes[node];
-        let Some(agent) = n.agent.as_mut() else {
-            return;
-        };
-        agent.names = Some(names);
-        agent.phase = Phase::SettingNames;
-        agent.waiting = id;
-        let mut seen = 1;
-        if n.pg.server == Server::Up {
-            n.pg.names_on_disk.clone_from(&wanted);
-            let takes = if self.rng.per_mille(40) {
-                self.rng.between(200, 1500)
+        let millis = self.mostly((30, 500), 40, (4000, 15_000));
+        let fails = self.rng.per_mille(30);
+        self.server_does(
+            node,
+            millis,
+            if fails {
+                World::kill_postgres
             } else {
-                self.rng.between(1, 40)
-            };
-            self.pg_at(node, takes, PgEvent::NamesTaken);
-            seen = (takes + 10).min(250);
-        }
-        self.agent_at(node, seen, AgentEvent::Names { id, wanted });
-    }
-
-    /// Tells the core whether the new `synchronous_standby_names` is in force.
-    pub(super) fn names_seen(&mut self, node: usize, wanted: &str) {
-        let pg = &self.nodes[node].pg;
-        let outcome = if pg.server != Server::Up || pg.names == wanted {
-            Outcome::Done
-        } else {
-            Outcome::Unknown
-        };
-        let server = self.nodes[node]
-            .agent
-            .as_ref()
-            .map(|agent| self.server_of(node, agent));
-        if let Some(agent) = self.nodes[node].agent.as_mut()
-            && let (Some(obs), Some(server)) = (agent.obs.as_mut(), server)
-        {
-            agent.phase = Phase::Deciding;
-            agent.waiting = 0;
-            obs.tried.names = Some(outcome);
-            obs.postgres = server;
-        }
-        self.decide(node);
-    }
-
-    pub(super) fn pg_event(&mut self, node: usize, what: PgEvent) {
-        if !matches!(what, PgEvent::NamesTaken) {
-            let now = self.now;
-            self.nodes[node].changed(now);
-        }
-        match what {
-            PgEvent::Ready => {
-                self.nodes[node].pg.ready();
-                self.nodes[node].comes_back = false;
-                if !self.nodes[node].pg.recovery {
-                    self.log_max_connections(node);
-                }
-                invariants::opened(self, node);
-            }
-            PgEvent::Recovered => self.nodes[node].pg.ready(),
-            PgEvent::NamesTaken => {
-                let until = self.now + Duration::from_millis(self.rng.below(95));
-                self.nodes[node].pg.take_up_names(until);
-                return;
-            }
-            PgEvent::StartFailed => self.nodes[node].pg.kill(false),
-            PgEvent::Opened if self.nodes[node].pg.cannot_replay() => return,
-            // The promotion fails if the server is already dead, or exits because its `max_connections` is too low.
-            PgEvent::Opened if !self.replays_all(node) => {}
-            PgEvent::Opened => {
-                self.order += 1;
-                let branch = self.order;
-                let pg = &self.nodes[node].pg;
-                let number = pg.next_timeline();
-                if !self.opened.insert((pg.edition, number)) {
-                    self.fail(
-                        "twin timelines",
-                        format!("n{node} opens timeline {number} again"),
-                    );
-                }
-                self.nodes[node].pg.open_timeline(branch);
-                self.log_max_connections(node);
-                self.say(|| format!("n{node}: opened a timeline"));
-                invariants::promoted(self, node);
-            }
-            PgEvent::Checkpointed => {
-                let pg = &mut self.nodes[node].pg;
-                pg.open = false;
-                pg.end += 1;
-                let at = Lsn(pg.end);
-                pg.control = howdah::ha::observation::ControlState::ShutDown;
-                if let Some(job) = self.nodes[node]
-                    .agent
-                    .as_mut()
-                    .and_then(|agent| agent.job.as_mut())
-                    && matches!(job.job, Job::Stop { .. })
-                {
-                    job.shut_down_at = Some(at);
-                }
-                let millis = self.rng.between(30, 300);
-                self.pg_at(node, millis, PgEvent::Exited);
-                self.wake(node);
-                return;
-            }
-            PgEvent::Exited => {
-                // Before they exit, the WAL senders send all remaining WAL to the connected standbys.
-                for other in 0..self.nodes.len() {
-                    let o = &self.nodes[other];
-                    let name = &self.nodes[node].name;
-                    let connected = o.pg.streaming
-                        && matches!(&o.pg.follows, Some(Upstream::Member { name: n, .. }) if n == name);
-                    if other != node && connected && self.reaches(node, other) {
-                        let end = self.nodes[node].pg.end;
-                        self.receive(other, node, end);
-                    }
-                }
-                self.nodes[node].pg.shut_down();
-            }
-        }
+                World::accept_connections
+            },
+        );
         self.postgres_changed(node);
     }
 
-    /// Handles a change of the server's state: ends or advances the job that waits for it, and wakes the agent.
-    pub(super) fn postgres_changed(&mut self, node: usize) {
-        let Node { agent, pg, .. } = &mut self.nodes[node];
-        let Some(agent) = agent.as_mut() else { return };
-        let mut starts_again = None;
-        if let Some(running) = agent.job.as_mut().filter(|job| job.end.is_none()) {
-            let end = match (&running.job, pg.server) {
-                (Job::Restart { .. }, Server::Down { .. }) if !running.started => {
-                    starts_again = Some(running.id);
-                    None
-                }
-                (
-                    Job::StartPrimary { .. }
-                    | Job::StartStandby { .. }
-                    | Job::Restart { .. }
-                    | Job::RestartToFollow { .. }
-                    | Job::CopySlots { .. },
-                    Server::Up,
-                ) if running.started => Some(JobEnd::Done),
-                (
-                    Job::StartPrimary { .. }
-                    | Job::StartStandby { .. }
-                    | Job::Restart { .. }
-                    | Job::RestartToFollow { .. }
-                    | Job::CopySlots { .. },
-                    Server::Down { .. },
-                ) if running.started => Some(JobEnd::Failed("did not start".to_owned())),
-                (Job::Stop { .. }, Server::Down { .. }) => {
-                    let stopped = |commits| {
-                        let checkpoint = commits;
-                        JobEnd::StoppedAt(ShutdownEnd {
-                            commits,
-                            checkpoint,
-                        })
-                    };
-                    Some(running.shut_down_at.map_or(JobEnd::Done, stopped))
-                }
-                (Job::Promote, Server::Up) if !pg.recovery => Some(JobEnd::Done),
-                (Job::Promote, Server::Down { .. }) => {
-                    Some(JobEnd::Failed("PostgreSQL died".to_owned()))
-                }
-                _ => None,
-            };
-            running.end = end;
+    fn accept_connections(&mut self, node: usize) {
+        let branch = self.unique();
+        let n = &mut self.nodes[node];
+        n.pg.ready();
+        n.comes_back = false;
+        if !n.pg.recovery {
+            n.pg.fork_if_reverted(branch);
+            self.log_max_connections(node);
         }
-        if let Some(id) = starts_again {
-            self.stage(node, id, 1, 1, 30);
+        invariants::opened(self, node);
+        self.postgres_changed(node);
+    }
+
+    /// SIGKILL. No process does any more work, however long it takes to exit.
+    pub(super) fn kill_postgres(&mut self, node: usize) {
+        if self.nodes[node].pg.postmaster().is_some() {
+            self.nodes[node].pg.kill(false);
+            self.postgres_changed(node);
         }
-        self.wake(node);
+    }
+
+    /// SIGQUIT. It needs no disk.
+    pub(super) fn shut_down_immediately(&mut self, node: usize) {
+        let millis = self.rng.between(10, 40);
+        let pg = &mut self.nodes[node].pg;
+        if let Some(pid) = pg.postmaster() {
+            (pg.generation, pg.stopping) = (pg.generation + 1, true);
+            self.soon(millis, move |world| {
+                if world.nodes[node].pg.pid == pid {
+                    world.kill_postgres(node);
+                }
+            });
+        }
+    }
+
+    /// SIGINT. Only the shutdown checkpoint proves that the last session has ended, so clients commit until then.
+    pub(super) fn shut_down_fast(&mut self, node: usize) {
+        let pg = &mut self.nodes[node].pg;
+        if pg.server != Server::Up || pg.suspended {
+            return self.shut_down_immediately(node);
+        }
+        if std::mem::replace(&mut pg.stopping, true) {
+            return;
+        }
+        pg.generation += 1;
+        let next = if pg.recovery {
+            World::exit
+        } else {
+            World::write_shutdown_checkpoint
+        };
+        if self.planted == Some(Planted::CancelsWaitingCommits) && pg.accepts_writes() {
+            let end = pg.end;
+            pg.told = end;
+            invariants::acknowledged(self, node, end);
+        }
+        let millis = self.mostly((30, 300), 80, (3000, 9000));
+        self.server_does(node, millis, next);
+        self.postgres_changed(node);
+    }
+
+    fn write_shutdown_checkpoint(&mut self, node: usize) {
+        let pg = &mut self.nodes[node].pg;
+        pg.end += 1;
+        (pg.open, pg.control, pg.checkpoint) = (false, ControlState::ShutDown, pg.end);
+        let millis = self.rng.between(30, 300);
+        self.server_does(node, millis, World::exit);
+        self.postgres_changed(node);
+    }
+
+    fn exit(&mut self, node: usize) {
+        // Before they exit, the WAL senders send all remaining WAL to the connected standbys.
+        for other in 0..self.nodes.len() {
+            if self.streams_from(other, node) && self.reaches(node, other) {
+                self.receive(other, node, self.nodes[node].pg.end);
+            }
+        }
+        self.nodes[node].pg.shut_down();
+        self.postgres_changed(node);
+    }
+
+    pub(super) fn promote(&mut self, node: usize) {
+        let pg = &mut self.nodes[node].pg;
+        if pg.server == Server::Up
+            && pg.recovery
+            && !std::mem::replace(&mut pg.promoting, true)
+            && !pg.stopping
+        {
+            let millis = self.rng.between(10, 150);
+            self.server_does(node, millis, World::leave_recovery);
+        }
+    }
+
+    fn leave_recovery(&mut self, node: usize) {
+        if self.nodes[node].pg.cannot_replay() || !self.replays_all(node) {
+            return;
+        }
+        let branch = self.unique();
+        let pg = &mut self.nodes[node].pg;
+        pg.open_timeline(branch);
+        let (number, end) = (pg.timeline(), pg.end);
+        if !self.opened.insert((pg.edition, number)) && !self.allows_twins {
+            self.fail(
+                "twin timelines",
+                format!("n{node} opens timeline {number} again"),
+            );
+        }
+        self.log_max_connections(node);
+        self.say(|| format!("n{node}: opened timeline {number} at {end}"));
+        invariants::promoted(self, node);
+        self.postgres_changed(node);
+    }
+
+    /// Writes the configuration files, and makes a running server reload them.
+    pub(super) fn configure(&mut self, node: usize, wanted: &Configuration) {
+        let pg = &mut self.nodes[node].pg;
+        (pg.names_on_disk, pg.waits_for_standbys) =
+            (wanted.names().to_owned(), wanted.waits_for_standbys);
+        if pg.server == Server::Up {
+            let millis = self.mostly((1, 40), 40, (200, 1500));
+            self.server_does(node, millis, |world, node| {
+                let until = world.now + Duration::from_millis(world.rng.below(95));
+                world.nodes[node].pg.take_up_names(until);
+                world.nodes[node].wake();
+            });
+        }
+    }
+
+    /// Changes a standby's upstream.
+    pub(super) fn point(&mut self, node: usize, upstream: &Upstream) {
+        invariants::pointed(self, node, upstream);
+        let pg = &mut self.nodes[node].pg;
+        pg.mark.take_if(|_| *upstream != Upstream::Nobody);
+        (pg.follows, pg.streaming) = (Some(upstream.clone()), false);
     }
 }

@@ -6,15 +6,14 @@ use std::time::Duration;
 use howdah::cluster::{Cluster, Member};
 use howdah::ha::Observation;
 use howdah::slots::{
-    self, DesiredSlots, PlanInputs, PresentSlot, SlotAction, SlotInputs, SlotMember,
+    self, DesiredSlots, PlanInputs, PresentSlot, Retention, SlotAction, SlotInputs, SlotMember,
 };
-use howdah::types::{Lsn, PgVersion, Timeline};
+use howdah::types::{Lsn, MemberName, PgVersion, Timeline};
+use member::agent::Agent;
 
-use super::World;
 use super::logical::SLOT;
+use super::{Node, World};
 use crate::invariants;
-use crate::postgres::Server;
-use crate::store::PublishedSlots;
 
 /// `member_slots_ttl`, which is longer than any run.
 const KEPT_FOR: Duration = Duration::from_secs(1800);
@@ -38,19 +37,22 @@ fn members(cluster: &Cluster, mine: Option<Timeline>) -> Vec<SlotMember> {
 }
 
 impl World {
-    /// Maintains the server's slots, as the agent does at the end of a turn.
-    pub(super) fn keep_slots(&mut self, node: usize) {
+    /// Maintains the server's slots at the end of a turn, and returns the logical slots that it lacks.
+    pub(super) fn keep_slots(
+        &mut self,
+        node: usize,
+        agent: &Agent,
+        obs: &Observation,
+    ) -> Vec<String> {
         let n = &self.nodes[node];
-        let Some(agent) = n.agent.as_ref().filter(|_| n.pg.server == Server::Up) else {
-            return;
+        let Some(cluster) = obs
+            .cluster()
+            .filter(|it| it.config.is_some() && n.pg.answers())
+        else {
+            return Vec::new();
         };
-        let cluster = agent.obs.as_ref().and_then(|obs| obs.cluster());
-        let Some(cluster) = cluster.filter(|cluster| cluster.config.is_some()) else {
-            return;
-        };
-        let is_leader = agent.held.is_some();
-        let shares = |obs: &Observation| howdah::ha::shares_history(obs, &agent.memory, cluster);
-        let proven = is_leader || agent.obs.as_deref().is_some_and(shares);
+        let is_leader = agent.lead.is_held();
+        let proven = is_leader || howdah::ha::shares_history(obs, &agent.memory, cluster);
         let mine = proven.then(|| Timeline(n.pg.timeline()));
         let members = members(cluster, mine);
         let leader = cluster.leader.as_ref().map(|leader| &leader.name);
@@ -72,7 +74,7 @@ impl World {
             version: VERSION,
         };
         let mut desired = slots::desired(&inputs);
-        let (logical, _) = slots::permanent_logical(&inputs, &self.logical_slots(agent.dynamic));
+        let (logical, _) = slots::permanent_logical(&inputs, &self.logical_slots(n.settings));
         if let Some(slot_fault) = self.slot_fault {
             slot_fault(&mut desired, Lsn(n.pg.end));
         }
@@ -92,7 +94,7 @@ impl World {
             follows,
             creates_logical: is_leader && n.pg.accepts_writes(),
             ignored: &[],
-            paused: agent.dynamic.pause,
+            paused: n.settings.pause,
             may_drop_xmin: false,
             version: VERSION,
         });
@@ -120,45 +122,48 @@ impl World {
                 SlotAction::Busy { .. } => {}
             }
         }
-        if follows {
-            self.tend_copies(node, &logical, &published);
-        }
         invariants::slots_changed(self, node, &before, &published, &said);
+        if follows {
+            self.tend_copies(node, &logical, &published)
+        } else {
+            Vec::new()
+        }
     }
 
     fn is_used(&self, node: usize, slot: &str) -> bool {
         let owner = self.nodes.iter().position(|n| n.name.as_str() == slot);
         owner.is_some_and(|owner| self.sends_to(node, owner))
     }
+}
 
-    /// Returns the slot information that a leader publishes in `status`.
-    pub(super) fn slots_to_tell(&mut self, node: usize) -> Option<Box<PublishedSlots>> {
-        let now = self.local(node);
-        let n = &mut self.nodes[node];
-        let agent = n.agent.as_mut()?;
-        if agent.held.is_none() {
-            agent.retention.forget();
-            return None;
-        }
-        let cluster = agent.obs.as_ref()?.cluster()?;
-        if n.pg.server != Server::Up {
-            return None;
-        }
-        let mut positions: BTreeMap<String, Lsn> =
-            n.pg.slots
-                .iter()
-                .map(|(name, at)| (name.clone(), Lsn(*at)))
-                .collect();
-        let backed = slots::slots_to_retain(&members(cluster, None), &n.name, &positions);
-        let known = &cluster.status.retain_slots;
-        let (retained, _) = agent
-            .retention
-            .update(&backed, known, &BTreeSet::new(), KEPT_FOR, now);
-        positions.insert(n.name.to_string(), Lsn(n.pg.end));
-        positions.extend(n.pg.decoder.map(|at| (SLOT.to_owned(), Lsn(at))));
-        Some(Box::new(PublishedSlots {
-            positions,
-            retained,
-        }))
+impl Node {
+    pub(super) fn slot_positions(&self) -> BTreeMap<String, Lsn> {
+        let physical = self
+            .pg
+            .slots
+            .iter()
+            .map(|(name, at)| (name.clone(), Lsn(*at)));
+        physical
+            .chain(self.pg.decoder.map(|at| (SLOT.to_owned(), Lsn(at))))
+            .collect()
     }
+}
+
+/// The slots that a leader publishes as retained.
+pub(super) fn retained(
+    retention: &mut Retention,
+    me: &MemberName,
+    cluster: &Cluster,
+    positions: &BTreeMap<String, Lsn>,
+) -> Vec<String> {
+    let backed = slots::slots_to_retain(&members(cluster, None), me, positions);
+    retention
+        .update(
+            &backed,
+            &cluster.status.retain_slots,
+            &BTreeSet::new(),
+            KEPT_FOR,
+            member::clock::now(),
+        )
+        .0
 }

@@ -66,15 +66,25 @@ impl World {
         self.trace.iter().any(|line| line.contains(what))
     }
 
-    /// Waits up to `within` milliseconds for a node other than `old` to accept writes, and returns it.
-    pub(crate) fn next_writer(&mut self, old: usize, within: u64) -> usize {
-        for _ in 0..within / 100 {
+    /// Waits up to `within` milliseconds for a condition.
+    #[track_caller]
+    pub(crate) fn wait_for(&mut self, within: u64, holds: impl Fn(&World) -> bool) {
+        let is_reached = (0..within / 100).any(|_| {
             self.after(100);
-            if let Some(new) = self.writer().filter(|new| *new != old) {
-                return new;
-            }
-        }
-        panic!("nobody else leads\n{}", self.trace.join("\n"))
+            holds(self)
+        });
+        assert!(
+            is_reached,
+            "not within {within} ms\n{}",
+            self.trace.join("\n")
+        );
+    }
+
+    /// Waits up to `within` milliseconds for a node other than `old` to accept writes, and returns it.
+    #[track_caller]
+    pub(crate) fn next_writer(&mut self, old: usize, within: u64) -> usize {
+        self.wait_for(within, |world| world.writer().is_some_and(|new| new != old));
+        self.writer().expect("a writer")
     }
 }
 
@@ -300,6 +310,7 @@ fn b15_a_slow_start_in_synchronous_mode_without_synchronous_members() {
             world.nodes[node].tags.nosync = Some(true);
         }
         world.after(8000);
+        world.has_mishaps = true;
         for _ in 0..4 {
             world.crash_postgres(leader);
             world.after(3000);

@@ -12,6 +12,7 @@ use crate::{is_found_as, is_found_outside};
 fn fast(world: &mut World) {
     world.allowed.fast = true;
     world.store.dynamic = Dynamic::PLAIN;
+    world.on_hosts = false;
 }
 
 /// Failover happens long before the lease ends. There is only one writer, even if the old leader's container restarts at once.
@@ -75,7 +76,10 @@ fn opens_without_taking_the_key_up(obs: &Observation, memory: &Memory) -> Decisi
 
 #[test]
 fn planted_disregard_of_the_session_is_found() {
-    is_found_as("S1", 3000, disregards_the_session, fast);
+    is_found_as("S1", 3000, disregards_the_session, |world| {
+        fast(world);
+        among!(KillContainer { .. } | KillInit { .. })(world);
+    });
 }
 
 #[test]

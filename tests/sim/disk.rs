@@ -106,6 +106,6 @@ fn planted_release_over_a_server_that_only_waits_is_found() {
         "S1 release",
         1000,
         planted::gives_up_without_killing,
-        |_| {},
+        among!(HangDisk { .. }),
     );
 }

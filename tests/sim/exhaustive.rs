@@ -674,10 +674,15 @@ fn assert_unsafe(found: Result<usize, Found>) {
     assert!(!what.contains("does not come to rest"), "{what}");
 }
 
+/// A short run searches one event less deep, which leaves a fraction of the states.
+fn scaled(depth: usize) -> usize {
+    depth - usize::from(crate::seeds() < crate::MANY_SEEDS)
+}
+
 fn depth() -> usize {
     crate::number("HOWDAH_SIM_DEPTH")
         .and_then(|depth| usize::try_from(depth).ok())
-        .unwrap_or(DEPTH)
+        .unwrap_or_else(|| scaled(DEPTH))
 }
 
 fn quorum() -> Model {

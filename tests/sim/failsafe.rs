@@ -122,6 +122,8 @@ fn a_leader_that_is_stopped_without_the_store_binds_nobody_any_more() {
             node: number(leader),
             back: 2000,
         });
+        // The loop sees the signal only after it has waited for the store.
+        world.wait_for(ttl(), |world| !world.writes(leader));
         world.next_writer(leader, 5000);
         assert!(world.did("no longer needs this member's promise"));
     });

@@ -232,6 +232,14 @@ impl Plan {
         self.faults.iter().any(pauses)
     }
 
+    pub(crate) fn is_asynchronous(&self) -> bool {
+        self.dynamic.synchronous == Synchronous::Off
+            && !self
+                .faults
+                .iter()
+                .any(|(_, it)| matches!(it, Fault::Mode(_)))
+    }
+
     /// Makes some asynchronous clusters swap roles with a remote site. Some of those become independent again later.
     fn convert(rng: &mut Rng, faults: &mut Vec<(u64, Fault)>) {
         if !rng.per_mille(300) {

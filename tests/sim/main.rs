@@ -13,6 +13,16 @@
     reason = "tests"
 )]
 
+/// Restricts the search for a planted bug to the random histories that have all of these faults.
+macro_rules! among {
+    ($($fault:pat),+) => {
+        |world: &mut $crate::world::World| {
+            use $crate::faults::Fault::*;
+            $(world.is_skipped |= !world.faults.iter().any(|it| matches!(it, $fault));)+
+        }
+    };
+}
+
 mod availability;
 mod catalogue;
 mod clock;
@@ -49,22 +59,28 @@ const SEEDS: u64 = 300;
 /// From this number of seeds on, a run must also reach the rare decisions, and the other searches go further.
 const MANY_SEEDS: u64 = 2000;
 /// How many seeds are searched for a planted bug.
-const SEARCHED: u64 = 10_000;
+const SEARCHED: u64 = 50_000;
+/// The invariants for which a search must run each history to its end.
+const CHECKED_AT_THE_END: [&str; 2] = ["S6", "decoding"];
 /// A worker stops after this many failing seeds.
 const BROKEN_MAX: usize = 40;
 
 fn run(seed: u64, prepare: impl FnOnce(&mut World)) -> World {
     let mut world = World::new(seed);
     prepare(&mut world);
+    finish(&mut world);
+    world
+}
+
+fn finish(world: &mut World) {
     world.run_until(faults::END);
     // Messages and starts are occasionally slow even without a fault. If that has just disturbed the cluster, give it time to recover.
     if world.changed_within(faults::SETTLES) {
         world.run_until(faults::END + faults::SETTLES);
     }
     if world.violation.is_none() {
-        invariants::at_the_end(&mut world);
+        invariants::at_the_end(world);
     }
-    world
 }
 
 /// Runs a seed without recording a trace, and returns its violation, if any.
@@ -194,11 +210,20 @@ fn a_seed_is_reproducible() {
 /// The `known` seed is tried first. A change to the agent can change every history, so the search then goes on, and prints the seed to note.
 fn search(rule: &str, known: u64, prepare: fn(&mut World), plant: impl Fn(&mut World)) {
     let finds = |seed: &u64| {
-        let planted = broken(*seed, |world| {
-            prepare(world);
-            plant(world);
-        });
-        planted.is_some_and(|it| it.rule.starts_with(rule)) && broken(*seed, prepare).is_none()
+        let mut world = World::new(*seed);
+        world.no_trace = true;
+        prepare(&mut world);
+        plant(&mut world);
+        if world.is_skipped || (rule == "S2" && !world.is_synchronous()) {
+            return false;
+        }
+        if CHECKED_AT_THE_END.contains(&rule) {
+            finish(&mut world);
+        } else {
+            world.run_until(faults::HEAL + 2000);
+        }
+        world.violation.is_some_and(|it| it.rule.starts_with(rule))
+            && broken(*seed, prepare).is_none()
     };
     let found = std::iter::once(known)
         .chain(0..SEARCHED)
@@ -231,7 +256,9 @@ fn planted_endless_lease_is_found() {
 
 #[test]
 fn planted_asks_nobody_is_found() {
-    is_found_as("election", 500, planted::asks_nobody, |_| {});
+    is_found_as("election", 500, planted::asks_nobody, |world| {
+        world.is_skipped = world.is_synchronous()
+    });
 }
 
 #[test]
@@ -248,7 +275,12 @@ fn planted_promotion_without_the_key_is_found() {
 
 #[test]
 fn planted_old_data_are_found() {
-    is_found_as("one identifier", 3000, planted::forgets_the_upgrade, |_| {});
+    is_found_as(
+        "one identifier",
+        3000,
+        planted::forgets_the_upgrade,
+        among!(Upgrade),
+    );
 }
 
 #[test]
@@ -273,7 +305,12 @@ fn planted_unconditional_writes_are_found() {
 
 #[test]
 fn planted_relaxed_names_are_found() {
-    is_found_as("S2", 1000, planted::relaxes_without_the_store, |_| {});
+    is_found_as(
+        "S2",
+        1000,
+        planted::relaxes_without_the_store,
+        among!(CutStore { .. }, Isolate { .. }),
+    );
 }
 
 #[test]
@@ -282,13 +319,18 @@ fn planted_timeline_without_reservation_is_found() {
         "twin timelines",
         2000,
         planted::reserves_no_timeline,
-        |_| {},
+        |world| world.is_skipped = !world.interrupts_jobs || world.allows_twins,
     );
 }
 
 #[test]
 fn planted_election_beside_a_paused_primary_is_found() {
-    is_found_as("S1", 1000, planted::forgets_the_paused_primary, |_| {});
+    is_found_as(
+        "S1",
+        1000,
+        planted::forgets_the_paused_primary,
+        among!(Pause(false), CutStore { .. }),
+    );
 }
 
 #[test]
@@ -303,7 +345,9 @@ fn planted_cancelled_commits_are_found() {
 
 #[test]
 fn planted_replacement_is_found() {
-    is_found_as("S4", 300, planted::replaces_regardless, |_| {});
+    is_found_as("S4", 300, planted::replaces_regardless, |world| {
+        world.is_skipped = world.allowed.replace || world.allowed.rewind
+    });
 }
 
 #[test]
@@ -313,42 +357,75 @@ fn planted_idleness_is_found() {
 
 #[test]
 fn planted_hand_over_to_anybody_is_found() {
-    is_found_as("planned", 1000, planted::hands_over_to_anybody, |_| {});
+    is_found_as(
+        "planned",
+        1000,
+        planted::hands_over_to_anybody,
+        among!(Switchover { .. }),
+    );
 }
 
 #[test]
 fn planted_disregard_of_priorities_is_found() {
-    is_found_as("preference", 1000, planted::knows_no_priorities, |_| {});
+    is_found_as("preference", 1000, planted::knows_no_priorities, |world| {
+        world.is_skipped = world.is_synchronous()
+            || world
+                .nodes
+                .iter()
+                .all(|it| it.tags.failover_priority.is_none());
+        among!(Switchover {
+            candidate: None,
+            ..
+        })(world);
+    });
 }
 
 #[test]
 fn planted_want_of_room_is_found() {
-    is_found_as("S6", 100, planted::makes_no_room, |_| {});
+    is_found_as("S6", 100, planted::makes_no_room, among!(Room { .. }));
 }
 
 #[test]
 fn planted_ignorance_of_standby_clusters_is_found() {
-    is_found_as("standby", 1000, planted::knows_no_standby_cluster, |_| {});
+    is_found_as(
+        "standby",
+        1000,
+        planted::knows_no_standby_cluster,
+        |world| world.is_skipped = !world.store.dynamic.standby_cluster,
+    );
 }
 
 #[test]
 fn planted_disregard_of_pause_is_found() {
-    is_found_as("pause", 300, planted::ignores_the_pause, |_| {});
+    is_found_as(
+        "pause",
+        300,
+        planted::ignores_the_pause,
+        among!(Pause(true)),
+    );
 }
 
 #[test]
 fn planted_majority_in_failsafe_mode_is_found() {
-    is_found_as("S1", 100, planted::asks_a_majority, |_| {});
+    is_found_as("S1", 100, planted::asks_a_majority, |world| {
+        world.is_skipped = !world.store.dynamic.failsafe
+    });
 }
 
 #[test]
 fn planted_commits_of_an_isolated_leader_are_found() {
-    is_found_as("isolation", 300, planted::holds_nothing, |_| {});
+    is_found_as("isolation", 300, planted::holds_nothing, |world| {
+        world.is_skipped = world.is_synchronous();
+        among!(CutStore { .. }, Isolate { .. })(world);
+    });
 }
 
 #[test]
 fn planted_release_of_held_commits_is_found() {
-    is_found_as("isolation", 300, planted::lets_held_commits_go, |_| {});
+    is_found_as("isolation", 300, planted::lets_held_commits_go, |world| {
+        world.is_skipped = world.is_synchronous();
+        among!(CutStore { .. }, Isolate { .. })(world);
+    });
 }
 
 #[test]
@@ -373,35 +450,55 @@ fn planted_slots_that_keep_no_wal_are_found() {
 
 #[test]
 fn planted_standbys_without_logical_slots_are_found() {
-    is_found_as("decoding", 300, planted::copies_no_slots, |_| {});
+    is_found_as("decoding", 300, planted::copies_no_slots, |world| {
+        world.is_skipped = !world.decodes
+    });
 }
 
 #[test]
 fn planted_copies_ahead_of_the_consumer_are_found() {
-    is_found_outside("decoding", 0, Planted::CopiesRunAhead, |_| {});
+    is_found_outside("decoding", 0, Planted::CopiesRunAhead, |world| {
+        world.is_skipped = !world.decodes
+    });
 }
 
 #[test]
 fn planted_trust_in_a_new_init_is_found() {
-    is_found_outside("S1", 0, Planted::TrustsANewInit, |_| {});
+    is_found_outside("S1", 0, Planted::TrustsANewInit, |world| {
+        world.is_skipped = !world.on_hosts;
+        among!(KillInit { .. }, CutStore { .. })(world);
+    });
 }
 
 #[test]
 fn planted_promise_for_the_wrong_ttl_is_found() {
-    is_found_outside("S1", 0, Planted::PromisesForItsOwnTtl, |_| {});
+    is_found_outside("S1", 0, Planted::PromisesForItsOwnTtl, |world| {
+        world.is_skipped = !world.store.dynamic.failsafe;
+        among!(Ttl(_), CutStore { .. }, Isolate { .. })(world);
+    });
 }
 
 #[test]
 fn planted_comparison_by_numbers_is_found() {
-    is_found_outside("S3", 0, Planted::ComparesNumbers, |_| {});
+    is_found_outside("S3", 0, Planted::ComparesNumbers, among!(Snapshot { .. }));
 }
 
 #[test]
 fn planted_leader_from_a_snapshot_is_found() {
-    is_found_as("rows", 0, planted::trusts_its_disk, |_| {});
+    is_found_as("rows", 0, planted::trusts_its_disk, among!(Snapshot { .. }));
 }
 
 #[test]
 fn planted_use_of_damaged_data_is_found() {
-    is_found_as("rows", 0, planted::overlooks_damage, |_| {});
+    is_found_as("rows", 0, planted::overlooks_damage, |world| {
+        world.is_skipped = !world.interrupts_jobs || !world.allowed.rewind
+    });
+}
+
+#[test]
+fn planted_exit_of_init_under_a_deadline_is_found() {
+    is_found_outside("S1", 0, Planted::ExitsUnderADeadline, |world| {
+        world.is_skipped = !world.on_hosts;
+        among!(KillAgent { .. }, Stop { .. })(world);
+    });
 }

@@ -24,8 +24,6 @@ fn clusters() -> Vec<(World, usize)> {
     let start = |seed| {
         let mut world = World::calm(seed, 3, Dynamic::PLAIN);
         switch_on(&mut world);
-        // Rule out the occasional slow message, so that the tests can assert on times.
-        world.network.delay = 4;
         world.run_until(BEGIN);
         let leader = world.leader()?;
         let listed = world.store.cluster.tenure.as_ref()?.heard_by.len();
@@ -45,8 +43,9 @@ fn a_silent_leader_is_replaced_after_the_timeout() {
         world.run_until(BEGIN + 4_000);
         assert!(world.is_server_frozen(leader));
         assert_eq!(world.leader(), Some(leader));
-        world.run_until(BEGIN + 5_500);
-        assert!(world.leader().is_some_and(|next| next != leader));
+        world.wait_for(1_500, |world| {
+            world.leader().is_some_and(|next| next != leader)
+        });
         world.run_until(BEGIN + 40_000);
         assert_eq!(world.violation, None);
     }

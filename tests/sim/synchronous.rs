@@ -14,15 +14,15 @@ enum Method {
 
 /// A value of `synchronous_standby_names` that is not empty.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Rule {
+pub(crate) struct Rule<'t> {
     method: Method,
     count: usize,
-    listed: Vec<String>,
+    listed: &'t str,
 }
 
-impl Rule {
+impl<'t> Rule<'t> {
     /// Parses the setting. Returns `None` if commits wait for no standby. Simulated member names need no quotes.
-    pub(crate) fn read(text: &str) -> Option<Rule> {
+    pub(crate) fn read(text: &'t str) -> Option<Self> {
         if text.is_empty() {
             return None;
         }
@@ -36,15 +36,15 @@ impl Rule {
         Some(Rule {
             method,
             count,
-            listed: list.split(',').map(str::to_owned).collect(),
+            listed: list,
         })
     }
 
     /// Returns the flushed positions of the listed standbys that are connected, in list order.
     fn connected<'a>(&'a self, flushed: &'a BTreeMap<&str, u64>) -> impl Iterator<Item = u64> + 'a {
         self.listed
-            .iter()
-            .filter_map(|name| flushed.get(name.as_str()).copied())
+            .split(',')
+            .filter_map(|name| flushed.get(name).copied())
     }
 
     /// Returns the position up to which commits can be acknowledged, given what the connected standbys have flushed.
@@ -66,8 +66,8 @@ impl Rule {
     pub(crate) fn standing(&self, name: &str, flushed: &BTreeMap<&str, u64>) -> SenderSyncState {
         let place = self
             .listed
-            .iter()
-            .filter(|listed| flushed.contains_key(listed.as_str()))
+            .split(',')
+            .filter(|listed| flushed.contains_key(listed))
             .position(|listed| listed == name);
         match (self.method, place) {
             (_, None) => SenderSyncState::Async,

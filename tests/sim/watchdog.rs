@@ -13,10 +13,10 @@ fn the_device_resets_a_host_that_neither_agent_nor_init_looks_after() {
         (Watchdog::Required, None),
     ] {
         let mut world = World::calm(1, 3, Dynamic::PLAIN);
-        world.allowed.watchdog = watchdog;
+        (world.allowed.watchdog, world.core_alone) = (watchdog, true);
         world.after(15_000);
         let leader = world.writer().expect("a leader after the beginning");
-        (world.core, world.core_alone) = (planted::endless_lease, true);
+        world.core = planted::endless_lease;
         world.inject(Fault::CutStore {
             node: number(leader),
             millis: 5 * ttl(),

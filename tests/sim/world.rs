@@ -79,6 +79,8 @@ pub(crate) enum Planted {
     CopiesRunAhead,
     /// An agent leaves a running primary to an init that knows no deadline for it.
     TrustsANewInit,
+    /// When the agent has ended normally, init exits without regard to its deadline.
+    ExitsUnderADeadline,
     /// A failsafe promise lasts for the member's `ttl`, and not for the leader's.
     PromisesForItsOwnTtl,
     /// A member agrees to failsafe mode without being bound by that.
@@ -131,9 +133,15 @@ pub(crate) struct World {
     settings: Vec<(Dynamic, Allowed)>,
     /// The members run as services on hosts, where PostgreSQL can outlive init.
     pub(crate) on_hosts: bool,
+    /// The faults that the seed has planned.
+    pub(crate) faults: Vec<Fault>,
+    /// A search for a planted bug leaves this run out, because it lacks what the bug needs.
+    pub(crate) is_skipped: bool,
+    /// Jobs, starts and messages occasionally fail or are slow, even without a fault.
+    pub(crate) has_mishaps: bool,
     /// Agents and containers are killed within jobs.
     pub(crate) interrupts_jobs: bool,
-    /// Two timelines may have one number, because the store forgets the reservations.
+    /// Two timelines may have one number, because promotions ignore the reserved one, as Patroni's do.
     pub(crate) allows_twins: bool,
     pub(crate) nodes: Vec<Node>,
     pub(crate) store: Store,
@@ -235,10 +243,12 @@ impl World {
                 on_hosts = chance.per_mille(500);
             }
             6 => plan.snapshot(&mut chance, count),
+            7 => plan.rolling_outage(&mut chance, count),
             _ => {}
         }
         let mut world = World::of(rng, nodes, allowed, plan.dynamic);
-        world.on_hosts = on_hosts;
+        (world.on_hosts, world.has_mishaps) = (on_hosts, true);
+        world.allows_twins = chance.per_mille(200) && plan.is_asynchronous();
         world.interrupts_jobs = chance.per_mille(150) && !plan.is_paused();
         world.vary(Rng::new(seed ^ (8 * STREAM)));
         if upgrades {
@@ -247,11 +257,12 @@ impl World {
         }
         for (millis, fault) in &plan.faults {
             world.later(*millis, fault.clone());
+            world.faults.push(fault.clone());
         }
         world
     }
 
-    /// Creates a world without tags, slow standbys or planned faults.
+    /// Creates a world without tags, slow standbys, mishaps or planned faults.
     pub(crate) fn calm(seed: u64, count: usize, dynamic: Dynamic) -> Self {
         let mut rng = Rng::new(seed);
         let allowed = Allowed {
@@ -288,6 +299,9 @@ impl World {
             spawned: Vec::new(),
             settings: Vec::new(),
             on_hosts: false,
+            faults: Vec::new(),
+            is_skipped: false,
+            has_mishaps: false,
             interrupts_jobs: false,
             allows_twins: false,
             nodes,
@@ -323,6 +337,10 @@ impl World {
             world.boot(node, node as u64 * 40);
         }
         world
+    }
+
+    fn mishap(&mut self, per_mille: u64) -> bool {
+        self.has_mishaps && self.rng.per_mille(per_mille)
     }
 
     /// Returns a number that no other call returns.

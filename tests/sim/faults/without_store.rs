@@ -55,6 +55,31 @@ impl Plan {
         }
     }
 
+    /// Replaces the faults with an outage of the store that begins and ends at another time for each member. Only some learn of a new `ttl`.
+    pub(crate) fn rolling_outage(&mut self, rng: &mut Rng, nodes: usize) {
+        let (before, after) = rng.one_of(&[(TTL, 2 * TTL), (TTL, 2 * TTL), (2 * TTL, TTL)]);
+        (
+            self.dynamic.ttl,
+            self.dynamic.failsafe,
+            self.dynamic.standby_cluster,
+        ) = (before, true, false);
+        self.faults = vec![
+            (BEGIN + rng.below(3000), Fault::Ttl(after)),
+            (HEAL, Fault::Heal),
+        ];
+        for node in (0..nodes).map(Pick::Number) {
+            let millis = rng.between(10_000, HEAL);
+            self.faults
+                .push((BEGIN + rng.below(3000), Fault::CutStore { node, millis }));
+            let other = if rng.per_mille(700) {
+                Fault::Isolate { node, millis }
+            } else {
+                Self::meanwhile(rng, nodes)
+            };
+            self.faults.push((rng.between(2 * BEGIN, HEAL), other));
+        }
+    }
+
     /// Picks a fault to inject while the leader depends on the members' agreement.
     fn meanwhile(rng: &mut Rng, nodes: usize) -> Fault {
         let ttl = u64::try_from(TTL.as_millis()).unwrap_or(0);

@@ -68,7 +68,7 @@ pub(super) fn may_have_been_asked(world: &World, node: usize, other: usize) -> b
     let failsafe = world.store.cluster.failsafe.as_ref();
     other != node
         && world.reaches(node, other)
-        && peer.reports_position()
+        && peer.is_candidate()
         // The peer's agent has been responsive for long enough.
         && now.since(peer.frozen_until) > SETTLED
         && now.since(peer.halted_until) > SETTLED

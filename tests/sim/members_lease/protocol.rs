@@ -339,13 +339,13 @@ fn peer(node: usize, grant: Option<Grant>) -> Peer {
 
 #[test]
 fn a_revoked_leader_is_frozen_and_stays_so() {
-    let mut revoked = 0;
-    for seed in 0..SEEDS {
+    let (mut revoked, seeds) = (0, crate::seeds().clamp(crate::SEEDS, SEEDS));
+    for seed in 0..seeds {
         let kept = Model::new(seed, None).run();
         assert_ne!(kept, Some(false), "seed {seed}");
         revoked += u64::from(kept.is_some());
     }
-    assert!(revoked > SEEDS / 4, "only {revoked} leases were revoked");
+    assert!(revoked > seeds / 4, "only {revoked} leases were revoked");
 }
 
 #[test]

@@ -102,6 +102,11 @@ impl World {
             init.supervisor.told_to_stop(kernel, "SIGTERM", now);
         }
         if let Some(ended) = init.ended.take() {
+            if kernel.world.planted == Some(Planted::ExitsUnderADeadline)
+                && ended == Ended::Status(0)
+            {
+                init.supervisor.set_deadline(None);
+            }
             init.supervisor.agent_ended(kernel, ended, now);
         }
         match init.supervisor.advance(kernel, now) {

@@ -521,7 +521,7 @@ impl Server for Instance {
         self.host.node(|n| n.cut = Some(from));
         pause(3, 10).await;
         // The server occasionally does not stop receiving in time.
-        if with(|world| world.rng.per_mille(30)) {
+        if with(|world| world.mishap(30)) {
             return Outcome::Unknown;
         }
         with(|world| world.point(self.host.0, &Upstream::Nobody));
@@ -655,7 +655,7 @@ impl Server for Instance {
         with(|world| {
             let n = &mut world.nodes[self.host.0];
             let view = &mut n.agent.as_mut().expect("the caller runs").view;
-            if !view.answers {
+            if !view.answers || view.watchdog_failed {
                 n.known_since = world.now;
             }
             if !agent.is_preparing_stop(obs) {

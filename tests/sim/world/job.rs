@@ -72,7 +72,7 @@ fn done(divergence: Option<Divergence>) -> Result {
 }
 
 fn may_fail(per_mille: u64, why: &'static str) -> Result<()> {
-    if with(|world| world.rng.per_mille(per_mille)) {
+    if with(|world| world.mishap(per_mille)) {
         Err(why)
     } else {
         Ok(())
@@ -203,7 +203,7 @@ impl Work {
                     .filter(|pg| pg.answers() && pg.present)
                     .cloned()
             }
-            Upstream::Remote { .. } => (!world.rng.per_mille(20)).then(|| world.remote.clone()),
+            Upstream::Remote { .. } => (!world.mishap(20)).then(|| world.remote.clone()),
             Upstream::Nobody => world.elsewhere.backup.clone(),
         });
         source.ok_or("the source does not answer")
@@ -276,7 +276,8 @@ impl Work {
             self.on_disk(1, 5).await?;
             with(|world| world.point(self.host.0, &Upstream::Nobody));
             self.on_disk(10, 100).await?;
-            self.pg(|pg| pg.reserved = self.reserved.map_or(0, |it| it.0));
+            let reserved = self.reserved.filter(|_| with(|world| !world.allows_twins));
+            self.pg(|pg| pg.reserved = reserved.map_or(0, |it| it.0));
         }
         guarded(self.clearance.check_promotion())?;
         with(|world| world.promote(self.host.0));
@@ -289,7 +290,7 @@ impl Work {
 
     /// Takes the time of a checkpoint or a drain, in which clients go on committing. It is occasionally long.
     async fn serve_on(&self, limit: Duration) {
-        let most = if with(|world| world.rng.per_mille(100)) {
+        let most = if with(|world| world.mishap(100)) {
             4000
         } else {
             50

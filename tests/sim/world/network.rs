@@ -132,7 +132,7 @@ impl World {
             return None;
         }
         Some(match network.delay {
-            0 if self.rng.per_mille(3) => self.rng.between(100, 4000),
+            0 if self.has_mishaps && self.rng.per_mille(3) => self.rng.between(100, 4000),
             0 => self.rng.between(1, 4),
             most => self.rng.between(1, most),
         })

@@ -152,9 +152,13 @@ impl Node {
         self.agent.as_ref().is_some_and(|it| it.is_signalled)
     }
 
-    /// Whether the API tells other members the server's position.
-    pub(crate) fn reports_position(&self) -> bool {
-        self.pg.answers() && self.agent.as_ref().is_some_and(|it| it.view.answers)
+    /// Whether the API tells other members the server's position, and that no watchdog keeps it from leading.
+    pub(crate) fn is_candidate(&self) -> bool {
+        self.pg.answers()
+            && self
+                .agent
+                .as_ref()
+                .is_some_and(|it| it.view.answers && !it.view.watchdog_failed)
     }
 
     /// Whether PostgreSQL has outlived its init, so that only the new agent can stop it.
@@ -295,7 +299,7 @@ impl World {
     }
 
     pub(crate) fn index(&self, name: &MemberName) -> Option<usize> {
-        self.nodes.iter().position(|node| node.name == *name)
+        name.as_str().strip_prefix('n')?.parse().ok()
     }
 
     /// The name in the leader key, as an index.

@@ -22,30 +22,37 @@ pub(crate) struct Sender {
 
 impl World {
     pub(super) fn tick(&mut self) {
-        self.soon(TICK, World::tick);
+        // Most of a run is quiet, and takes less time to simulate in longer steps.
+        let is_quiet = self.healed.is_some() && !self.changed_within(3000);
+        let ticks = if is_quiet { 8 } else { 1 };
+        self.soon(ticks * TICK, World::tick);
         self.expire_sessions();
         for node in &mut self.nodes {
             node.superseded &= node.may_write(self.now);
         }
         for node in 0..self.nodes.len() {
             if self.writes(node) {
-                let bytes = self.rng.between(8, 200);
+                let bytes = self.rng.between(8, 200 * ticks);
                 self.nodes[node].pg.end += bytes;
                 self.archive(node);
             }
-            self.replicate(node);
+            self.replicate(node, is_quiet);
             self.replay(node);
         }
+        let are_all_listed = self.store.cluster.members.len() == self.nodes.len();
         for node in &mut self.nodes {
-            if !self.store.cluster.members.contains_key(&node.name) {
+            if !are_all_listed && !self.store.cluster.members.contains_key(&node.name) {
                 node.known_since = self.now;
             }
         }
         self.tend_remote();
         invariants::track_isolation(self);
+        let sources: Vec<_> = (0..self.nodes.len())
+            .map(|node| self.source_of(node))
+            .collect();
         for node in 0..self.nodes.len() {
             if self.nodes[node].pg.server == Server::Up {
-                self.tend_senders(node);
+                self.tend_senders(node, &sources);
                 if self.writes(node) {
                     self.acknowledge(node);
                     self.decode(node);
@@ -60,7 +67,7 @@ impl World {
         n.pg.accepts_writes() && !n.pg.never_led && !self.stands_still(node)
     }
 
-    fn replicate(&mut self, node: usize) {
+    fn replicate(&mut self, node: usize, is_quiet: bool) {
         let n = &self.nodes[node];
         if n.pg.server != Server::Up || !n.pg.recovery || self.stands_still(node) {
             return;
@@ -97,7 +104,7 @@ impl World {
         (pg.streaming, pg.was_primary) = (true, false);
         invariants::received(self, node);
         if self.now < self.nodes[node].lags_until
-            || (self.nodes[node].slow && self.rng.per_mille(900))
+            || (self.nodes[node].slow && !is_quiet && self.rng.per_mille(900))
         {
             return;
         }
@@ -195,17 +202,20 @@ impl World {
         self.nodes[source].pg.history = history;
     }
 
-    pub(super) fn streams_from(&self, standby: usize, source: usize) -> bool {
+    /// The member from which `standby` streams.
+    pub(super) fn source_of(&self, standby: usize) -> Option<usize> {
         let pg = &self.nodes[standby].pg;
-        standby != source
-            && pg.streaming
-            && matches!(&pg.follows, Some(Upstream::Member { name, .. }) if *name == self.nodes[source].name)
+        match &pg.follows {
+            Some(Upstream::Member { name, .. }) if pg.streaming => self.index(name),
+            _ => None,
+        }
     }
 
-    fn tend_senders(&mut self, node: usize) {
-        for other in 0..self.nodes.len() {
+    /// `sources` holds the node from which each node streams.
+    fn tend_senders(&mut self, node: usize, sources: &[Option<usize>]) {
+        for (other, source) in sources.iter().enumerate() {
             let o = &self.nodes[other];
-            if self.streams_from(other, node) {
+            if *source == Some(node) {
                 let (flushed, noticed) = (o.pg.end, None);
                 self.nodes[node]
                     .senders

@@ -171,10 +171,13 @@ fn step(processes: &mut Vec<Process>, scheduler: &Waker) -> bool {
         processes.retain(|it| world.nodes[it.node].runs(it.pid));
         let can_run =
             |it: &Process| it.wakeup.is_due.load(Ordering::Relaxed) && !world.frozen(it.node);
+        if !processes.iter().any(can_run) || world.violation.is_some() {
+            return None;
+        }
         let ready: Vec<usize> = (0..processes.len())
             .filter(|at| can_run(&processes[*at]))
             .collect();
-        (!ready.is_empty() && world.violation.is_none()).then(|| world.rng.one_of(&ready))
+        Some(world.rng.one_of(&ready))
     });
     let Some(process) = chosen.map(|at| &mut processes[at]) else {
         return false;

@@ -51,11 +51,7 @@ impl World {
 
     /// Returns a number of milliseconds that is in the second range with a probability of `per_mille`.
     fn mostly(&mut self, usual: (u64, u64), per_mille: u64, slow: (u64, u64)) -> u64 {
-        let (low, high) = if self.rng.per_mille(per_mille) {
-            slow
-        } else {
-            usual
-        };
+        let (low, high) = if self.mishap(per_mille) { slow } else { usual };
         self.rng.between(low, high)
     }
 
@@ -68,7 +64,7 @@ impl World {
         (n.pg.pid, n.pg.was_ready) = (pid, false);
         self.set_max_connections(node);
         let millis = self.mostly((30, 500), 40, (4000, 15_000));
-        let fails = self.rng.per_mille(30);
+        let fails = self.mishap(30);
         self.server_does(
             node,
             millis,
@@ -153,7 +149,7 @@ impl World {
     fn exit(&mut self, node: usize) {
         // Before they exit, the WAL senders send all remaining WAL to the connected standbys.
         for other in 0..self.nodes.len() {
-            if self.streams_from(other, node) && self.reaches(node, other) {
+            if self.source_of(other) == Some(node) && self.reaches(node, other) {
                 self.receive(other, node, self.nodes[node].pg.end);
             }
         }

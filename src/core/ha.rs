@@ -21,6 +21,7 @@ mod disk;
 pub mod explain;
 mod facts;
 mod failsafe;
+mod grounds;
 mod isolation;
 mod jobs;
 mod leader;
@@ -31,6 +32,7 @@ mod members_lease;
 mod memory;
 pub mod observation;
 mod pause;
+mod permit;
 mod race;
 mod read_only;
 mod recovery;
@@ -49,6 +51,7 @@ mod timelines;
 mod turn;
 mod unleased;
 mod upgrade;
+mod vacancy;
 mod waypoint;
 mod why;
 mod work;
@@ -61,6 +64,7 @@ pub use failsafe::ATTEMPTS;
 pub use members_lease::{grantors, track_tenure};
 pub use memory::Memory;
 pub use observation::Observation;
+pub use permit::{Ground, Permit};
 pub use race::passed_over;
 pub use sync::listed_standbys;
 pub use unleased::is_lease_waived;
@@ -68,7 +72,7 @@ pub use waypoint::{next as next_waypoint, valid as valid_waypoint};
 
 use facts::lease;
 use observation::{Directory, Position, Process, StoreView};
-use turn::Turn;
+use turn::{Turn, Vacancy};
 
 /// Returns the next step to take, with its reason.
 #[must_use]
@@ -86,6 +90,9 @@ pub fn decide(observation: &Observation, memory: &Memory) -> Decision {
     members_lease::note(&mut turn);
     isolation::note(&mut turn);
     admission::note(&mut turn);
+    unleased::note(&mut turn);
+    turn.permit = Permit::of(&turn);
+    turn.vacancy = Vacancy::of(&turn);
     let choice = choose(&mut turn);
     let (step, why) = takeover::keep_key(&mut turn, choice);
     admission::close_for(&mut turn, &step);
@@ -114,11 +121,7 @@ fn choose(turn: &mut Turn<'_>) -> (Step, Why) {
     };
     // If the key is free and this member has made a failsafe promise, the member that received the promise counts as the leader.
     let promised = failsafe::led_by_promise(turn, cluster);
-    let vacated = death::vacated(turn, cluster);
-    let seen = promised.as_ref().or(vacated.as_ref()).unwrap_or(cluster);
-    let choice = with_store(turn, seen);
-    let choice = death::acquire_as_takeover(turn, choice);
-    let (step, why) = unleased::bar_takeover(turn, cluster, choice);
+    let (step, why) = with_store(turn, promised.as_ref().unwrap_or(cluster));
     let why = match promised {
         Some(_) => failsafe::explain(turn, &step, why),
         None => why,
@@ -150,7 +153,7 @@ fn with_store(turn: &mut Turn<'_>, cluster: &crate::cluster::Cluster) -> (Step, 
 
 /// Decides by the state of PostgreSQL, when no other concern applies.
 fn by_state(turn: &mut Turn<'_>, cluster: &crate::cluster::Cluster) -> (Step, Why) {
-    if !turn.leads && cluster.is_led_by(&turn.obs.me) {
+    if !turn.leads && turn.is_key_mine(cluster) {
         return lost_key::stop_if_unconfirmed(turn, cluster)
             .unwrap_or((Step::Rest, Why::KeyNotConfirmed));
     }
@@ -205,13 +208,15 @@ fn running_standby(turn: &mut Turn<'_>, cluster: &crate::cluster::Cluster) -> (S
     {
         return choice;
     }
-    replica::restart_with_primary_limits(turn).unwrap_or_else(|| match &cluster.leader {
+    let vacancy = turn.vacancy.clone();
+    replica::restart_with_primary_limits(turn).unwrap_or_else(|| match (vacancy, &cluster.leader) {
         _ if turn.leads => {
             standby::lead(turn, cluster).unwrap_or_else(|| leader::standby(turn, cluster))
         }
-        Some(leader) => takeover::try_take_over(turn, cluster, leader)
+        (Some(vacancy), _) => race::as_standby(turn, cluster, &vacancy),
+        (None, Some(leader)) => takeover::try_take_over(turn, cluster, leader)
             .unwrap_or_else(|| replica::follow(turn, cluster, &leader.name)),
-        None => race::as_standby(turn, cluster),
+        (None, None) => (Step::Rest, Why::KeyGone),
     })
 }
 

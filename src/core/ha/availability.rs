@@ -159,8 +159,8 @@ pub(super) fn replace_primary(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice 
 /// this standby may have WAL that no other has.
 pub(super) fn restart_standby(turn: &Turn<'_>, cluster: &Cluster) -> Choice {
     let malfunction = turn.obs.postgres.malfunction.clone()?;
-    let is_promotable =
-        turn.obs.settings.standby_cluster.is_none() && (turn.leads || cluster.is_unlocked());
+    let is_promotable = turn.obs.settings.standby_cluster.is_none()
+        && (turn.leads || turn.leader(cluster).is_none());
     let is_urgent = is_promotable && matches!(malfunction, Malfunction::ReplayStuck { .. });
     let may_restart = !lease::may_write(turn) && turn.memory.health.disk_hangs.is_none();
     (may_restart && (is_urgent || fails_too_long(turn).is_some())).then(|| {

@@ -294,6 +294,22 @@ fn is_led_by_another(turn: &Turn<'_>, cluster: &Cluster) -> bool {
         && matches!(cluster.initialize, Initialize::Done(_))
 }
 
+/// Whether this member is creating the cluster and has yet to take its key. Until then its server may start and run as a primary without the key.
+pub(super) fn is_creating(turn: &Turn<'_>) -> bool {
+    let Some(cluster) = turn.obs.last_known() else {
+        return false;
+    };
+    match turn.memory.bootstrap.phase {
+        // A bootstrap can take hours, so a new revision of `initialize` does not end it unless another member has begun its own.
+        Bootstrap::Claimed => {
+            cluster.system_id().is_none()
+                && !(is_superseded(turn, cluster) && somebody_creates(turn, cluster))
+        }
+        Bootstrap::Ready => !is_led_by_another(turn, cluster) && !is_superseded(turn, cluster),
+        Bootstrap::None | Bootstrap::Claiming | Bootstrap::InDoubt(_) | Bootstrap::Failed => false,
+    }
+}
+
 /// Whether this member has created a cluster and has yet to take its key. Until then its server may start and run as a primary without the key.
 pub(super) fn awaits_first_key(turn: &Turn<'_>, cluster: &Cluster) -> bool {
     turn.memory.bootstrap.phase == Bootstrap::Ready

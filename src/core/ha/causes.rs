@@ -49,7 +49,7 @@ fn resignation(why: &Why) -> Option<String> {
 
 /// Remembers the last leader when the snapshot shows another. Its document may be gone by the time of the promotion.
 pub(super) fn remember(turn: &mut Turn<'_>, cluster: &Cluster) {
-    if let (Some(before), Some(leader)) = (&turn.memory.last_leader, &cluster.leader)
+    if let (Some(before), Some(leader)) = (&turn.memory.last_leader, turn.leader(cluster))
         && *before != leader.name
     {
         let document = turn.memory.members_under_last_leader.get(before);

@@ -12,7 +12,7 @@ pub(super) fn stop_in_time(turn: &mut Turn<'_>) -> Choice {
     let obs = turn.obs;
     let (lease, settings) = (obs.lease?, &obs.settings);
     let silent = matches!(obs.store, StoreView::Silent { .. });
-    if super::is_lease_waived(obs) || obs.now < lease::serve_until(&lease, settings) {
+    if obs.now < turn.permit.fence_at(settings.stop_margin)? {
         return PASS;
     }
     let over = obs.now >= lease.expires;

@@ -4,19 +4,16 @@
 //! (`agent::leadership::lifeline`). The connection belongs to one grant of the leader key, identified by its session in the store. A restarted
 //! container must adopt the key under a new session before its PostgreSQL accepts writes. So while the key still shows the old session, no server
 //! writes under it. The key counts as free, the usual election follows, and the winner takes it by compare-and-set on exactly that state.
-//!
-//! A key whose `tenure` the members have revoked (`ha::members_lease`) counts as free in the same way.
 
 use std::time::Duration;
 
-use crate::cluster::{Cluster, Initialize, Leader};
+use crate::cluster::{Cluster, Leader};
 use crate::types::MemberName;
 
 use super::decision::{Step, Why};
 use super::facts::upstream;
-use super::failsafe;
 use super::observation::{Observation, Position, Process, Synchronous};
-use super::turn::Turn;
+use super::turn::{Choice, Turn};
 
 /// WAL that the leader had sent before it ended is received within this time.
 const WAL_ARRIVAL_TIMEOUT: Duration = Duration::from_millis(300);
@@ -61,33 +58,6 @@ pub fn lacks_sessions(obs: &Observation) -> bool {
     })
 }
 
-/// Returns the cluster without its leader, if no server can write under that leader's grant of the key any more.
-pub(super) fn vacated(turn: &mut Turn<'_>, cluster: &Cluster) -> Option<Cluster> {
-    let leader = cluster.leader.as_ref()?;
-    if !is_proven(turn.obs) && !is_revoked(cluster) {
-        return None;
-    }
-    // A requested change of leader has its own rules, and so does a failsafe promise.
-    let other_rules_apply = cluster.failover.is_some() || failsafe::promise(turn).is_some();
-    // After a major upgrade, only a standby that has the upgraded data may succeed the leader (`ha::upgrade`).
-    let mine = turn.system_id().cloned().map(Initialize::Done);
-    let is_ours = mine.as_ref() == Some(&cluster.initialize);
-    if !applies(turn.obs, cluster) || other_rules_apply || !is_ours {
-        return None;
-    }
-    turn.dead = Some(leader.name.clone());
-    Some(Cluster {
-        leader: None,
-        ..cluster.clone()
-    })
-}
-
-/// Whether the members have revoked their lease for the current revision of the leader key.
-pub(super) fn is_revoked(cluster: &Cluster) -> bool {
-    let both = cluster.tenure.as_ref().zip(cluster.leader.as_ref());
-    both.is_some_and(|(it, key)| it.leader == key.name && it.revoked == Some(key.revision))
-}
-
 /// Whether the container that holds the leader key has ended.
 pub(super) fn is_proven(obs: &Observation) -> bool {
     let leader = obs.last_known().and_then(|it| it.leader.as_ref());
@@ -96,27 +66,16 @@ pub(super) fn is_proven(obs: &Observation) -> bool {
     })
 }
 
-/// Turns the election's attempt to take a free key into a take-over from the dead leader.
-pub(super) fn acquire_as_takeover(turn: &mut Turn<'_>, (step, why): (Step, Why)) -> (Step, Why) {
-    let Some(leader) = turn.dead.clone().filter(|_| step == Step::Acquire) else {
-        return (step, why);
-    };
-    if turn.obs.cluster().is_some_and(is_revoked) {
-        return (Step::TakeOver, Why::TakingOver { leader });
-    }
-    if is_arriving(turn, &leader) {
-        turn.wake_in(POLL_INTERVAL_MILLIS);
-        return (Step::Rest, Why::LastWalArrives { leader });
-    }
-    (Step::TakeOver, Why::LeaderDied { leader })
-}
-
-/// Whether a standby has yet to notice that its connection has ended. It may still receive WAL, and would then have more than it reported.
-fn is_arriving(turn: &Turn<'_>, leader: &MemberName) -> bool {
+/// Waits while a standby has yet to notice that its connection has ended. It may still receive WAL, and would then have more than it reported.
+pub(super) fn await_last_wal(turn: &mut Turn<'_>, leader: &MemberName) -> Choice {
     let noticed = turn.obs.death.as_ref().map(|death| death.at);
     let is_recent = noticed.is_some_and(|at| turn.obs.now.since(at) < WAL_ARRIVAL_TIMEOUT);
     let peers = turn.obs.peers.iter().flatten();
     let mut others = peers.filter(|peer| peer.name != *leader);
     let streams = others.any(|peer| peer.answer.as_ref().is_some_and(|it| it.streaming));
-    is_recent && (streams || upstream::is_streaming(turn))
+    (is_recent && (streams || upstream::is_streaming(turn))).then(|| {
+        turn.wake_in(POLL_INTERVAL_MILLIS);
+        let leader = leader.clone();
+        (Step::Rest, Why::LastWalArrives { leader })
+    })
 }

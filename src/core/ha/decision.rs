@@ -8,6 +8,7 @@ use crate::types::{Lsn, MemberName, Moment, Revision, SystemId};
 
 use super::memory::Memory;
 use super::observation::{StandbyNames, Upstream};
+use super::permit::Permit;
 pub use super::why::Why;
 pub use super::work::{Data, Job, ReplaceReason, StopMode, StopPurpose};
 
@@ -16,6 +17,7 @@ pub use super::work::{Data, Job, ReplaceReason, StopMode, StopPurpose};
 pub struct Decision {
     pub step: Step,
     pub why: Why,
+    pub permit: Permit,
     /// The memory to pass in with the next observation.
     pub memory: Memory,
     /// The latest time for the next observation. It matters only if it is earlier than the next regular turn.

@@ -74,17 +74,13 @@ pub(super) fn while_job_runs(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
             lost_key::stop_if_unfit(turn, cluster).or(rest)
         }
         Job::CheckDivergence { with }
-            if is_leaderless(turn, cluster)
-                && !cancelled
-                && should_cancel_comparison(turn, with) =>
+            if is_leaderless(turn) && !cancelled && should_cancel_comparison(turn, with) =>
         {
             Some((Step::CancelJob, Why::LeaderGoneDuring { job: job.name() }))
         }
         // Until the job has stopped the server, it can be cancelled so that this member joins the election.
         Job::CopySlots { .. }
-            if is_leaderless(turn, cluster)
-                && !cancelled
-                && obs.postgres.process == Process::Up =>
+            if is_leaderless(turn) && !cancelled && obs.postgres.process == Process::Up =>
         {
             Some((Step::CancelJob, Why::LeaderGoneDuring { job: job.name() }))
         }
@@ -103,8 +99,8 @@ pub(super) fn while_job_runs(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
 }
 
 /// Whether the cluster has no leader, or its leader is about to be replaced.
-fn is_leaderless(turn: &Turn<'_>, cluster: &Cluster) -> bool {
-    cluster.is_unlocked() || turn.memory.takeover.suspects.is_some()
+fn is_leaderless(turn: &Turn<'_>) -> bool {
+    turn.vacancy.is_some() || turn.memory.takeover.suspects.is_some()
 }
 
 /// Whether a comparison should be cancelled in a leaderless cluster: it is with the leader that is gone, or it keeps a running server out of the

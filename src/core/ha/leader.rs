@@ -19,7 +19,7 @@ const RETRY_DELAY_MILLIS: u64 = 1000;
 /// Keeps the record of the lease in step with the snapshot, and renews it.
 pub(super) fn hold(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let obs = turn.obs;
-    let mine = cluster.is_led_by(&obs.me);
+    let mine = turn.is_key_mine(cluster);
     note_duplicate(turn, mine, cluster);
     let Some(lease) = &obs.lease else {
         let lost = obs.tried.renew == Some(Outcome::Refused)

@@ -2,7 +2,7 @@
 //!
 //! The leader lists members in `tenure`, and init freezes its PostgreSQL unless one of them keeps answering. Once all of them have permanently
 //! refused that edition and their last answers are a whole timeout old, one of them marks `tenure` as revoked. The leader key then counts as free
-//! (`ha::death`). Only a new `tenure` could unfreeze the leader, and both writes are compare-and-set on the same revision.
+//! (`ha::vacancy`). Only a new `tenure` could unfreeze the leader, and both writes are compare-and-set on the same revision.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -80,6 +80,12 @@ fn in_force(cluster: &Cluster) -> Option<&Tenure> {
     tenure.filter(|tenure| cluster.is_led_by(&tenure.leader))
 }
 
+/// Whether the members have revoked their lease for the current revision of the leader key.
+pub(super) fn is_revoked(cluster: &Cluster) -> bool {
+    let both = cluster.tenure.as_ref().zip(cluster.leader.as_ref());
+    both.is_some_and(|(it, key)| it.leader == key.name && it.revoked == Some(key.revision))
+}
+
 /// Records when the current edition was first seen. The first one that this agent sees counts as closed, because an earlier agent may have closed
 /// it.
 pub(super) fn note(turn: &mut Turn<'_>) {
@@ -105,8 +111,8 @@ pub(super) fn without_store(turn: &mut Turn<'_>) -> Choice {
 
 /// Kills a frozen server that has lost the key, because a stop would have to unfreeze it. A revoked key is then released.
 pub(super) fn kill_if_frozen(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
-    let is_revoked = turn.leads && death::is_revoked(cluster);
-    let is_replaced = turn.obs.holder.frozen && !cluster.is_led_by(&turn.obs.me);
+    let is_revoked = turn.leads && is_revoked(cluster);
+    let is_replaced = turn.obs.holder.frozen && !turn.is_key_mine(cluster);
     let step = match lease::may_write(turn) {
         _ if !is_revoked && !is_replaced => return PASS,
         true if turn.obs.tried.killed.is_none() => Step::Kill,
@@ -196,10 +202,10 @@ fn wanted(turn: &mut Turn<'_>, cluster: &Cluster) -> Tenure {
 /// The `tenure` under which this standby may replace the leader.
 fn watched<'a>(turn: &Turn<'_>, cluster: &'a Cluster) -> Option<&'a Tenure> {
     let tenure = in_force(cluster).filter(|it| it.heard_by.contains(&turn.obs.me))?;
-    let is_its_own = cluster.leader.as_ref()?.session == tenure.session
+    let is_its_own = turn.leader(cluster)?.session == tenure.session
         && cluster.leader_member()?.instance == tenure.instance;
     let rests = cluster.failover.is_some() || failsafe::promise(turn).is_some();
-    let applies = death::applies(turn.obs, cluster) && !death::is_revoked(cluster);
+    let applies = death::applies(turn.obs, cluster) && !is_revoked(cluster);
     (is_its_own && applies && !rests).then_some(tenure)
 }
 

@@ -12,7 +12,7 @@ use super::decision::{PeerTarget, Step, Why};
 use super::facts::peers::{Backlog, Limitation, limitation};
 use super::facts::{election, histories, sites, upstream};
 use super::observation::{Observation, Outcome, PeerAnswer, Position};
-use super::turn::{Choice, PASS, Turn};
+use super::turn::{Choice, PASS, Turn, Vacancy};
 use super::{catch_up, death, disk, failsafe, serving, standby, timelines, unleased, waypoint};
 
 /// How long the election waits for the last leader's answer.
@@ -25,8 +25,8 @@ const POLL_INTERVAL_MILLIS: u64 = 1000;
 /// How long the key is left to a member that has less WAL to replay. One that reaches the store needs a fraction of that.
 const READIER_MEMBER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Decides for a running standby while the key is free.
-pub(super) fn as_standby(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
+/// Decides for a running standby once the last leader is out.
+pub(super) fn as_standby(turn: &mut Turn<'_>, cluster: &Cluster, vacancy: &Vacancy) -> (Step, Why) {
     turn.wake_in(POLL_INTERVAL_MILLIS);
     let outcome = match turn.obs.tried.acquire {
         Some(outcome) => Some(lost(turn, outcome)),
@@ -41,7 +41,7 @@ pub(super) fn as_standby(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) 
             .or_else(|| unfit(turn, cluster)),
     };
     let previous = turn.my_lsn();
-    let verdict = outcome.unwrap_or_else(|| elect(turn, cluster));
+    let verdict = outcome.unwrap_or_else(|| elect(turn, cluster, vacancy));
     turn.memory.previous_lsn = Some((turn.obs.now, previous));
     if verdict.0 != Step::Rest {
         return verdict;
@@ -70,7 +70,7 @@ fn back_off(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
         .failover
         .as_ref()
         .is_some_and(FailoverRequest::has_target);
-    let may_send = turn.dead.is_none() && turn.obs.settings.standby_cluster.is_none();
+    let may_send = turn.ousted().is_none() && turn.obs.settings.standby_cluster.is_none();
     if backoff.is_zero() || named || !may_send {
         return PASS;
     }
@@ -283,7 +283,7 @@ pub(super) fn as_named(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
         Some(electorate) if !electorate.may_stand(&turn.obs.me) => {
             (Step::Rest, Why::NotSynchronous)
         }
-        Some(_) => elect(turn, cluster),
+        Some(_) => elect(turn, cluster, &Vacancy::Free),
     }
 }
 
@@ -302,7 +302,8 @@ pub(super) fn as_candidate(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why
         }
     }
     turn.memory.sync.elected_under = None;
-    let overruling = unleased::overruled(turn, cluster).map(|member| Why::Overruling { member });
+    let overruling =
+        unleased::other_primary(turn, cluster).map(|member| Why::Overruling { member });
     (Step::Acquire, overruling.unwrap_or(Why::RacingAsCandidate))
 }
 
@@ -322,7 +323,7 @@ fn behind_timeline(turn: &Turn<'_>, cluster: &Cluster) -> Choice {
 }
 
 /// Asks the other members for their positions, and tries for the key if nothing speaks against this member.
-fn elect(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
+fn elect(turn: &mut Turn<'_>, cluster: &Cluster, vacancy: &Vacancy) -> (Step, Why) {
     let request = election::request_in_force(turn, cluster);
     let targets = members_to_ask(turn, cluster, request);
     let Some(mut answers) = turn.answers(&targets) else {
@@ -364,8 +365,7 @@ fn elect(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
     {
         return choice;
     }
-    turn.memory.sync.elected_under = Some(cluster.sync.revision);
-    (Step::Acquire, Why::Racing)
+    vacancy.fill(turn, cluster)
 }
 
 /// Lets a member go first that has the same WAL, site and priority, and would take writes sooner.
@@ -466,7 +466,7 @@ pub(super) fn members_to_ask(
 ) -> Vec<PeerTarget> {
     let mut targets: Vec<PeerTarget> = Vec::new();
     let electorate = election::electorate(turn, cluster);
-    let is_dead = |member: &Member| turn.dead.as_ref() == Some(&member.name);
+    let is_dead = |member: &Member| turn.ousted() == Some(&member.name);
     let absent = turn
         .memory
         .members_under_last_leader
@@ -500,7 +500,7 @@ pub(super) fn members_to_ask(
     }
     let more = failsafe::additional_peers(turn, cluster, &targets);
     targets.extend(more);
-    if let Some(dead) = &turn.dead {
+    if let Some(dead) = turn.ousted() {
         targets.retain(|asked| asked.name != *dead);
         for asked in &mut targets {
             asked.time_limit = asked.time_limit.min(death::RESPONSE_TIMEOUT);

@@ -45,7 +45,7 @@ fn judge(turn: &Turn<'_>, cluster: &Cluster, request: &Request) -> Result<(), Re
             Process::Up | Process::Starting { .. } => Ok(()),
             Process::Down { .. } => Err(Refused::NotRunning),
         },
-        Request::Reinitialize { .. } => match &cluster.leader {
+        Request::Reinitialize { .. } => match turn.leader(cluster) {
             None => Err(Refused::NoLeader),
             Some(leader) if leader.name == turn.obs.me => Err(Refused::IAmLeader),
             Some(_) => Ok(()),
@@ -79,7 +79,7 @@ fn begin(turn: &mut Turn<'_>, cluster: &Cluster, request: &Request) -> Choice {
         Request::Reinitialize { from_leader, .. } => {
             let leader = cluster
                 .leader_member()
-                .filter(|leader| leader.name != turn.obs.me);
+                .filter(|leader| leader.name != turn.obs.me && turn.vacancy.is_none());
             let preferred = match from_leader {
                 true => None,
                 false => bootstrap::clone_source(turn, cluster, leader),

@@ -17,7 +17,7 @@ use super::facts::election::{self, Electorate};
 use super::facts::peers::{Backlog, limitation};
 use super::facts::{histories, sites, upstream};
 use super::observation::{Cut, Directory, Observation, Outcome, PeerAnswer, Process, Synchronous};
-use super::turn::{Choice, PASS, Turn};
+use super::turn::{Choice, PASS, Turn, Vacancy};
 use super::{death, failsafe, sync, waypoint};
 
 /// The timeout for a member's answer. Members that take longer are not counted.
@@ -76,13 +76,13 @@ pub(super) fn note(turn: &mut Turn<'_>) {
 
 /// Whether a take-over by this member may still reach the store. The key would then look as if it had been handed over, and only the cut-off marker
 /// shows that the votes for it are out of date.
-fn is_claim_in_flight(turn: &Turn<'_>, cluster: &Cluster) -> bool {
+fn is_claim_in_flight(turn: &Turn<'_>) -> bool {
     let (obs, memory) = (turn.obs, &turn.memory.takeover);
     let inherited = !memory.seen_without_cut_marker
         && obs.postgres.standby_configured
         && obs.now.since(obs.agent_since) < obs.settings.ttl;
     let unanswered = memory.claim_in_doubt.is_some();
-    !turn.leads && !cluster.is_unlocked() && (inherited || unanswered)
+    !turn.leads && turn.vacancy.is_none() && (inherited || unanswered)
 }
 
 /// Returns the leader if it is known to be dead or has been silent for too long.
@@ -125,7 +125,7 @@ fn recent_failovers(turn: &Turn<'_>) -> u32 {
 /// Records a change of leader, and how long a new leader must keep the key because its predecessor's lease may still run.
 pub(super) fn remember(turn: &mut Turn<'_>, cluster: &Cluster) {
     let now = turn.obs.now;
-    if let (Some(before), Some(leader)) = (&turn.memory.last_leader, &cluster.leader)
+    if let (Some(before), Some(leader)) = (&turn.memory.last_leader, turn.leader(cluster))
         && *before != leader.name
     {
         if turn.obs.postgres.cut.is_some() {
@@ -196,11 +196,7 @@ pub(super) fn end(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     // A new leader has yet to be promoted under that revision, or its promotion has failed.
     let elected = turn.leads && cluster.sync.leader.as_ref() != Some(&turn.obs.me);
     let awaits_previous_lease = turn.memory.takeover.previous_lease.is_some();
-    if in_force(cluster, cut)
-        || elected
-        || awaits_previous_lease
-        || is_claim_in_flight(turn, cluster)
-    {
+    if in_force(cluster, cut) || elected || awaits_previous_lease || is_claim_in_flight(turn) {
         return PASS;
     }
     turn.memory.following.upstream_awaited = None;
@@ -400,10 +396,8 @@ fn decide_takeover(
     if let Some(why) = first.filter(|_| now.since(since) < BETTER_CANDIDATE_TIMEOUT) {
         return (Step::Rest, why);
     }
-    turn.memory.sync.elected_under = Some(cluster.sync.revision);
     turn.memory.takeover.taking_from = Some(leader.name.clone());
-    let leader = leader.name.clone();
-    (Step::TakeOver, Why::TakingOver { leader })
+    Vacancy::CutOff(leader.name.clone()).fill(turn, cluster)
 }
 
 /// Whether `peer` goes first when both have the same position. A fixed order avoids a needless race.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::cluster::{Cluster, Initialize};
+use crate::cluster::{Cluster, Initialize, Leader};
 use crate::types::{Lsn, MemberName, Moment, PgState, Role, SystemId, Timeline};
 
 use super::decision::{Decision, Job, Step, StopMode, StopPurpose, Why};
@@ -13,6 +13,7 @@ use super::observation::{
     Control, ControlState, Directory, JobEnd, JobView, Observation, Outcome, Position, Process,
     Source, Upstream,
 };
+use super::permit::Permit;
 
 /// The result of a concern: a step and its reason, or `None` if the concern passes.
 pub(super) type Choice = Option<(Step, Why)>;
@@ -20,14 +21,37 @@ pub(super) type Choice = Option<(Step, Why)>;
 /// The result of a concern that leaves the decision to the next one.
 pub(super) const PASS: Choice = None;
 
+/// Why the last leader can acknowledge no more commits.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Vacancy {
+    /// The key has expired or was released.
+    Free,
+    /// The container of the key's holder has ended (`death`).
+    Died(MemberName),
+    /// The members have revoked the holder's `tenure` (`members_lease`).
+    Revoked(MemberName),
+    /// Enough synchronous standbys have cut themselves off from the holder. Only `takeover` can tell, from their votes.
+    CutOff(MemberName),
+}
+
+impl Vacancy {
+    /// The leader that is out although the key still has its name.
+    pub(super) fn holder(&self) -> Option<&MemberName> {
+        match self {
+            Vacancy::Free => None,
+            Vacancy::Died(name) | Vacancy::Revoked(name) | Vacancy::CutOff(name) => Some(name),
+        }
+    }
+}
+
 /// One call of the core.
 pub(super) struct Turn<'a> {
     pub(super) obs: &'a Observation,
     pub(super) memory: Memory,
     /// This member holds the lease, and the snapshot confirms it.
     pub(super) leads: bool,
-    /// The leader whose key counts as free, because its container has ended or the members have revoked its `tenure`.
-    pub(super) dead: Option<MemberName>,
+    pub(super) permit: Permit,
+    pub(super) vacancy: Option<Vacancy>,
     wake_at: Option<Moment>,
 }
 
@@ -41,7 +65,8 @@ impl<'a> Turn<'a> {
             obs,
             memory: memory.clone(),
             leads,
-            dead: None,
+            permit: Permit::default(),
+            vacancy: None,
             wake_at: None,
         }
     }
@@ -53,14 +78,30 @@ impl<'a> Turn<'a> {
         Decision {
             step,
             why,
+            permit: self.permit,
             memory: self.memory,
             wake_at: self.wake_at,
         }
     }
 
+    /// The holder of the leader key, unless it is proven to be out.
+    pub(super) fn leader<'c>(&self, cluster: &'c Cluster) -> Option<&'c Leader> {
+        cluster.leader.as_ref().filter(|_| self.vacancy.is_none())
+    }
+
+    /// The holder of the leader key, if it is proven to be out.
+    pub(super) fn ousted(&self) -> Option<&MemberName> {
+        self.vacancy.as_ref()?.holder()
+    }
+
+    /// Whether [`Turn::leader`] has this member's name. This agent may still lack the lease.
+    pub(super) fn is_key_mine(&self, cluster: &Cluster) -> bool {
+        self.vacancy.is_none() && cluster.is_led_by(&self.obs.me)
+    }
+
     /// Records in the memory what later turns need to know about this one.
     pub(super) fn remember(&mut self, cluster: &Cluster) {
-        if let Some(leader) = &cluster.leader {
+        if let Some(leader) = self.leader(cluster) {
             self.remember_members(cluster);
             if self.memory.last_leader.as_ref() != Some(&leader.name) {
                 self.memory.last_leader = Some(leader.name.clone());

@@ -34,14 +34,28 @@ fn without(cluster: &Cluster, is_out: impl Fn(&MemberName) -> bool) -> Step {
     Step::Write(Write::Primaries(primaries))
 }
 
+/// Records whether another member has taken this primary off the list.
+pub(super) fn note(turn: &mut Turn<'_>) {
+    let Some(cluster) = turn.obs.cluster() else {
+        return;
+    };
+    let is_listed = cluster.primaries.unleased.contains_key(&turn.obs.me);
+    let was_listed = std::mem::replace(&mut turn.memory.unleased.is_listed, is_listed);
+    turn.memory.unleased.is_overruled = lease::may_write(turn)
+        && !turn.leads
+        && (turn.memory.unleased.is_overruled || (was_listed && !is_listed));
+}
+
+/// Whether an operator's failover has replaced this primary, so that the pause does not cover it.
+pub(super) fn is_replaced(turn: &Turn<'_>) -> bool {
+    let leader = turn.obs.last_known().and_then(|it| it.leader.as_ref());
+    turn.memory.unleased.is_overruled && leader.is_some_and(|it| it.name != turn.obs.me)
+}
+
 /// Keeps the list true for this member, and for a leader whose container it has seen end.
 pub(super) fn keep(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let (obs, listed) = (turn.obs, &cluster.primaries.unleased);
     let (is_listed, may_write) = (listed.contains_key(&obs.me), lease::may_write(turn));
-    let was_listed = std::mem::replace(&mut turn.memory.unleased.is_listed, is_listed);
-    turn.memory.unleased.is_overruled = may_write
-        && !turn.leads
-        && (turn.memory.unleased.is_overruled || (was_listed && !is_listed));
     if turn.memory.unleased.is_overruled
         && let Some(leader) = cluster.leader.as_ref().filter(|it| it.name != obs.me)
     {
@@ -111,23 +125,6 @@ fn other<'a>(turn: &Turn<'_>, cluster: &'a Cluster) -> Option<(&'a MemberName, &
     listed.find(|(name, _)| **name != turn.obs.me)
 }
 
-/// Keeps a standby from taking a key early whose holder may not know that the pause is over.
-pub(super) fn bar_takeover(
-    turn: &Turn<'_>,
-    cluster: &Cluster,
-    (step, why): (Step, Why),
-) -> (Step, Why) {
-    match other(turn, cluster) {
-        Some((member, _)) if step == Step::TakeOver => (
-            Step::Rest,
-            Why::AwaitingUnleased {
-                member: member.clone(),
-            },
-        ),
-        Some(_) | None => (step, why),
-    }
-}
-
 /// Holds a standby back from a free key while another member is listed, and looks for proof that this member has stopped.
 pub(super) fn await_end(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let obs = turn.obs;
@@ -190,7 +187,7 @@ pub(super) fn await_end(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     Some((Step::Rest, waiting))
 }
 
-/// The member that this one replaces on an operator's word, although it may still take writes.
-pub(super) fn overruled(turn: &Turn<'_>, cluster: &Cluster) -> Option<MemberName> {
+/// Another member that is listed, and so may still take writes.
+pub(super) fn other_primary(turn: &Turn<'_>, cluster: &Cluster) -> Option<MemberName> {
     other(turn, cluster).map(|(name, _)| name.clone())
 }

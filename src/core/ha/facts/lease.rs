@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::lease::{before, earliest_renewal, renewal_interval, term};
+use crate::lease::{earliest_renewal, renewal_interval, term};
 use crate::types::{Moment, Role};
 
 use super::super::decision::Job;
@@ -21,11 +21,6 @@ pub fn lease_term(settings: &Settings, guarantees_full_ttl: bool) -> Duration {
         settings.stop_margin,
         guarantees_full_ttl,
     )
-}
-
-/// The time until which a primary may serve under this lease. Its stop begins then.
-pub(in crate::ha) fn serve_until(lease: &LeaseView, settings: &Settings) -> Moment {
-    before(lease.expires, settings.stop_margin)
 }
 
 /// Whether the lease is old enough to be renewed in this turn.
@@ -94,9 +89,7 @@ pub(in crate::ha) fn is_or_may_become_primary(obs: &Observation) -> bool {
 impl Turn<'_> {
     /// When the agent must begin to stop PostgreSQL, or `None` without a lease.
     pub(in crate::ha) fn deadline(&self) -> Option<Moment> {
-        self.obs
-            .lease
-            .map(|lease| serve_until(&lease, &self.obs.settings))
+        self.permit.serve_until(self.obs.settings.stop_margin)
     }
 
     /// The timeout of a clean stop. Only a primary in a synchronous mode has one (spec/ha.md §7.2), because there it loses no acknowledged commit.

@@ -26,7 +26,7 @@ impl Turn<'_> {
             .values()
             .filter(|member| named.is_none_or(|name| *name == member.name))
             .filter(|member| !member.tags.never_leads())
-            .filter(|member| self.dead.as_ref() != Some(&member.name))
+            .filter(|member| self.ousted() != Some(&member.name))
             .filter_map(|member| self.asked(member, true))
             .collect()
     }

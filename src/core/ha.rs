@@ -1,7 +1,7 @@
 //! The decision core: `decide(&Observation, &Memory) -> Decision`. Pure: no I/O, no clock, no randomness, no async, no logs.
 //!
 //! The core looks at the whole state each time (it is level-triggered) and returns ONE step. The agent carries the step out, observes again and
-//! calls again, until the step is [`Step::Rest`]. That sequence is one *turn*. Every decision has a reason ([`Why`]), which the module `why` puts
+//! calls again, until the step is [`Step::Rest`]. That sequence is one *turn*. Every decision has a reason ([`Why`]), which the module `wording` puts
 //! into words for the log, the API and the history. The same code runs in production and in the simulator.
 //!
 //! [`decide`] is the entry point. `choose` and `with_store` list the concerns in their order of precedence. Each concern is a function that either
@@ -54,6 +54,7 @@ mod upgrade;
 mod vacancy;
 mod waypoint;
 mod why;
+mod wording;
 mod work;
 
 pub use consent::{FailsafeRequest, Objection, Recipient, objection};

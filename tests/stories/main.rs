@@ -18,18 +18,17 @@
     reason = "tests"
 )]
 
-mod availability;
 mod picture;
-mod primaries;
-mod sites;
-mod tenure;
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::path::PathBuf;
 
-use howdah_core::ha::decision::Write;
-use howdah_core::ha::{Decision, Memory, Step, Why, decide, explain, passed_over};
+use howdah_core::ha::decision::{Job, StopMode, StopPurpose, Write};
+use howdah_core::ha::ledger::{Holder, Limit};
+use howdah_core::ha::observation::JobView;
+use howdah_core::ha::{Decision, Memory, Step, Why, decide, explain, passed_over, track_tenure};
+use howdah_core::types::Lsn;
 use picture::Picture;
 
 fn folder() -> PathBuf {
@@ -213,6 +212,33 @@ fn positions_of_a_twin_timeline_do_not_count() {
     let cluster = picture.obs.cluster().unwrap();
     let known = howdah_core::ha::shares_history(&picture.obs, &restarted, cluster);
     assert!(!known, "nothing shows that it is the leader's");
+}
+
+#[test]
+fn a_server_that_has_given_the_key_away_may_finish_its_shutdown() {
+    let mut picture = Picture::calm();
+    for line in ["i am primary on 1 at 1000", "tenure 2 of a lists c"] {
+        picture.change(line).unwrap();
+    }
+    let mut obs = picture.obs;
+    let mut holder = Holder::default();
+    holder.sending(obs.cluster().unwrap().tenure.as_ref().unwrap(), obs.now);
+    for shut_down_at in [None, Some(Lsn(1000))] {
+        let job = Job::Stop {
+            mode: StopMode::Fast,
+            bound: None,
+            checkpoint: true,
+            purpose: StopPurpose::Switchover,
+        };
+        obs.job = JobView::Running {
+            job,
+            since: obs.now,
+            shut_down_at,
+            cancelled: false,
+        };
+        track_tenure(&mut holder, &obs);
+        assert_eq!(holder.limit() == Limit::Unlimited, shut_down_at.is_some());
+    }
 }
 
 /// Every variant of `Why` must occur in a story, so that no branch of the core goes untested.

@@ -1,5 +1,11 @@
 //! Parses the lines of a story. Each changes one fact in the `Picture`, which is the core's input.
 
+mod availability;
+mod primaries;
+mod server;
+mod sites;
+mod tenure;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,12 +14,12 @@ use howdah_core::cluster::{
     Cluster, ConfigDocument, CrossSite, FailoverRequest, History, HistoryEntry, Initialize, Leader,
     Member, Schedule, SyncState, Tags, WalLink,
 };
-use howdah_core::ha::decision::{Data, Job, ReplaceReason, StopMode, StopPurpose, Write};
+use howdah_core::ha::decision::{Data, Write};
 use howdah_core::ha::observation::{
     Acknowledged, Connection, Control, ControlState, Cut, Death, Directory, Divergence,
-    FailsafeView, Heard, JobEnd, JobView, LeaseView, Local, Observation, Outcome, Peer, PeerAnswer,
-    Position, Process, Promise, Received, Replication, Request, SenderSyncState, Settings,
-    ShutdownEnd, Silence, StandbyNames, StoreView, Synchronous, Tried, Upstream, WatchdogView,
+    FailsafeView, Heard, JobView, LeaseView, Local, Observation, Outcome, Peer, PeerAnswer,
+    Position, Process, Promise, Received, Replication, Request, SenderSyncState, Settings, Silence,
+    StandbyNames, StoreView, Synchronous, Tried, Upstream, WatchdogView,
 };
 use howdah_core::ha::{Decision, Memory, Step, decide, lease_term};
 use howdah_core::types::{
@@ -44,13 +50,6 @@ pub(crate) fn secs(text: &str) -> Result<Duration, String> {
 
 pub(crate) fn number(text: &str) -> Result<u64, String> {
     text.parse().map_err(|_| format!("{text} is no number"))
-}
-
-fn stopped_at(commits: &str, checkpoint: &str) -> Result<JobEnd, String> {
-    Ok(JobEnd::StoppedAt(ShutdownEnd {
-        commits: Lsn(number(commits)?),
-        checkpoint: Lsn(number(checkpoint)?),
-    }))
 }
 
 pub(crate) fn system_id(text: &str) -> SystemId {
@@ -274,6 +273,25 @@ impl Picture {
 
     /// Applies one line.
     pub(crate) fn change(&mut self, line: &str) -> Change {
+        self.change_all(&[line])
+    }
+
+    /// Applies the lines in their order.
+    pub(crate) fn change_all(&mut self, lines: &[&str]) -> Change {
+        lines.iter().try_for_each(|line| self.apply(line))?;
+        self.obs.store = if self.silent {
+            StoreView::Silent {
+                since: None,
+                last: Some(Arc::new(self.cluster.clone())),
+                refuses: self.refuses,
+            }
+        } else {
+            StoreView::Fresh(Arc::new(self.cluster.clone()))
+        };
+        Ok(())
+    }
+
+    fn apply(&mut self, line: &str) -> Change {
         let words: Vec<&str> = line.split_whitespace().collect();
         let (verb, rest) = words.split_first().ok_or("an empty line")?;
         match *verb {
@@ -283,6 +301,7 @@ impl Picture {
                     i64::try_from(self.obs.now.0.as_millis()).map_err(|error| error.to_string())?,
                 );
             }
+            "calm" => *self = Picture::calm(),
             "turn" => {
                 self.obs.tried = Tried::default();
                 self.obs.peers = None;
@@ -366,9 +385,7 @@ impl Picture {
                 }
             }
             "config" => self.cluster.config = None,
-            "sites" | "cross-site" => {
-                crate::sites::change(&mut self.obs, &mut self.cluster, &words)?
-            }
+            "sites" | "cross-site" => sites::change(&mut self.obs, &mut self.cluster, &words)?,
             "sync" => self.published(rest)?,
             "names" => self.names(rest),
             "force" => {
@@ -421,9 +438,7 @@ impl Picture {
                     _ => None,
                 }
             }
-            "malfunction" | "crash" | "stalled" => {
-                crate::availability::change(&mut self.obs, &words)?
-            }
+            "malfunction" | "crash" | "stalled" => availability::change(&mut self.obs, &words)?,
             "stopping" => self.obs.stopping = true,
             "failsafe" => self.failsafe(rest)?,
             "heard" => self.heard(rest)?,
@@ -439,10 +454,10 @@ impl Picture {
             }
             "silence" => self.silence(rest)?,
             "container" => self.death(rest)?,
-            "tenure" => crate::tenure::change(&mut self.obs, &mut self.cluster, rest)?,
+            "tenure" => tenure::change(&mut self.obs, &mut self.cluster, rest)?,
             "primaries" => self.shows_primaries = true,
             "unleased" | "reserved" | "waypoint" | "knock" => {
-                crate::primaries::change(&mut self.obs, &mut self.cluster, &words)?
+                primaries::change(&mut self.obs, &mut self.cluster, &words)?
             }
             "cut" => {
                 self.obs.postgres.cut = match rest {
@@ -473,15 +488,6 @@ impl Picture {
             }
             other => return Err(format!("what is {other}?")),
         }
-        self.obs.store = if self.silent {
-            StoreView::Silent {
-                since: None,
-                last: Some(Arc::new(self.cluster.clone())),
-                refuses: self.refuses,
-            }
-        } else {
-            StoreView::Fresh(Arc::new(self.cluster.clone()))
-        };
         Ok(())
     }
 
@@ -564,122 +570,6 @@ impl Picture {
         Ok(())
     }
 
-    /// Parses "i am primary on 2 at 500", "i am standby on 1 at 500 streaming", "i am down", "i am down unstartable", "i am crashed" and
-    /// "i am starting since 90".
-    fn postgres(&mut self, rest: &[&str]) -> Change {
-        let pg = &mut self.obs.postgres;
-        pg.position = None;
-        match rest {
-            ["am", "primary", "on", timeline, "at", lsn] => {
-                let timeline =
-                    Timeline(u32::try_from(number(timeline)?).map_err(|error| error.to_string())?);
-                pg.process = Process::Up;
-                pg.position = Some(Position::Primary {
-                    timeline,
-                    lsn: Lsn(number(lsn)?),
-                });
-                (pg.role, pg.standby_configured, pg.follows) = (Role::Primary, false, None);
-                self.control_state(ControlState::InProduction, timeline);
-            }
-            ["am", "standby", "on", timeline, "at", lsn, how @ ..] => {
-                let timeline =
-                    Timeline(u32::try_from(number(timeline)?).map_err(|error| error.to_string())?);
-                let lsn = Lsn(number(lsn)?);
-                pg.process = Process::Up;
-                pg.position = Some(Position::Standby {
-                    timeline: Some(timeline),
-                    received: lsn,
-                    replayed: if how.contains(&"held-up") {
-                        Lsn(1)
-                    } else {
-                        lsn
-                    },
-                    replication: how
-                        .contains(&"streaming")
-                        .then_some(ReplicationState::Streaming),
-                });
-                (pg.role, pg.standby_configured) = (Role::Replica, true);
-                pg.replay_paused = how.contains(&"paused");
-                if how.contains(&"old") {
-                    pg.version = Some(PgVersion(120_000));
-                }
-                self.control_state(ControlState::InArchiveRecovery, timeline);
-            }
-            ["am", "mute"] => pg.process = Process::Up,
-            ["refuse", why @ ..] => {
-                pg.process = Process::Up;
-                pg.refusal = Some(why.join(" "));
-            }
-            ["am", "down"] => pg.process = Process::Down { crashed: false },
-            ["am", "down", "unstartable"] => {
-                pg.process = Process::Down { crashed: false };
-                pg.state = PgState::StartFailed;
-            }
-            ["am", "crashed"] => pg.process = Process::Down { crashed: true },
-            ["am", "starting", "since", since] => {
-                pg.process = Process::Starting {
-                    since: Moment(secs(since)?),
-                }
-            }
-            _ => return Err("what am i?".to_owned()),
-        }
-        Ok(())
-    }
-
-    fn control_state(&mut self, state: ControlState, timeline: Timeline) {
-        if let Directory::Present {
-            control: Some(control),
-            ..
-        } = &mut self.obs.postgres.directory
-        {
-            (control.state, control.timeline) = (state, timeline);
-        }
-    }
-
-    fn control(&mut self, rest: &[&str]) -> Change {
-        let state = match rest {
-            ["production"] => ControlState::InProduction,
-            ["shut", "down"] => ControlState::ShutDown,
-            ["shut", "down", "in", "recovery"] => ControlState::ShutDownInRecovery,
-            ["in", "recovery"] => ControlState::InArchiveRecovery,
-            _ => return Err("which state?".to_owned()),
-        };
-        self.control_state(state, Timeline(1));
-        let standby = matches!(
-            state,
-            ControlState::InArchiveRecovery | ControlState::ShutDownInRecovery
-        );
-        self.obs.postgres.standby_configured = standby;
-        if !standby {
-            self.obs.postgres.follows = None;
-        }
-        Ok(())
-    }
-
-    fn directory(&mut self, rest: &[&str]) -> Change {
-        self.obs.postgres.directory = match rest {
-            ["empty" | "gone"] => Directory::Empty,
-            ["inaccessible"] => Directory::Inaccessible("permission denied".to_owned()),
-            ["broken"] => Directory::Present {
-                system_id: None,
-                control: None,
-            },
-            ["other"] => Directory::Present {
-                system_id: Some(system_id(OTHER)),
-                control: None,
-            },
-            ["mine"] => Picture::calm().obs.postgres.directory,
-            _ => return Err("which directory?".to_owned()),
-        };
-        if rest == ["empty"] {
-            self.obs.postgres.process = Process::Down { crashed: false };
-            self.obs.postgres.position = None;
-            self.obs.postgres.follows = None;
-            self.obs.postgres.standby_configured = false;
-        }
-        Ok(())
-    }
-
     /// Parses "history 1 until 500 then b", which means that `b` opened timeline 2 at position 500.
     fn histories(&mut self, rest: &[&str]) -> Change {
         let entry = match rest {
@@ -699,109 +589,6 @@ impl Picture {
         self.cluster.history = Some(History {
             entries: vec![entry],
         });
-        Ok(())
-    }
-
-    fn compared(&mut self, rest: &[&str]) -> Change {
-        self.obs.postgres.divergence = match rest {
-            ["prefix", "of", who] => Divergence::Prefix {
-                of: upstream(who).source().ok_or("nobody")?,
-            },
-            ["diverged", "from", who, how @ ..] => Divergence::Diverged {
-                from: upstream(who).source().ok_or("nobody")?,
-                detail: "forked at 0/3E8".to_owned(),
-                is_rewindable: how != ["within", "a", "timeline"],
-            },
-            ["rewind", "failed", "from", who, is_permanent @ ..] => Divergence::RewindFailed {
-                from: upstream(who).source().ok_or("nobody")?,
-                is_permanent: *is_permanent == ["for", "good"],
-            },
-            _ => Divergence::Unchecked,
-        };
-        Ok(())
-    }
-
-    fn job(&mut self, rest: &[&str]) -> Change {
-        let named = |text: &str| -> Result<Job, String> {
-            let stop = |purpose| Job::Stop {
-                mode: StopMode::Fast,
-                bound: None,
-                checkpoint: false,
-                purpose,
-            };
-            Ok(match text {
-                "bootstrap" => Job::Bootstrap,
-                "clone" => Job::Clone {
-                    from: upstream("b"),
-                },
-                "clone-from-nobody" => Job::Clone {
-                    from: Upstream::Nobody,
-                },
-                "start-primary" => Job::StartPrimary {
-                    timeout: Duration::from_secs(300),
-                },
-                "restart" => Job::Restart {
-                    timeout: Duration::from_secs(20),
-                    data: Data::Present,
-                },
-                "upgrade" => Job::Restart {
-                    timeout: Duration::from_secs(300),
-                    data: Data::Upgraded,
-                },
-                "start-standby" => Job::StartStandby { of: upstream("b") },
-                "promote" => Job::Promote,
-                "switchover-stop" => stop(StopPurpose::Switchover),
-                "demote-stop" => stop(StopPurpose::DemoteCluster),
-                "shutdown-stop" => stop(StopPurpose::Shutdown),
-                "lost-lease-stop" => stop(StopPurpose::LostLease),
-                "compare" => Job::CheckDivergence {
-                    with: upstream("b"),
-                },
-                "compare-remote" => Job::CheckDivergence { with: remote() },
-                "copy-slots" => Job::CopySlots {
-                    from: upstream("b"),
-                    slots: vec!["events".to_owned()],
-                },
-                "crash-recovery" => Job::CrashRecovery,
-                "rewind" => Job::Rewind {
-                    from: upstream("b"),
-                },
-                "replace" => Job::Replace {
-                    from: upstream("b"),
-                    because: ReplaceReason::Diverged,
-                },
-                other => return Err(format!("which job is {other}?")),
-            })
-        };
-        self.obs.job = match rest {
-            ["none"] => JobView::Idle,
-            ["runs", job, how @ ..] => {
-                let shut_down_at = match how {
-                    ["shut", "down", "at", lsn] => Some(Lsn(number(lsn)?)),
-                    _ => None,
-                };
-                JobView::Running {
-                    job: named(job)?,
-                    since: self.obs.now,
-                    shut_down_at,
-                    cancelled: false,
-                }
-            }
-            ["ended", job, how @ ..] => {
-                let end = match how {
-                    ["well"] => JobEnd::Done,
-                    ["at", lsn] => stopped_at(lsn, lsn)?,
-                    ["at", lsn, "checkpoint", "at", checkpoint] => stopped_at(lsn, checkpoint)?,
-                    ["cancelled"] => JobEnd::Cancelled,
-                    _ => JobEnd::Failed("broken".to_owned()),
-                };
-                JobView::Finished {
-                    job: named(job)?,
-                    end,
-                }
-            }
-            _ => return Err("which job?".to_owned()),
-        };
         Ok(())
     }
 

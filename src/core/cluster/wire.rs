@@ -4,6 +4,7 @@
 //! has its empty value, and [`assemble`] lists it. Documents are written as compact JSON in Patroni's key order.
 
 mod failure;
+mod lenient;
 mod primaries;
 mod schedule;
 mod tenure;
@@ -14,6 +15,7 @@ use std::fmt::Write as _;
 use serde_json::{Map, Value, json};
 
 pub use self::failure::failure_value;
+use self::lenient::{boolean, integer, number, object, plain, truthy, unwrapped_json};
 pub use self::primaries::{parse_primaries, primaries_text};
 pub use self::schedule::{ScheduleError, parse_schedule, schedule_text};
 pub use self::tenure::{grant_value, parse_grant, parse_tenure, tenure_text};
@@ -930,15 +932,6 @@ pub fn same_value(left: &Value, right: &Value) -> bool {
     }
 }
 
-// --- reading JSON leniently -------------------------------------------------------------------------------------------------
-
-fn object(text: &str) -> Option<Map<String, Value>> {
-    match serde_json::from_str(text) {
-        Ok(Value::Object(data)) => Some(data),
-        _ => None,
-    }
-}
-
 fn compact(data: &Map<String, Value>) -> String {
     // Unlike serialising a map, `Display` of a `Value` cannot fail, and it is compact. Writing entry by entry avoids cloning the map.
     let mut text = String::from("{");
@@ -948,65 +941,6 @@ fn compact(data: &Map<String, Value>) -> String {
     }
     text.push('}');
     text
-}
-
-/// A value as text: a string without its quotes, `null` as nothing, anything else as JSON.
-fn plain(value: &Value) -> String {
-    match value {
-        Value::String(text) => text.clone(),
-        Value::Null => String::new(),
-        other => other.to_string(),
-    }
-}
-
-/// Parses JSON inside a string, which is how one store keeps structured parts. Other values are returned unchanged.
-fn unwrapped_json(value: &Value) -> Value {
-    match value {
-        Value::String(text) => serde_json::from_str(text).unwrap_or(Value::Null),
-        other => other.clone(),
-    }
-}
-
-/// A non-negative integer, or a string of one.
-fn number(value: &Value) -> Option<u64> {
-    match value {
-        Value::Number(n) => n.as_u64(),
-        Value::String(text) => text.trim().parse().ok(),
-        _ => None,
-    }
-}
-
-fn integer(value: &Value) -> Option<i64> {
-    match value {
-        Value::Number(n) => n.as_i64(),
-        Value::String(text) => text.trim().parse().ok(),
-        _ => None,
-    }
-}
-
-/// A flag as configuration files spell it.
-fn boolean(value: &Value) -> Option<bool> {
-    match value {
-        Value::Bool(flag) => Some(*flag),
-        Value::Number(n) => n.as_i64().map(|n| n != 0),
-        Value::String(text) => match text.to_lowercase().as_str() {
-            "on" | "true" | "yes" | "1" => Some(true),
-            "off" | "false" | "no" | "0" | "" => Some(false),
-            _ => None,
-        },
-        _ => None,
-    }
-}
-
-fn truthy(value: &Value) -> bool {
-    match value {
-        Value::Null => false,
-        Value::Bool(flag) => *flag,
-        Value::Number(n) => n.as_f64() != Some(0.0),
-        Value::String(text) => !text.is_empty(),
-        Value::Array(items) => !items.is_empty(),
-        Value::Object(fields) => !fields.is_empty(),
-    }
 }
 
 #[cfg(test)]

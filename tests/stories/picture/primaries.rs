@@ -6,7 +6,7 @@ use howdah_core::cluster::{Addresses, Cluster, Waypoint};
 use howdah_core::ha::observation::{Knock, Observation};
 use howdah_core::types::{Lsn, Timeline};
 
-use crate::picture::{MINE, name, number, system_id};
+use super::{MINE, name, number, system_id};
 
 /// Parses "reserved timeline 3", "reserved failsafe 60", "unleased b", "unleased nobody", "knock refused after shutdown", and
 /// "waypoint by a at 2000 lacked", which may end with "synchronous".

@@ -3,13 +3,10 @@
 use std::time::Duration;
 
 use howdah_core::cluster::{Cluster, Grant, Tenure};
-use howdah_core::ha::decision::{Job, StopMode, StopPurpose};
-use howdah_core::ha::ledger::{Holder, Limit};
-use howdah_core::ha::observation::JobView;
-use howdah_core::ha::{Observation, track_tenure};
-use howdah_core::types::{Lsn, Revision};
+use howdah_core::ha::Observation;
+use howdah_core::types::Revision;
 
-use crate::picture::{Picture, name, number, secs};
+use super::{name, number, secs};
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -55,31 +52,4 @@ pub(crate) fn change(
         _ => return Err("what of the tenure?".to_owned()),
     }
     Ok(())
-}
-
-#[test]
-fn a_server_that_has_given_the_key_away_may_finish_its_shutdown() {
-    let mut picture = Picture::calm();
-    for line in ["i am primary on 1 at 1000", "tenure 2 of a lists c"] {
-        picture.change(line).unwrap();
-    }
-    let mut obs = picture.obs;
-    let mut holder = Holder::default();
-    holder.sending(obs.cluster().unwrap().tenure.as_ref().unwrap(), obs.now);
-    for shut_down_at in [None, Some(Lsn(1000))] {
-        let job = Job::Stop {
-            mode: StopMode::Fast,
-            bound: None,
-            checkpoint: true,
-            purpose: StopPurpose::Switchover,
-        };
-        obs.job = JobView::Running {
-            job,
-            since: obs.now,
-            shut_down_at,
-            cancelled: false,
-        };
-        track_tenure(&mut holder, &obs);
-        assert_eq!(holder.limit() == Limit::Unlimited, shut_down_at.is_some());
-    }
 }

@@ -3,7 +3,7 @@
 use howdah_core::ha::observation::{Malfunction, Observation};
 use howdah_core::types::{Lsn, Moment};
 
-use crate::picture::secs;
+use super::secs;
 
 /// Parses "malfunction logins", "malfunction commits", "malfunction replay", "malfunction none", "crash" (at the current time) and "stalled since 100"
 /// (the running job).
@@ -20,7 +20,7 @@ pub(crate) fn change(obs: &mut Observation, words: &[&str]) -> Result<(), String
         }
         ["crash"] => obs.postgres.crashed_at = Some(obs.now),
         ["crash", "with", megabytes, "MB"] => {
-            obs.postgres.wal_to_recover = Some(crate::picture::number(megabytes)? << 20)
+            obs.postgres.wal_to_recover = Some(super::number(megabytes)? << 20)
         }
         ["stalled", "since", time] => obs.job_stalled_since = Some(Moment(secs(time)?)),
         _ => return Err("what is wrong with the server?".to_owned()),

@@ -3,7 +3,7 @@
 use howdah_core::cluster::{Cluster, CrossSite};
 use howdah_core::ha::Observation;
 
-use crate::picture::name;
+use super::name;
 
 /// Parses "sites a=east b=west" and "cross-site remote_only". After the former, the leader has published its site.
 pub(crate) fn change(

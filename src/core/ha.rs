@@ -115,7 +115,8 @@ fn choose(turn: &mut Turn<'_>) -> (Step, Why) {
     let cluster = match &turn.obs.store {
         StoreView::Fresh(cluster) => cluster,
         StoreView::Silent { .. } => {
-            return shutdown::without_store(turn)
+            return lost_key::without_store(turn)
+                .or_else(|| shutdown::without_store(turn))
                 .or_else(|| members_lease::without_store(turn))
                 .unwrap_or_else(|| leader::without_store(turn));
         }
@@ -136,6 +137,7 @@ fn with_store(turn: &mut Turn<'_>, cluster: &crate::cluster::Cluster) -> (Step, 
     turn.remember(cluster);
     None.or_else(|| leader::hold(turn, cluster))
         .or_else(|| members_lease::kill_if_frozen(turn, cluster))
+        .or_else(|| lost_key::with_store(turn, cluster))
         .or_else(|| unleased::keep(turn, cluster))
         .or_else(|| members_lease::publish(turn, cluster))
         .or_else(|| members_lease::watch(turn, cluster))
@@ -148,6 +150,7 @@ fn with_store(turn: &mut Turn<'_>, cluster: &crate::cluster::Cluster) -> (Step, 
         .or_else(|| takeover::end(turn, cluster))
         .or_else(|| pause::paused(turn, cluster))
         .or_else(|| disk::wait_for_disk(turn))
+        .or_else(|| leader::guard_server(turn))
         .or_else(|| recovery::identity(turn, cluster))
         .unwrap_or_else(|| by_state(turn, cluster))
 }
@@ -155,8 +158,7 @@ fn with_store(turn: &mut Turn<'_>, cluster: &crate::cluster::Cluster) -> (Step, 
 /// Decides by the state of PostgreSQL, when no other concern applies.
 fn by_state(turn: &mut Turn<'_>, cluster: &crate::cluster::Cluster) -> (Step, Why) {
     if !turn.leads && turn.is_key_mine(cluster) {
-        return lost_key::stop_if_unconfirmed(turn, cluster)
-            .unwrap_or((Step::Rest, Why::KeyNotConfirmed));
+        return (Step::Rest, Why::KeyNotConfirmed);
     }
     match (&turn.obs.postgres.directory, turn.obs.postgres.process) {
         (Directory::Empty, _) => bootstrap::empty(turn, cluster),
@@ -167,6 +169,7 @@ fn by_state(turn: &mut Turn<'_>, cluster: &crate::cluster::Cluster) -> (Step, Wh
         (Directory::Present { .. }, Process::Down { crashed }) => stopped(turn, cluster, crashed),
         (Directory::Present { .. }, Process::Up) => match &turn.obs.postgres.position {
             None => recovery::silent(turn, cluster),
+            Some(Position::Primary { .. }) if !turn.leads => (Step::Rest, Why::KeyGone),
             Some(Position::Primary { timeline, .. }) => running_primary(turn, cluster, *timeline),
             Some(Position::Standby { .. }) => running_standby(turn, cluster),
         },
@@ -194,18 +197,14 @@ fn running_primary(
     cluster: &crate::cluster::Cluster,
     timeline: crate::types::Timeline,
 ) -> (Step, Why) {
-    standby::demote_if_standby_cluster(turn, cluster)
+    standby::demote_if_standby_cluster(turn)
         .or_else(|| waypoint::stop_if_behind(turn, cluster))
-        .unwrap_or_else(|| match turn.leads {
-            true => leader::primary(turn, cluster, timeline),
-            false => lost_key::retake_or_stop(turn, cluster, timeline),
-        })
+        .unwrap_or_else(|| leader::primary(turn, cluster, timeline))
 }
 
 fn running_standby(turn: &mut Turn<'_>, cluster: &crate::cluster::Cluster) -> (Step, Why) {
-    if let Some(choice) = lost_key::stop_if_promoted(turn)
-        .or_else(|| rejoin::stop_if_unusable(turn))
-        .or_else(|| availability::restart_standby(turn, cluster))
+    if let Some(choice) =
+        rejoin::stop_if_unusable(turn).or_else(|| availability::restart_standby(turn, cluster))
     {
         return choice;
     }

@@ -241,6 +241,21 @@ fn a_server_that_has_given_the_key_away_may_finish_its_shutdown() {
     }
 }
 
+/// The hold on commits can begin only once a request to the store has failed.
+#[test]
+fn a_primary_with_unreadable_files_keeps_asking_the_store_while_it_hears_no_member() {
+    let mut picture = Picture::calm();
+    let lines = [
+        "i am primary on 1 at 1000",
+        "leader a",
+        "lease from 100",
+        "directory broken",
+    ];
+    picture.change_all(&lines).unwrap();
+    let soon = picture.obs.now + std::time::Duration::from_secs(1);
+    assert_eq!(picture.decide(&Memory::default()).wake_at, Some(soon));
+}
+
 /// Every variant of `Why` must occur in a story, so that no branch of the core goes untested.
 #[test]
 fn every_reason_has_a_story() {

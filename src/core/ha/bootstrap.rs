@@ -299,22 +299,14 @@ pub(super) fn is_creating(turn: &Turn<'_>) -> bool {
     let Some(cluster) = turn.obs.last_known() else {
         return false;
     };
+    // On Kubernetes other documents share the revision of `initialize`, so a new one alone is no reason to stop a server.
+    let has_rival = is_superseded(turn, cluster)
+        && (cluster.system_id().is_some() || somebody_creates(turn, cluster));
     match turn.memory.bootstrap.phase {
-        // A bootstrap can take hours, so a new revision of `initialize` does not end it unless another member has begun its own.
-        Bootstrap::Claimed => {
-            cluster.system_id().is_none()
-                && !(is_superseded(turn, cluster) && somebody_creates(turn, cluster))
-        }
-        Bootstrap::Ready => !is_led_by_another(turn, cluster) && !is_superseded(turn, cluster),
+        Bootstrap::Claimed => !has_rival && cluster.system_id().is_none(),
+        Bootstrap::Ready => !has_rival && !is_led_by_another(turn, cluster),
         Bootstrap::None | Bootstrap::Claiming | Bootstrap::InDoubt(_) | Bootstrap::Failed => false,
     }
-}
-
-/// Whether this member has created a cluster and has yet to take its key. Until then its server may start and run as a primary without the key.
-pub(super) fn awaits_first_key(turn: &Turn<'_>, cluster: &Cluster) -> bool {
-    turn.memory.bootstrap.phase == Bootstrap::Ready
-        && !is_led_by_another(turn, cluster)
-        && !is_superseded(turn, cluster)
 }
 
 /// Whether `initialize` holds another member's claim or cluster. That happens if this member was away for so long that its own claim was withdrawn.
@@ -341,6 +333,9 @@ fn yield_if_superseded(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
 
 /// Starts the new cluster's server, which is down before this member has the key. A failed start is repeated after a pause.
 fn start_again(turn: &mut Turn<'_>) -> (Step, Why) {
+    if let Some(mark) = turn.obs.postgres.unusable.clone() {
+        return (Step::Rest, Why::Unusable { mark });
+    }
     let is_start = |job: &Job| matches!(job, Job::StartPrimary { .. } | Job::StartStandby { .. });
     if let Some(detail) = turn.failed(is_start) {
         turn.wake_in(recovery::RETRY_DELAY_MILLIS);

@@ -16,7 +16,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::cluster::{Cluster, Leader, Member, Primaries, Tags};
+use crate::cluster::{Cluster, Leader, Member, Primaries};
 use crate::types::{MemberName, Moment, PgState, Revision, Role};
 
 use super::decision::{Job, PeerTarget, Step, Why, Write};
@@ -173,13 +173,7 @@ fn members_to_ping(turn: &Turn<'_>) -> Option<Vec<PeerTarget>> {
         && (obs.watchdog.is_ready || !obs.settings.watchdog_required)
         && lease::may_write(turn);
     // While this member is being promoted, it reports itself as a standby to members that ask.
-    let no_primary = matches!(
-        obs.job,
-        JobView::Running {
-            job: Job::Stop { .. } | Job::Promote,
-            ..
-        }
-    );
+    let no_primary = matches!(turn.job(), Some(Job::Stop { .. } | Job::Promote));
     if !applies || no_primary {
         return None;
     }
@@ -297,34 +291,11 @@ pub(super) fn led_by_promise(turn: &mut Turn<'_>, cluster: &Cluster) -> Option<C
 
 pub(super) fn as_member(promise: &Promise) -> Member {
     Member {
-        name: promise.leader.clone(),
-        session: None,
-        last_failure: None,
-        progress: None,
-        resignation: None,
-        disconnected: Default::default(),
         conn_url: Some(promise.conn_url.clone()),
         api_url: Some(promise.api_url.clone()),
         state: Some(PgState::Running),
         role: Some(Role::Primary),
-        version: None,
-        proxy_url: None,
-        checkpoint_after_promote: true,
-        tags: Tags::default(),
-        pending_restart: None,
-        xlog_location: None,
-        replay_lsn: None,
-        receive_lsn: None,
-        replication_state: None,
-        timeline: None,
-        scheduled_restart: None,
-        pause: false,
-        cannot_serve: None,
-        instance: None,
-        slot: None,
-        certificate: None,
-        site: None,
-        wal_link: crate::cluster::WalLink::Unknown,
+        ..Member::unknown(promise.leader.clone())
     }
 }
 

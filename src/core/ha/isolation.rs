@@ -151,10 +151,12 @@ pub(super) fn hold(turn: &mut Turn<'_>) -> Choice {
     Some((Step::SetSynchronousNames(held), Why::HoldingCommits))
 }
 
-/// How long until this leader counts as isolated, if no answer arrives. Returns `None` if commits would not be held anyway.
+/// How long until this leader counts as isolated, if no answer arrives. Returns `None` if there would be nothing left to hold or freeze.
 pub(super) fn time_until_isolated(turn: &Turn<'_>) -> Option<Duration> {
     let obs = turn.obs;
-    let last = last_contact(obs).filter(|_| may_need_hold(obs))?;
+    let may_need_freeze =
+        turn.memory.frozen.is_none() && !is_held(obs) && !heartbeat_peers(obs).is_empty();
+    let last = last_contact(obs).filter(|_| may_need_hold(obs) || may_need_freeze)?;
     Some(obs.now.until(last + ISOLATION_TIMEOUT))
 }
 

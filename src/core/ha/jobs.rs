@@ -2,11 +2,11 @@
 
 use crate::cluster::Cluster;
 
-use super::decision::{Job, Step, StopMode, StopPurpose, Why};
+use super::decision::{Job, Step, StopPurpose, Why};
 use super::memory::Bootstrap;
 use super::observation::{JobEnd, JobView, Process, Request, Upstream};
 use super::turn::{Choice, PASS, Turn};
-use super::{bootstrap, leader, limits, lost_key, recovery, shutdown, switchover};
+use super::{leader, limits, recovery, shutdown, switchover};
 
 /// Decides while a job is running. Usually that ends the turn.
 pub(super) fn while_job_runs(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
@@ -20,13 +20,6 @@ pub(super) fn while_job_runs(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     else {
         return PASS;
     };
-    // PostgreSQL cannot undo a promotion, so a server without the key is stopped before anything else is considered.
-    if *job == Job::Promote
-        && !turn.paused()
-        && let Some(choice) = lost_key::stop_if_promoted(turn)
-    {
-        return Some(choice);
-    }
     if obs.stopping
         && let Some(choice) = shutdown::while_running(turn, cluster, job, *shut_down_at, *cancelled)
     {
@@ -56,23 +49,10 @@ pub(super) fn while_job_runs(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
         Job::Promote if turn.leads => leader::guard_promotion(turn, *cancelled)
             .or_else(|| switchover::done(turn, cluster))
             .or(rest),
-        Job::Promote | Job::StartPrimary { .. } if turn.paused() => rest,
-        Job::Promote => lost_before_promote(*cancelled).or(rest),
-        Job::StartPrimary { .. } if bootstrap::awaits_first_key(turn, cluster) => rest,
-        Job::StartPrimary { .. } => lost_key::stop_during(turn, job).or(rest),
-        Job::Restart { .. } if turn.paused() || obs.postgres.standby_configured => rest,
-        Job::Restart { .. } => lost_key::stop_during(turn, job).or(rest),
         Job::Stop {
             purpose: StopPurpose::Switchover,
             ..
         } if turn.leads => switchover::while_stopping(turn, cluster, *shut_down_at),
-        // A checkpoint and the operator's script run before the stop itself, and the server still serves clients meanwhile.
-        Job::Stop {
-            mode: StopMode::Fast,
-            ..
-        } if shut_down_at.is_none() && !turn.paused() => {
-            lost_key::stop_if_unfit(turn, cluster).or(rest)
-        }
         Job::CheckDivergence { with }
             if is_leaderless(turn) && !cancelled && should_cancel_comparison(turn, with) =>
         {
@@ -86,6 +66,9 @@ pub(super) fn while_job_runs(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
         }
 
         Job::Stop { .. }
+        | Job::Promote
+        | Job::StartPrimary { .. }
+        | Job::Restart { .. }
         | Job::CheckDivergence { .. }
         | Job::CopySlots { .. }
         | Job::Bootstrap
@@ -110,10 +93,6 @@ fn should_cancel_comparison(turn: &Turn<'_>, with: &Upstream) -> bool {
         Upstream::Member { .. } | Upstream::Nobody => true,
         Upstream::Remote { .. } => turn.obs.postgres.process == Process::Up,
     }
-}
-
-fn lost_before_promote(cancelled: bool) -> Choice {
-    (!cancelled).then_some((Step::CancelJob, Why::LostBeforePromote))
 }
 
 /// Records the results of a finished job that must not be missed, even if the store does not answer in the only turn that shows them.
@@ -198,11 +177,9 @@ pub(super) fn settle(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
             {
                 turn.wake_in(1000);
                 let detail = detail.clone();
-                return if obs.stopping {
-                    Some((Step::Exit { failure: true }, Why::CannotStop { detail }))
-                } else {
-                    lost_key::stop_again(turn, detail)
-                };
+                return obs
+                    .stopping
+                    .then_some((Step::Exit { failure: true }, Why::CannotStop { detail }));
             }
             // An operator who waits for this position before promoting another site needs the checkpoint itself. Otherwise the histories fork
             // there.

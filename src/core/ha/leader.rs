@@ -6,7 +6,7 @@ use crate::types::Timeline;
 
 use super::decision::{Job, Step, StopMode, StopPurpose, Why, Write};
 use super::facts::{histories, lease};
-use super::observation::{Directory, JobView, Outcome, Position, Process};
+use super::observation::{Directory, JobView, Outcome, Process};
 use super::turn::{Choice, PASS, Turn, stop};
 use super::{
     availability, failsafe, isolation, read_only, serving, switchover, sync, takeover, timelines,
@@ -128,35 +128,7 @@ pub(super) fn without_store(turn: &mut Turn<'_>) -> (Step, Why) {
             };
             (Step::Rest, why)
         }
-        // The agent was restarted, so it does not know how much of the lease is left.
-        None if writable && !is_stopping(turn) && !is_bootstrapping(turn) => {
-            let job = Job::Stop {
-                mode: StopMode::Fast,
-                bound: Some(turn.obs.settings.stop_margin / 2),
-                checkpoint: false,
-                purpose: StopPurpose::StoreSilent,
-            };
-            (Step::Start(job), Why::PrimaryWithoutLease)
-        }
         None => (Step::Rest, Why::StoreSilent),
-    }
-}
-
-fn is_stopping(turn: &Turn<'_>) -> bool {
-    matches!(
-        turn.obs.job,
-        JobView::Running {
-            job: Job::Stop { .. },
-            ..
-        }
-    )
-}
-
-fn is_bootstrapping(turn: &Turn<'_>) -> bool {
-    use super::memory::Bootstrap;
-    match turn.memory.bootstrap.phase {
-        Bootstrap::Claimed | Bootstrap::Ready | Bootstrap::Failed => true,
-        Bootstrap::None | Bootstrap::Claiming | Bootstrap::InDoubt(_) => false,
     }
 }
 
@@ -181,10 +153,19 @@ pub(super) fn repair(turn: &Turn<'_>, cluster: &Cluster) -> Choice {
         .then_some((Step::Write(Write::Config), Why::WritingConfig))
 }
 
+/// Watches over a leader's server that may take writes, even if it does not answer the agent or its files cannot be read.
+pub(super) fn guard_server(turn: &mut Turn<'_>) -> Choice {
+    let obs = turn.obs;
+    if !turn.leads || obs.postgres.process != Process::Up || !lease::may_write(turn) {
+        return PASS;
+    }
+    isolation::listen(turn);
+    obs.settings.watchdog_required.then(|| watchdog(turn))?
+}
+
 /// Decides for a leader whose server runs as a primary.
 pub(super) fn primary(turn: &mut Turn<'_>, cluster: &Cluster, timeline: Timeline) -> (Step, Why) {
     turn.memory.stepping_down = false;
-    isolation::listen(turn);
     if let Some(choice) = watchdog(turn) {
         return choice;
     }
@@ -278,18 +259,14 @@ fn watchdog(turn: &mut Turn<'_>) -> Choice {
         return PASS;
     }
     turn.memory.retry.race = Some(turn.obs.now + turn.obs.settings.ttl);
-    match turn.obs.postgres.position {
-        Some(Position::Primary { .. }) | None => {
-            turn.memory.stepping_down = true;
-            Some((
-                stop(StopMode::Immediate, StopPurpose::CannotLead),
-                Why::WatchdogFailed,
-            ))
-        }
-        Some(Position::Standby { .. }) => {
-            Some((Step::Release { publish: None }, Why::WatchdogFailed))
-        }
+    if !lease::may_write(turn) {
+        return Some((Step::Release { publish: None }, Why::WatchdogFailed));
     }
+    turn.memory.stepping_down = true;
+    Some((
+        stop(StopMode::Immediate, StopPurpose::CannotLead),
+        Why::WatchdogFailed,
+    ))
 }
 
 /// Decides for a leader whose server runs as a standby, which normally means promoting it.

@@ -9,7 +9,7 @@ use super::decision::{Job, Step, StopMode, StopPurpose, Why};
 use super::facts::lease;
 use super::observation::{Directory, Process};
 use super::turn::{Choice, PASS, Turn, stop};
-use super::{availability, crash, lost_key, rejoin, serving, switchover, sync, upgrade, waypoint};
+use super::{availability, crash, rejoin, serving, switchover, sync, upgrade, waypoint};
 
 /// How soon a failed start is retried, if no event wakes the loop earlier.
 pub(super) const RETRY_DELAY_MILLIS: u64 = 1000;
@@ -26,7 +26,7 @@ pub(super) fn identity(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
         (None, _) if down || control.is_none() => Some(if turn.leads && down {
             (Step::Release { publish: None }, Why::NoDataWithLock)
         } else {
-            lost_key::stop_if_unfit(turn, cluster).unwrap_or((Step::Rest, Why::DirectoryBroken))
+            (Step::Rest, Why::DirectoryBroken)
         }),
         (Some(mine), Initialize::Done(theirs)) if mine != theirs => {
             let choice = upgrade::succession(turn, cluster, mine, theirs);
@@ -58,12 +58,6 @@ pub(super) fn foreign(turn: &mut Turn<'_>, mine: SystemId, theirs: SystemId) -> 
 
 /// Decides for a member whose data directory cannot be read.
 pub(super) fn inaccessible(turn: &mut Turn<'_>, cluster: &Cluster, detail: &str) -> (Step, Why) {
-    // A disk that has hung since the agent started looks the same, and in that case no server is known to be running.
-    if turn.memory.history.was_primary_on.is_some()
-        && let Some(choice) = lost_key::stop_if_unfit(turn, cluster)
-    {
-        return choice;
-    }
     if turn.leads && matches!(turn.obs.postgres.process, Process::Down { .. }) {
         return (Step::Release { publish: None }, Why::NoDataWithLock);
     }
@@ -95,9 +89,6 @@ pub(super) fn unanswered(turn: &Turn<'_>) -> Why {
 /// Decides when the postmaster runs but does not answer queries. A primary that stays unresponsive has failed like one that is down, so its lease
 /// must not be renewed forever.
 pub(super) fn silent(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
-    if let Some(choice) = lost_key::stop_if_unfit(turn, cluster) {
-        return choice;
-    }
     if let Some(choice) = availability::restart_standby(turn, cluster) {
         return choice;
     }
@@ -119,9 +110,6 @@ pub(super) fn silent(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
 
 /// Decides when the postmaster does not accept connections yet and no job is starting it.
 pub(super) fn starting(turn: &mut Turn<'_>, cluster: &Cluster, since: Moment) -> (Step, Why) {
-    if let Some(choice) = lost_key::stop_if_unfit(turn, cluster) {
-        return choice;
-    }
     let obs = turn.obs;
     if !turn.leads {
         turn.wake_in(START_POLL_MILLIS);

@@ -20,11 +20,8 @@ use super::{leader, rejoin, switchover};
 const RETRY_DELAY_MILLIS: u64 = 1000;
 
 /// Stops a primary in a standby cluster, so that it restarts as a standby. If another member has the key, `lost_key` stops it instead.
-pub(super) fn demote_if_standby_cluster(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
+pub(super) fn demote_if_standby_cluster(turn: &Turn<'_>) -> Choice {
     turn.obs.settings.standby_cluster.as_ref()?;
-    if !turn.leads && !cluster.is_unlocked() {
-        return PASS;
-    }
     Some((
         stop(StopMode::Fast, StopPurpose::DemoteCluster),
         Why::BecameStandbyCluster,

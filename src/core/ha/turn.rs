@@ -209,13 +209,7 @@ impl<'a> Turn<'a> {
 
     /// Whether a restart job is running or the server is still starting.
     fn is_restarting(&self) -> bool {
-        let at_work = matches!(
-            &self.obs.job,
-            JobView::Running {
-                job: Job::Restart { .. },
-                ..
-            }
-        );
+        let at_work = matches!(self.job(), Some(Job::Restart { .. }));
         at_work || matches!(self.obs.postgres.process, Process::Starting { .. })
     }
 
@@ -262,6 +256,14 @@ impl<'a> Turn<'a> {
         memory.history.crash_recovery_done = false;
         memory.history.recovered_standby = false;
         self.recall();
+    }
+
+    /// The running job.
+    pub(super) fn job(&self) -> Option<&'a Job> {
+        match &self.obs.job {
+            JobView::Running { job, .. } => Some(job),
+            JobView::Idle | JobView::Finished { .. } => None,
+        }
     }
 
     /// Whether a job is running.

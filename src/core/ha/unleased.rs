@@ -14,8 +14,8 @@ use super::death;
 use super::decision::{Job, PeerTarget, Step, StopMode, StopPurpose, Why, Write};
 use super::facts::peers::MEMBER_TIMEOUT;
 use super::facts::{histories, lease};
-use super::observation::{JobView, Observation, Outcome, Position, Process};
-use super::turn::{Choice, PASS, Turn, stop};
+use super::observation::{Observation, Outcome, Position, Process};
+use super::turn::{Choice, PASS, Turn};
 
 const POLL_INTERVAL_MILLIS: u64 = 500;
 /// How long a primary that another member has asked to stop may take for a clean shutdown, which sends its last commits to the standbys.
@@ -56,14 +56,8 @@ pub(super) fn is_replaced(turn: &Turn<'_>) -> bool {
 pub(super) fn keep(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let (obs, listed) = (turn.obs, &cluster.primaries.unleased);
     let (is_listed, may_write) = (listed.contains_key(&obs.me), lease::may_write(turn));
-    if turn.memory.unleased.is_overruled
-        && let Some(leader) = cluster.leader.as_ref().filter(|it| it.name != obs.me)
-    {
-        let why = Why::SomebodyElseLeads {
-            leader: leader.name.clone(),
-        };
-        return (!is_stopping(turn))
-            .then(|| (stop(StopMode::Immediate, StopPurpose::LostLease), why));
+    if is_replaced(turn) {
+        return PASS;
     }
     if turn.writes_fail() {
         if is_listed != (turn.paused() && may_write) {
@@ -96,21 +90,13 @@ pub(super) fn keep(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     Some((step, Why::EndingWaiver { member }))
 }
 
-fn is_stopping(turn: &Turn<'_>) -> bool {
-    matches!(
-        turn.obs.job,
-        JobView::Running {
-            job: Job::Stop { .. },
-            ..
-        }
-    )
-}
-
 /// Stops a primary without a lease when the member that is to replace it has asked for that.
 pub(super) fn stop_on_request(turn: &Turn<'_>) -> Choice {
     let has_lease = turn.obs.lease.is_some_and(|it| turn.obs.now < it.expires);
-    let is_due =
-        turn.obs.asked_to_step_down && !has_lease && lease::may_write(turn) && !is_stopping(turn);
+    let is_due = turn.obs.asked_to_step_down
+        && !has_lease
+        && lease::may_write(turn)
+        && !matches!(turn.job(), Some(Job::Stop { .. }));
     let job = Job::Stop {
         mode: StopMode::Fast,
         bound: Some(CLEAN_STOP_TIMEOUT),

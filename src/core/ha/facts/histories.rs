@@ -274,6 +274,10 @@ pub(in crate::ha) fn must_not_lead(turn: &Turn<'_>, cluster: &Cluster) -> Option
     if let Some(mark) = turn.obs.postgres.unusable.clone() {
         return Some(Why::Unusable { mark });
     }
+    // No timeline can be reserved for data of an unknown system.
+    if turn.system_id().is_none() {
+        return Some(Why::DirectoryBroken);
+    }
     if turn.memory.has_diverged_from_remote() {
         return None;
     }

@@ -53,26 +53,32 @@ pub(in crate::ha) fn is_or_may_become_primary(obs: &Observation) -> bool {
     if obs.tried.killed == Some(Outcome::Done) {
         return false;
     }
+    is_open(obs) || matches!(&obs.job, JobView::Running { job, .. } if opens(job, obs))
+}
+
+/// Whether `job` turns the server into a primary.
+pub(in crate::ha) fn opens(job: &Job, obs: &Observation) -> bool {
+    match job {
+        Job::Promote | Job::StartPrimary { .. } => true,
+        // The role is meaningless while the server is down. Its files decide whether it comes back as a primary.
+        Job::Restart { .. } => !obs.postgres.standby_configured,
+        Job::Bootstrap
+        | Job::Clone { .. }
+        | Job::StartStandby { .. }
+        | Job::RestartToFollow { .. }
+        | Job::Stop { .. }
+        | Job::CheckDivergence { .. }
+        | Job::CopySlots { .. }
+        | Job::CrashRecovery
+        | Job::Rewind { .. }
+        | Job::Replace { .. } => false,
+    }
+}
+
+/// Whether the server runs and is not known to stay in recovery.
+pub(in crate::ha) fn is_open(obs: &Observation) -> bool {
     let postgres = &obs.postgres;
-    let opening = match &obs.job {
-        JobView::Running { job, .. } => match job {
-            Job::Promote | Job::StartPrimary { .. } => true,
-            // The role is meaningless while the server is down. Its files decide whether it comes back as a primary.
-            Job::Restart { .. } => !postgres.standby_configured,
-            Job::Bootstrap
-            | Job::Clone { .. }
-            | Job::StartStandby { .. }
-            | Job::RestartToFollow { .. }
-            | Job::Stop { .. }
-            | Job::CheckDivergence { .. }
-            | Job::CopySlots { .. }
-            | Job::CrashRecovery
-            | Job::Rewind { .. }
-            | Job::Replace { .. } => false,
-        },
-        JobView::Idle | JobView::Finished { .. } => false,
-    };
-    let open = match postgres.process {
+    match postgres.process {
         Process::Down { .. } => false,
         Process::Starting { .. } => !postgres.standby_configured,
         // The server is leaving recovery, whether or not a job still waits for the promotion.
@@ -82,8 +88,7 @@ pub(in crate::ha) fn is_or_may_become_primary(obs: &Observation) -> bool {
             Some(Position::Standby { .. }) => false,
             None => !postgres.standby_configured,
         },
-    };
-    opening || open
+    }
 }
 
 impl Turn<'_> {

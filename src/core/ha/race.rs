@@ -283,7 +283,10 @@ pub(super) fn as_named(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
         Some(electorate) if !electorate.may_stand(&turn.obs.me) => {
             (Step::Rest, Why::NotSynchronous)
         }
-        Some(_) => elect(turn, cluster, &Vacancy::Free),
+        Some(_) => match waypoint::lacks_commits(turn, cluster) {
+            Some(why) => (Step::Rest, why),
+            None => elect(turn, cluster, &Vacancy::Free),
+        },
     }
 }
 

@@ -54,8 +54,15 @@ fn judge(turn: &Turn<'_>, cluster: &Cluster, request: &Request) -> Result<(), Re
 }
 
 fn begin(turn: &mut Turn<'_>, cluster: &Cluster, request: &Request) -> Choice {
+    let postgres = &turn.obs.postgres;
+    // The permit may have ended since the request was accepted.
+    let must_stay_down = matches!(postgres.process, Process::Down { .. })
+        && !postgres.standby_configured
+        && turn.permit.ground().is_none();
     match request {
-        Request::Restart { data, .. } if *data != Data::Present && !turn.leads => {
+        Request::Restart { data, .. }
+            if (*data != Data::Present || must_stay_down) && !turn.leads =>
+        {
             turn.memory.request.accepted = None;
             PASS
         }

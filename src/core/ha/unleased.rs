@@ -14,8 +14,8 @@ use super::death;
 use super::decision::{Job, PeerTarget, Step, StopMode, StopPurpose, Why, Write};
 use super::facts::peers::MEMBER_TIMEOUT;
 use super::facts::{histories, lease};
-use super::observation::{JobView, Observation, Outcome, Position, Process};
-use super::turn::{Choice, PASS, Turn, stop};
+use super::observation::{Observation, Outcome, Position, Process};
+use super::turn::{Choice, PASS, Turn};
 
 const POLL_INTERVAL_MILLIS: u64 = 500;
 /// How long a primary that another member has asked to stop may take for a clean shutdown, which sends its last commits to the standbys.
@@ -34,22 +34,30 @@ fn without(cluster: &Cluster, is_out: impl Fn(&MemberName) -> bool) -> Step {
     Step::Write(Write::Primaries(primaries))
 }
 
+/// Records whether another member has taken this primary off the list.
+pub(super) fn note(turn: &mut Turn<'_>) {
+    let Some(cluster) = turn.obs.cluster() else {
+        return;
+    };
+    let is_listed = cluster.primaries.unleased.contains_key(&turn.obs.me);
+    let was_listed = std::mem::replace(&mut turn.memory.unleased.is_listed, is_listed);
+    turn.memory.unleased.is_overruled = lease::may_write(turn)
+        && !turn.leads
+        && (turn.memory.unleased.is_overruled || (was_listed && !is_listed));
+}
+
+/// Whether an operator's failover has replaced this primary, so that the pause does not cover it.
+pub(super) fn is_replaced(turn: &Turn<'_>) -> bool {
+    let leader = turn.obs.last_known().and_then(|it| it.leader.as_ref());
+    turn.memory.unleased.is_overruled && leader.is_some_and(|it| it.name != turn.obs.me)
+}
+
 /// Keeps the list true for this member, and for a leader whose container it has seen end.
 pub(super) fn keep(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let (obs, listed) = (turn.obs, &cluster.primaries.unleased);
     let (is_listed, may_write) = (listed.contains_key(&obs.me), lease::may_write(turn));
-    let was_listed = std::mem::replace(&mut turn.memory.unleased.is_listed, is_listed);
-    turn.memory.unleased.is_overruled = may_write
-        && !turn.leads
-        && (turn.memory.unleased.is_overruled || (was_listed && !is_listed));
-    if turn.memory.unleased.is_overruled
-        && let Some(leader) = cluster.leader.as_ref().filter(|it| it.name != obs.me)
-    {
-        let why = Why::SomebodyElseLeads {
-            leader: leader.name.clone(),
-        };
-        return (!is_stopping(turn))
-            .then(|| (stop(StopMode::Immediate, StopPurpose::LostLease), why));
+    if is_replaced(turn) {
+        return PASS;
     }
     if turn.writes_fail() {
         if is_listed != (turn.paused() && may_write) {
@@ -82,21 +90,13 @@ pub(super) fn keep(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     Some((step, Why::EndingWaiver { member }))
 }
 
-fn is_stopping(turn: &Turn<'_>) -> bool {
-    matches!(
-        turn.obs.job,
-        JobView::Running {
-            job: Job::Stop { .. },
-            ..
-        }
-    )
-}
-
 /// Stops a primary without a lease when the member that is to replace it has asked for that.
 pub(super) fn stop_on_request(turn: &Turn<'_>) -> Choice {
     let has_lease = turn.obs.lease.is_some_and(|it| turn.obs.now < it.expires);
-    let is_due =
-        turn.obs.asked_to_step_down && !has_lease && lease::may_write(turn) && !is_stopping(turn);
+    let is_due = turn.obs.asked_to_step_down
+        && !has_lease
+        && lease::may_write(turn)
+        && !matches!(turn.job(), Some(Job::Stop { .. }));
     let job = Job::Stop {
         mode: StopMode::Fast,
         bound: Some(CLEAN_STOP_TIMEOUT),
@@ -109,23 +109,6 @@ pub(super) fn stop_on_request(turn: &Turn<'_>) -> Choice {
 fn other<'a>(turn: &Turn<'_>, cluster: &'a Cluster) -> Option<(&'a MemberName, &'a Addresses)> {
     let mut listed = cluster.primaries.unleased.iter();
     listed.find(|(name, _)| **name != turn.obs.me)
-}
-
-/// Keeps a standby from taking a key early whose holder may not know that the pause is over.
-pub(super) fn bar_takeover(
-    turn: &Turn<'_>,
-    cluster: &Cluster,
-    (step, why): (Step, Why),
-) -> (Step, Why) {
-    match other(turn, cluster) {
-        Some((member, _)) if step == Step::TakeOver => (
-            Step::Rest,
-            Why::AwaitingUnleased {
-                member: member.clone(),
-            },
-        ),
-        Some(_) | None => (step, why),
-    }
 }
 
 /// Holds a standby back from a free key while another member is listed, and looks for proof that this member has stopped.
@@ -190,7 +173,7 @@ pub(super) fn await_end(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     Some((Step::Rest, waiting))
 }
 
-/// The member that this one replaces on an operator's word, although it may still take writes.
-pub(super) fn overruled(turn: &Turn<'_>, cluster: &Cluster) -> Option<MemberName> {
+/// Another member that is listed, and so may still take writes.
+pub(super) fn other_primary(turn: &Turn<'_>, cluster: &Cluster) -> Option<MemberName> {
     other(turn, cluster).map(|(name, _)| name.clone())
 }

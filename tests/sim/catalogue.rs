@@ -538,3 +538,14 @@ fn a_standby_that_missed_a_timeline_waits_for_the_leader_that_opened_it() {
         );
     });
 }
+
+#[test]
+fn a_leader_that_is_isolated_just_after_a_change_in_the_store_holds_its_commits_in_time() {
+    history(3, Synchronous::Off, |world, leader| {
+        let (node, millis) = (number(leader), 2 * ttl());
+        world.notify_all();
+        world.inject(Fault::CutStore { node, millis });
+        world.inject(Fault::Isolate { node, millis });
+        world.wait_for(3000, |world| world.did("commits wait until they do"));
+    });
+}

@@ -1,4 +1,4 @@
-//! Scenarios and a planted fault for hung disks.
+//! Scenarios and a planted fault for disks that hang or come back from a snapshot.
 
 use howdah::ha::observation::Synchronous;
 
@@ -108,4 +108,47 @@ fn planted_release_over_a_server_that_only_waits_is_found() {
         planted::gives_up_without_killing,
         among!(HangDisk { .. }),
     );
+}
+
+#[test]
+fn a_new_leader_does_not_start_on_its_disk_from_before_the_last_leader() {
+    history(2, Synchronous::Off, |world, first| {
+        let snapshot = world.nodes[first].pg.clone();
+        let switchover = Fault::Switchover {
+            candidate: None,
+            leader: true,
+            scheduled: None,
+        };
+        world.inject(switchover.clone());
+        let second = world.next_writer(first, ttl());
+        world.after(ttl());
+        let written = world.nodes[second].pg.clone();
+        world.inject(switchover);
+        world.wait_for(ttl(), |world| world.leader() == Some(first));
+        world.revert(first, snapshot, 300);
+        world.wait_for(4 * ttl(), |world| world.writer().is_some());
+        assert!(
+            written.is_prefix_of(&world.nodes[world.writer().unwrap()].pg),
+            "{}",
+            world.trace.join("\n")
+        );
+    });
+}
+
+#[test]
+fn a_successor_whose_disk_hangs_before_its_cut_off_ends_makes_way() {
+    let quorum = Synchronous::Quorum {
+        strict: false,
+        count: 1,
+    };
+    history(3, quorum, |world, leader| {
+        world.allowed.fast = true;
+        world.after(ttl());
+        world.kill_container(leader, 10 * ttl());
+        let next = world.next_writer(leader, ttl());
+        world.after(6000);
+        assert!(world.nodes[next].cut.is_some());
+        world.hang_disk(next, 4 * ttl());
+        world.next_writer(next, 3 * ttl());
+    });
 }

@@ -311,7 +311,7 @@ pub struct Tried {
     /// Outcome of asking the members in failsafe mode. `Done` means that all agreed and the lease was extended, and `Unknown` that the store
     /// answered first.
     pub failsafe: Option<Outcome>,
-    /// Outcome of [`super::Step::CutOff`] in this turn.
+    /// Outcome of [`super::Step::CutOff`] in this turn. `Refused` means that the marker cannot be written or removed.
     pub cut_off: Option<Outcome>,
     /// Outcome of [`super::Step::Kill`] in this turn.
     pub killed: Option<Outcome>,

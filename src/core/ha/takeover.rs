@@ -192,7 +192,8 @@ pub(super) fn keep_key(turn: &mut Turn<'_>, (step, why): (Step, Why)) -> (Step, 
 /// Ends the cut-off once the revision of `sync` has changed, because every candidate that counted on the old revision must then fail. A new leader
 /// keeps the marker for as long as it must keep the key, so that a restarted agent knows about that too.
 pub(super) fn end(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
-    let cut = turn.obs.postgres.cut?;
+    let is_writable = turn.obs.tried.cut_off != Some(Outcome::Refused);
+    let cut = turn.obs.postgres.cut.filter(|_| is_writable)?;
     // A new leader has yet to be promoted under that revision, or its promotion has failed.
     let elected = turn.leads && cluster.sync.leader.as_ref() != Some(&turn.obs.me);
     let awaits_previous_lease = turn.memory.takeover.previous_lease.is_some();

@@ -147,8 +147,11 @@ pub(super) fn stop_if_behind(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
 /// Decides whether the leader's stopped server may start as the primary again. If this agent has not seen it run, the standbys are asked what they
 /// have received, because that is more recent than the waypoint. The job that starts the server checks their answer against the WAL.
 pub(super) fn before_start(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
-    if let Some(own) = lacks_own(turn, cluster) {
-        return Some((Step::Release { publish: None }, why(own)));
+    let timeline = turn.control().map(|it| it.timeline);
+    // A leader that has published nothing yet still has its predecessor's waypoint, and its disk may be from before that member led.
+    let is_later = |it: &&Waypoint| it.by != turn.obs.me && Some(it.timeline) > timeline;
+    if let Some(lacked) = lacks_own(turn, cluster).or(lacked(turn).filter(is_later)) {
+        return Some((Step::Release { publish: None }, why(lacked)));
     }
     if turn.memory.history.has_run {
         return PASS;
@@ -158,7 +161,6 @@ pub(super) fn before_start(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let Some(answers) = turn.answers(&targets) else {
         return Some((Step::AskPeers { targets }, Why::AskingPeers));
     };
-    let timeline = turn.control().map(|it| it.timeline);
     let answers = answers.iter().map(|(_, answer)| answer);
     let same = answers.filter(|it| it.in_recovery && it.timeline == timeline);
     turn.memory.history.sent_to_standbys = same.map(|it| it.lsn).max();

@@ -71,6 +71,9 @@ impl Agent {
             Step::EndCut => {
                 server.end_cut(self).await;
                 obs.postgres = self.observe_postgres(server).await;
+                if obs.postgres.cut.is_some() {
+                    obs.tried.cut_off = Some(Outcome::Refused);
+                }
             }
             Step::Release { publish } => self.release(server, publish, why, obs).await,
             Step::HandOver { to, publish } => self.hand_over(server, &to, publish, obs).await,
@@ -112,6 +115,11 @@ impl Agent {
             Step::Follow(upstream) => {
                 server.follow(self, &upstream).await;
                 obs.postgres = self.observe_postgres(server).await;
+                if obs.postgres.follows != Some(upstream) {
+                    // The files cannot be written, and the core would decide the same again.
+                    self.wake_by(clock::now() + Duration::from_millis(500));
+                    return Next::Later;
+                }
             }
             Step::SetSynchronousNames(names) => {
                 obs.tried.names = Some(server.set_synchronous_names(self, names).await);

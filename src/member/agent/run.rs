@@ -25,6 +25,9 @@ const STEPS_MAX: u32 = 24;
 /// How much longer the loop waits for a call once all other members are silent.
 const ISOLATED_CALL_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// How long a leader waits for the store between turns. Only a turn holds commits or asks the members if the store is gone.
+const CHANGE_CHECK_TIMEOUT: Duration = Duration::from_millis(200);
+
 /// What woke the loop. The list is complete: nothing else can start a turn.
 #[derive(Debug)]
 enum Wake<C> {
@@ -141,7 +144,10 @@ impl Agent {
 
     /// Whether the store has changed in a way that can affect a decision. Positions and timestamps change all the time and need no turn.
     async fn store_change_matters(&mut self, server: &mut impl Server) -> bool {
-        let budget = self.budget(self.settings.retry_timeout);
+        let budget = self.budget(match self.lead.is_held() {
+            true => CHANGE_CHECK_TIMEOUT,
+            false => self.settings.retry_timeout,
+        });
         match tokio::time::timeout(budget, self.store.load(Freshness::Recent)).await {
             Ok(Ok(cluster)) => {
                 // A stopping leader publishes its position just before it hands the key over. A turn for that change would delay the switchover.

@@ -8,6 +8,7 @@ use super::World;
 use super::node::Node;
 use super::process::Host;
 use super::scheduler::{pause, with};
+use crate::postgres::Pg;
 
 /// What the agent cannot read. A running server has its files open, and keeps working.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -71,16 +72,19 @@ impl World {
         self.soon(millis, move |world| world.nodes[node].unreadable = None);
     }
 
-    /// Takes a snapshot of the node's disk. After `millis` milliseconds the machine is reverted to it, and boots after another `back`.
+    /// Takes a snapshot of the node's disk, to which the machine is reverted after `millis` milliseconds.
     pub(crate) fn snapshot(&mut self, node: usize, millis: u64, back: u64) {
-        let mut pg = self.nodes[node].pg.clone();
+        let pg = self.nodes[node].pg.clone();
+        self.soon(millis, move |world| world.revert(node, pg, back));
+    }
+
+    /// Puts an earlier state of the disk back, and boots the machine after `back` milliseconds.
+    pub(crate) fn revert(&mut self, node: usize, mut pg: Pg, back: u64) {
+        self.say(|| format!("---- n{node} is reverted to {} of {:?}", pg.end, pg.history));
         pg.kill(false);
         pg.is_reverted = true;
-        self.soon(millis, move |world| {
-            world.say(|| format!("---- n{node} is reverted to {} of {:?}", pg.end, pg.history));
-            world.nodes[node].was_reset = true;
-            world.kill_container(node, back);
-            (world.nodes[node].pg, world.planned) = (pg, None);
-        });
+        self.nodes[node].was_reset = true;
+        self.kill_container(node, back);
+        (self.nodes[node].pg, self.planned) = (pg, None);
     }
 }

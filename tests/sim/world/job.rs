@@ -227,6 +227,7 @@ impl Work {
                 pg.initdb(id)
             }
             pg.pid = id;
+            world.postgres_changed(self.host.0);
         });
         done(None)
     }

@@ -1,7 +1,7 @@
 //! The decision core: `decide(&Observation, &Memory) -> Decision`. Pure: no I/O, no clock, no randomness, no async, no logs.
 //!
 //! The core looks at the whole state each time (it is level-triggered) and returns ONE step. The agent carries the step out, observes again and
-//! calls again, until the step is [`Step::Rest`]. That sequence is one *turn*. Every decision has a reason ([`Why`]), which the module `why` puts
+//! calls again, until the step is [`Step::Rest`]. That sequence is one *turn*. Every decision has a reason ([`Why`]), which the module `wording` puts
 //! into words for the log, the API and the history. The same code runs in production and in the simulator.
 //!
 //! [`decide`] is the entry point. `choose` and `with_store` list the concerns in their order of precedence. Each concern is a function that either
@@ -21,6 +21,7 @@ mod disk;
 pub mod explain;
 mod facts;
 mod failsafe;
+mod grounds;
 mod isolation;
 mod jobs;
 mod leader;
@@ -31,6 +32,7 @@ mod members_lease;
 mod memory;
 pub mod observation;
 mod pause;
+mod permit;
 mod race;
 mod read_only;
 mod recovery;
@@ -49,8 +51,10 @@ mod timelines;
 mod turn;
 mod unleased;
 mod upgrade;
+mod vacancy;
 mod waypoint;
 mod why;
+mod wording;
 mod work;
 
 pub use consent::{FailsafeRequest, Objection, Recipient, objection};
@@ -61,6 +65,7 @@ pub use failsafe::ATTEMPTS;
 pub use members_lease::{grantors, track_tenure};
 pub use memory::Memory;
 pub use observation::Observation;
+pub use permit::{Ground, Permit};
 pub use race::passed_over;
 pub use sync::listed_standbys;
 pub use unleased::is_lease_waived;
@@ -68,7 +73,7 @@ pub use waypoint::{next as next_waypoint, valid as valid_waypoint};
 
 use facts::lease;
 use observation::{Directory, Position, Process, StoreView};
-use turn::Turn;
+use turn::{Turn, Vacancy};
 
 /// Returns the next step to take, with its reason.
 #[must_use]
@@ -86,6 +91,9 @@ pub fn decide(observation: &Observation, memory: &Memory) -> Decision {
     members_lease::note(&mut turn);
     isolation::note(&mut turn);
     admission::note(&mut turn);
+    unleased::note(&mut turn);
+    turn.permit = Permit::of(&turn);
+    turn.vacancy = Vacancy::of(&turn);
     let choice = choose(&mut turn);
     let (step, why) = takeover::keep_key(&mut turn, choice);
     admission::close_for(&mut turn, &step);
@@ -107,18 +115,15 @@ fn choose(turn: &mut Turn<'_>) -> (Step, Why) {
     let cluster = match &turn.obs.store {
         StoreView::Fresh(cluster) => cluster,
         StoreView::Silent { .. } => {
-            return shutdown::without_store(turn)
+            return lost_key::without_store(turn)
+                .or_else(|| shutdown::without_store(turn))
                 .or_else(|| members_lease::without_store(turn))
                 .unwrap_or_else(|| leader::without_store(turn));
         }
     };
     // If the key is free and this member has made a failsafe promise, the member that received the promise counts as the leader.
     let promised = failsafe::led_by_promise(turn, cluster);
-    let vacated = death::vacated(turn, cluster);
-    let seen = promised.as_ref().or(vacated.as_ref()).unwrap_or(cluster);
-    let choice = with_store(turn, seen);
-    let choice = death::acquire_as_takeover(turn, choice);
-    let (step, why) = unleased::bar_takeover(turn, cluster, choice);
+    let (step, why) = with_store(turn, promised.as_ref().unwrap_or(cluster));
     let why = match promised {
         Some(_) => failsafe::explain(turn, &step, why),
         None => why,
@@ -132,6 +137,7 @@ fn with_store(turn: &mut Turn<'_>, cluster: &crate::cluster::Cluster) -> (Step, 
     turn.remember(cluster);
     None.or_else(|| leader::hold(turn, cluster))
         .or_else(|| members_lease::kill_if_frozen(turn, cluster))
+        .or_else(|| lost_key::with_store(turn, cluster))
         .or_else(|| unleased::keep(turn, cluster))
         .or_else(|| members_lease::publish(turn, cluster))
         .or_else(|| members_lease::watch(turn, cluster))
@@ -144,15 +150,15 @@ fn with_store(turn: &mut Turn<'_>, cluster: &crate::cluster::Cluster) -> (Step, 
         .or_else(|| takeover::end(turn, cluster))
         .or_else(|| pause::paused(turn, cluster))
         .or_else(|| disk::wait_for_disk(turn))
+        .or_else(|| leader::guard_server(turn))
         .or_else(|| recovery::identity(turn, cluster))
         .unwrap_or_else(|| by_state(turn, cluster))
 }
 
 /// Decides by the state of PostgreSQL, when no other concern applies.
 fn by_state(turn: &mut Turn<'_>, cluster: &crate::cluster::Cluster) -> (Step, Why) {
-    if !turn.leads && cluster.is_led_by(&turn.obs.me) {
-        return lost_key::stop_if_unconfirmed(turn, cluster)
-            .unwrap_or((Step::Rest, Why::KeyNotConfirmed));
+    if !turn.leads && turn.is_key_mine(cluster) {
+        return (Step::Rest, Why::KeyNotConfirmed);
     }
     match (&turn.obs.postgres.directory, turn.obs.postgres.process) {
         (Directory::Empty, _) => bootstrap::empty(turn, cluster),
@@ -163,6 +169,7 @@ fn by_state(turn: &mut Turn<'_>, cluster: &crate::cluster::Cluster) -> (Step, Wh
         (Directory::Present { .. }, Process::Down { crashed }) => stopped(turn, cluster, crashed),
         (Directory::Present { .. }, Process::Up) => match &turn.obs.postgres.position {
             None => recovery::silent(turn, cluster),
+            Some(Position::Primary { .. }) if !turn.leads => (Step::Rest, Why::KeyGone),
             Some(Position::Primary { timeline, .. }) => running_primary(turn, cluster, *timeline),
             Some(Position::Standby { .. }) => running_standby(turn, cluster),
         },
@@ -190,28 +197,26 @@ fn running_primary(
     cluster: &crate::cluster::Cluster,
     timeline: crate::types::Timeline,
 ) -> (Step, Why) {
-    standby::demote_if_standby_cluster(turn, cluster)
+    standby::demote_if_standby_cluster(turn)
         .or_else(|| waypoint::stop_if_behind(turn, cluster))
-        .unwrap_or_else(|| match turn.leads {
-            true => leader::primary(turn, cluster, timeline),
-            false => lost_key::retake_or_stop(turn, cluster, timeline),
-        })
+        .unwrap_or_else(|| leader::primary(turn, cluster, timeline))
 }
 
 fn running_standby(turn: &mut Turn<'_>, cluster: &crate::cluster::Cluster) -> (Step, Why) {
-    if let Some(choice) = lost_key::stop_if_promoted(turn)
-        .or_else(|| rejoin::stop_if_unusable(turn))
-        .or_else(|| availability::restart_standby(turn, cluster))
+    if let Some(choice) =
+        rejoin::stop_if_unusable(turn).or_else(|| availability::restart_standby(turn, cluster))
     {
         return choice;
     }
-    replica::restart_with_primary_limits(turn).unwrap_or_else(|| match &cluster.leader {
+    let vacancy = turn.vacancy.clone();
+    replica::restart_with_primary_limits(turn).unwrap_or_else(|| match (vacancy, &cluster.leader) {
         _ if turn.leads => {
             standby::lead(turn, cluster).unwrap_or_else(|| leader::standby(turn, cluster))
         }
-        Some(leader) => takeover::try_take_over(turn, cluster, leader)
+        (Some(vacancy), _) => race::as_standby(turn, cluster, &vacancy),
+        (None, Some(leader)) => takeover::try_take_over(turn, cluster, leader)
             .unwrap_or_else(|| replica::follow(turn, cluster, &leader.name)),
-        None => race::as_standby(turn, cluster),
+        (None, None) => (Step::Rest, Why::KeyGone),
     })
 }
 

@@ -6,12 +6,13 @@ use howdah::ha::decision::{Decision, Job, Step, Why};
 use howdah::ha::observation::{LeaseView, Observation};
 
 use crate::store::Dynamic;
-use crate::world::World;
-use crate::{broken, is_found_as};
+use crate::world::{Planted, World};
+use crate::{is_found_as, is_found_outside};
 
 fn fast(world: &mut World) {
     world.allowed.fast = true;
     world.store.dynamic = Dynamic::PLAIN;
+    world.on_hosts = false;
 }
 
 /// Failover happens long before the lease ends. There is only one writer, even if the old leader's container restarts at once.
@@ -75,7 +76,10 @@ fn opens_without_taking_the_key_up(obs: &Observation, memory: &Memory) -> Decisi
 
 #[test]
 fn planted_disregard_of_the_session_is_found() {
-    is_found_as("S1", 3000, disregards_the_session, fast);
+    is_found_as("S1", 3000, disregards_the_session, |world| {
+        fast(world);
+        among!(KillContainer { .. } | KillInit { .. })(world);
+    });
 }
 
 #[test]
@@ -96,12 +100,5 @@ fn planted_start_under_the_lease_of_the_dead_is_found() {
 
 #[test]
 fn planted_belief_in_a_lost_connection_is_found() {
-    let found = (0..3000).any(|seed| {
-        let violation = broken(seed, decide, |world| {
-            fast(world);
-            world.takes_loss_for_death = true;
-        });
-        violation.is_some_and(|violation| violation.rule.starts_with("S1"))
-    });
-    assert!(found, "not found");
+    is_found_outside("S1", 0, Planted::TakesLossForDeath, fast);
 }

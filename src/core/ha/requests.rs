@@ -45,7 +45,7 @@ fn judge(turn: &Turn<'_>, cluster: &Cluster, request: &Request) -> Result<(), Re
             Process::Up | Process::Starting { .. } => Ok(()),
             Process::Down { .. } => Err(Refused::NotRunning),
         },
-        Request::Reinitialize { .. } => match &cluster.leader {
+        Request::Reinitialize { .. } => match turn.leader(cluster) {
             None => Err(Refused::NoLeader),
             Some(leader) if leader.name == turn.obs.me => Err(Refused::IAmLeader),
             Some(_) => Ok(()),
@@ -54,8 +54,15 @@ fn judge(turn: &Turn<'_>, cluster: &Cluster, request: &Request) -> Result<(), Re
 }
 
 fn begin(turn: &mut Turn<'_>, cluster: &Cluster, request: &Request) -> Choice {
+    let postgres = &turn.obs.postgres;
+    // The permit may have ended since the request was accepted.
+    let must_stay_down = matches!(postgres.process, Process::Down { .. })
+        && !postgres.standby_configured
+        && turn.permit.ground().is_none();
     match request {
-        Request::Restart { data, .. } if *data != Data::Present && !turn.leads => {
+        Request::Restart { data, .. }
+            if (*data != Data::Present || must_stay_down) && !turn.leads =>
+        {
             turn.memory.request.accepted = None;
             PASS
         }
@@ -79,7 +86,7 @@ fn begin(turn: &mut Turn<'_>, cluster: &Cluster, request: &Request) -> Choice {
         Request::Reinitialize { from_leader, .. } => {
             let leader = cluster
                 .leader_member()
-                .filter(|leader| leader.name != turn.obs.me);
+                .filter(|leader| leader.name != turn.obs.me && turn.vacancy.is_none());
             let preferred = match from_leader {
                 true => None,
                 false => bootstrap::clone_source(turn, cluster, leader),

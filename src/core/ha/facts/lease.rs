@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::lease::{before, earliest_renewal, renewal_interval, term};
+use crate::lease::{earliest_renewal, renewal_interval, term};
 use crate::types::{Moment, Role};
 
 use super::super::decision::Job;
@@ -21,11 +21,6 @@ pub fn lease_term(settings: &Settings, guarantees_full_ttl: bool) -> Duration {
         settings.stop_margin,
         guarantees_full_ttl,
     )
-}
-
-/// The time until which a primary may serve under this lease. Its stop begins then.
-pub(in crate::ha) fn serve_until(lease: &LeaseView, settings: &Settings) -> Moment {
-    before(lease.expires, settings.stop_margin)
 }
 
 /// Whether the lease is old enough to be renewed in this turn.
@@ -58,26 +53,32 @@ pub(in crate::ha) fn is_or_may_become_primary(obs: &Observation) -> bool {
     if obs.tried.killed == Some(Outcome::Done) {
         return false;
     }
+    is_open(obs) || matches!(&obs.job, JobView::Running { job, .. } if opens(job, obs))
+}
+
+/// Whether `job` turns the server into a primary.
+pub(in crate::ha) fn opens(job: &Job, obs: &Observation) -> bool {
+    match job {
+        Job::Promote | Job::StartPrimary { .. } => true,
+        // The role is meaningless while the server is down. Its files decide whether it comes back as a primary.
+        Job::Restart { .. } => !obs.postgres.standby_configured,
+        Job::Bootstrap
+        | Job::Clone { .. }
+        | Job::StartStandby { .. }
+        | Job::RestartToFollow { .. }
+        | Job::Stop { .. }
+        | Job::CheckDivergence { .. }
+        | Job::CopySlots { .. }
+        | Job::CrashRecovery
+        | Job::Rewind { .. }
+        | Job::Replace { .. } => false,
+    }
+}
+
+/// Whether the server runs and is not known to stay in recovery.
+pub(in crate::ha) fn is_open(obs: &Observation) -> bool {
     let postgres = &obs.postgres;
-    let opening = match &obs.job {
-        JobView::Running { job, .. } => match job {
-            Job::Promote | Job::StartPrimary { .. } => true,
-            // The role is meaningless while the server is down. Its files decide whether it comes back as a primary.
-            Job::Restart { .. } => !postgres.standby_configured,
-            Job::Bootstrap
-            | Job::Clone { .. }
-            | Job::StartStandby { .. }
-            | Job::RestartToFollow { .. }
-            | Job::Stop { .. }
-            | Job::CheckDivergence { .. }
-            | Job::CopySlots { .. }
-            | Job::CrashRecovery
-            | Job::Rewind { .. }
-            | Job::Replace { .. } => false,
-        },
-        JobView::Idle | JobView::Finished { .. } => false,
-    };
-    let open = match postgres.process {
+    match postgres.process {
         Process::Down { .. } => false,
         Process::Starting { .. } => !postgres.standby_configured,
         // The server is leaving recovery, whether or not a job still waits for the promotion.
@@ -87,16 +88,13 @@ pub(in crate::ha) fn is_or_may_become_primary(obs: &Observation) -> bool {
             Some(Position::Standby { .. }) => false,
             None => !postgres.standby_configured,
         },
-    };
-    opening || open
+    }
 }
 
 impl Turn<'_> {
     /// When the agent must begin to stop PostgreSQL, or `None` without a lease.
     pub(in crate::ha) fn deadline(&self) -> Option<Moment> {
-        self.obs
-            .lease
-            .map(|lease| serve_until(&lease, &self.obs.settings))
+        self.permit.serve_until(self.obs.settings.stop_margin)
     }
 
     /// The timeout of a clean stop. Only a primary in a synchronous mode has one (spec/ha.md §7.2), because there it loses no acknowledged commit.

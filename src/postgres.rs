@@ -25,6 +25,7 @@ pub mod imported_functions;
 pub mod loader;
 pub mod majors;
 pub mod observe;
+pub(crate) mod operations;
 pub mod pooler;
 pub mod process;
 pub mod production;
@@ -38,6 +39,8 @@ pub mod skipped_history;
 pub mod sql;
 pub mod stop;
 pub mod subscriptions;
+#[cfg(test)]
+mod test_hooks;
 pub mod tls;
 pub mod upgrade;
 pub mod usage;

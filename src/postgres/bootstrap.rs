@@ -20,7 +20,7 @@ use super::sql::{SqlError, operating_system_user};
 use crate::config::Secret;
 use crate::config::env::inherited;
 use crate::config::value::{is_truthy, text};
-use crate::postgres::directory::{self, DirectoryError, FillMethod, IncompleteGuard, Removal};
+use crate::postgres::directory::{self, DirectoryError, FillMethod, Removal};
 use crate::postgres::files::options::{self, FORBIDDEN_INITDB, OptionProblem};
 use crate::postgres::files::write::{FileError, ManagedFiles, place_bytes, write_member_passwords};
 use crate::postgres::process::binaries::{self, ChildKind, ToolError};
@@ -118,8 +118,8 @@ pub async fn initdb(
         password_file = Some(file);
     }
     command.arg(&settings.data_dir);
-    let unfinished = IncompleteGuard::begin(&settings.data_dir, FillMethod::Bootstrap);
-    let output = binaries::run_until(command, cancelled).await;
+    let initdb = binaries::run_until(command, cancelled);
+    let output = directory::fill(&settings.data_dir, FillMethod::Bootstrap, initdb).await;
     drop(password_file);
     let output = output?;
     tracing::info!(status = %output.status, stdout = in_message(&output.stdout), "initdb");
@@ -130,7 +130,6 @@ pub async fn initdb(
         });
     }
     directory::mark_incomplete(&settings.data_dir, FillMethod::Bootstrap)?;
-    unfinished.disarm();
     Ok(())
 }
 
@@ -371,22 +370,10 @@ pub async fn custom(
         .and_then(Value::as_str)
         .unwrap_or_default();
     let arguments = custom_arguments(section, scope, settings);
-    let unfinished = IncompleteGuard::begin(&settings.data_dir, FillMethod::Bootstrap);
-    let ended = hooks::run(
-        &format!("bootstrap.{method}.command"),
-        command,
-        &arguments,
-        &[],
-        None,
-        cancelled,
-    )
-    .await;
-    if let Err(error) = ended {
-        unfinished.disarm();
-        return Err(error.into());
-    }
+    let setting = format!("bootstrap.{method}.command");
+    let program = hooks::run(&setting, command, &arguments, &[], None, cancelled);
+    directory::fill(&settings.data_dir, FillMethod::Bootstrap, program).await?;
     directory::mark_incomplete(&settings.data_dir, FillMethod::Bootstrap)?;
-    unfinished.disarm();
     Ok(())
 }
 
@@ -681,7 +668,6 @@ pub fn clean_up(settings: &Settings) -> Result<CleanUp, BootstrapError> {
     let data_dir = &settings.data_dir;
     match directory::contents(data_dir)? {
         directory::Contents::Empty => Ok(CleanUp::Nothing),
-        // A failed custom method leaves no marker. Its result may be worth inspecting, so it is left alone if it cannot be renamed.
         contents => match directory::move_aside(data_dir) {
             Ok(path) => Ok(CleanUp::Moved(path)),
             Err(error) if matches!(contents, directory::Contents::Incomplete(_)) => {

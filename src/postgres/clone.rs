@@ -4,12 +4,10 @@
 //! caller explicitly allows replacing it. It does not choose the source, and does not start the server.
 
 use std::path::PathBuf;
-use std::process::Stdio;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use serde_json::{Map, Value};
-use tokio::io::AsyncReadExt;
 
 use super::client::secrets_for_tool;
 use super::files::conninfo::Conninfo;
@@ -18,14 +16,12 @@ use super::{Settings, control};
 use crate::config::Secret;
 use crate::config::value::{is_truthy, text};
 use crate::postgres::directory::clone_locations::CloneLocations;
-use crate::postgres::directory::{
-    self, Contents, DirectoryError, FillMethod, IncompleteGuard, Removal,
-};
+use crate::postgres::directory::{self, Contents, DirectoryError, FillMethod, Removal};
 use crate::postgres::files::options::{self, FORBIDDEN_BASEBACKUP, OptionProblem};
 use crate::postgres::files::write::{FileError, write_member_passwords};
-use crate::postgres::process::binaries::{CANCEL_GRACE, KillOnDrop, ToolError};
+use crate::postgres::process::binaries::{self, ToolError};
 use crate::postgres::process::hooks;
-use crate::postgres::process::output::BoundedOutput;
+use crate::postgres::process::output::in_message;
 use crate::types::{PgVersion, SystemId};
 
 /// The delay between two attempts of pg_basebackup.
@@ -251,12 +247,16 @@ pub async fn clone(
             ],
         });
     }
-    let removal = may_replace(request)?;
+    let mut removal = may_replace(request)?;
+    // A method with `keep_data` may fail before it changes anything, so the next one still sets the old data aside.
+    let was_cluster = matches!(
+        directory::contents(&settings.data_dir)?,
+        Contents::Cluster(_)
+    );
     if let Some(passwords) = request.source.and_then(|source| source.passwords.as_ref()) {
         write_member_passwords(settings, passwords.expose())?;
     }
     let mut failures = Vec::new();
-    let mut removal = removal;
     for method in request.methods {
         // A method with `keep_data` must not overwrite data that may not be deleted.
         let keep =
@@ -264,32 +264,28 @@ pub async fn clone(
         if keep {
             tracing::info!("Leaving data directory uncleaned");
         } else {
-            clear(request, removal)?;
+            clear(request, removal, was_cluster)?;
             removal = Removal::OwnUnfinished;
         }
-        let overwrites = keep
-            && matches!(
-                directory::contents(&settings.data_dir)?,
-                Contents::Cluster(_) | Contents::Unrecognised
-            );
-        let unfinished = IncompleteGuard::begin(&settings.data_dir, FillMethod::Clone);
-        let (name, result) = match method {
-            Method::BaseBackup(options) => (
-                "basebackup",
-                base_backup(request, options, cancelled.as_mut()).await,
-            ),
-            Method::Custom(custom) => (
-                custom.name.as_str(),
-                run_custom(request, custom, cancelled.as_mut()).await,
-            ),
+        let copying = async {
+            match method {
+                Method::BaseBackup(options) => (
+                    "basebackup",
+                    base_backup(request, options, cancelled.as_mut()).await,
+                ),
+                Method::Custom(custom) => (
+                    custom.name.as_str(),
+                    run_custom(request, custom, cancelled.as_mut()).await,
+                ),
+            }
         };
+        let (name, result) = directory::fill(&settings.data_dir, FillMethod::Clone, copying).await;
         let result = match result {
             Ok(()) => is_of_cluster(request).await,
             failed => failed,
         };
         match result {
             Ok(()) => {
-                unfinished.disarm();
                 directory::mark_complete(&settings.data_dir)?;
                 directory::restrict_permissions(&settings.data_dir)?;
                 return Ok(name.to_owned());
@@ -303,10 +299,6 @@ pub async fn clone(
             Err(Failure::Failed(text)) => {
                 tracing::error!(method = name, "making a replica failed: {text}");
                 failures.push(format!("{name}: {text}"));
-                if overwrites {
-                    // The method may have failed before it changed anything, so the next one may still set the old data aside.
-                    unfinished.disarm();
-                }
             }
         }
     }
@@ -344,11 +336,14 @@ fn may_replace(request: &CloneRequest<'_>) -> Result<Removal, CloneError> {
     }
 }
 
-fn clear(request: &CloneRequest<'_>, removal: Removal) -> Result<(), CloneError> {
+fn clear(
+    request: &CloneRequest<'_>,
+    removal: Removal,
+    was_cluster: bool,
+) -> Result<(), CloneError> {
     let data_dir = &request.settings.data_dir;
-    let is_cluster = matches!(directory::contents(data_dir)?, Contents::Cluster(_));
     // A reinitialisation is an operator's explicit request, so the old content is not kept as evidence.
-    if removal == Removal::Configured && (is_cluster || request.only_if_kept) {
+    if removal == Removal::Configured && (was_cluster || request.only_if_kept) {
         let kept = match request.keep_replaced {
             Some(limit) => directory::set_aside_diverged(data_dir, limit, !request.only_if_kept),
             None => directory::SetAside::NotKept {
@@ -358,7 +353,10 @@ fn clear(request: &CloneRequest<'_>, removal: Removal) -> Result<(), CloneError>
         match kept {
             directory::SetAside::Kept(path) => {
                 tracing::warn!(path = %path.display(), "the replaced data directory is kept");
-                return Ok(());
+                return match was_cluster {
+                    true => Ok(directory::unmark_incomplete(&path)?),
+                    false => Ok(()),
+                };
             }
             directory::SetAside::NotKept { reason } if request.only_if_kept => {
                 return Err(CloneError::NotKept {
@@ -383,6 +381,9 @@ impl From<ToolError> for Failure {
     fn from(error: ToolError) -> Self {
         match error {
             ToolError::Cancelled { .. } => Failure::Cancelled,
+            ToolError::Unstartable { source, .. } => {
+                Failure::Failed(format!("pg_basebackup: {source}"))
+            }
             other => Failure::Failed(other.to_string()),
         }
     }
@@ -479,88 +480,33 @@ async fn base_backup_once(
     let mut command = settings.tool("pg_basebackup");
     command
         .args(base_backup_arguments(settings, source, options))
-        .envs(secrets_for_tool(&settings.pgpass, &settings.replication))
-        .stdout(Stdio::null())
-        .stderr(Stdio::piped());
-    let failed = |error: std::io::Error| Failure::Failed(format!("pg_basebackup: {error}"));
-    let mut child = command.spawn().map_err(failed)?;
-    let mut kill_guard = KillOnDrop::of(&child);
-    let stderr = child.stderr.take();
-    let mut messages = BoundedOutput::new(BoundedOutput::MAX_MESSAGE_BYTES);
-    let ended = {
-        let run = async {
-            if let Some(stderr) = stderr {
-                follow_messages(stderr, settings, progress, &mut messages).await;
-            }
-            child.wait().await
-        };
-        let mut run = std::pin::pin!(run);
-        let ended = tokio::select! {
-            ended = &mut run => Some(ended),
-            () = cancelled => None,
-        };
-        match ended {
-            Some(_) => kill_guard.disarm(),
-            None => {
-                kill_guard.end(CANCEL_GRACE).await;
-                let _ = run.await;
+        .envs(secrets_for_tool(&settings.pgpass, &settings.replication));
+    let is_marked = AtomicBool::new(false);
+    // Lines that report progress may end with a carriage return.
+    let note = |printed: &[u8]| {
+        let printed = String::from_utf8_lossy(printed);
+        if let Some((done, total)) = printed.rsplit(['\r', '\n']).find_map(parse_progress) {
+            progress.set(done, total);
+            // Only from here on is the directory certainly ours, because pg_basebackup has found it empty.
+            if done > 0 && !is_marked.load(Ordering::Relaxed) {
+                let marked = directory::mark_incomplete(&settings.data_dir, FillMethod::Clone);
+                is_marked.store(marked.is_ok(), Ordering::Relaxed);
             }
         }
-        ended
     };
-    match ended {
-        None => Err(Failure::Cancelled),
-        Some(status) => {
-            let status = status.map_err(failed)?;
-            if status.success() {
-                let (done, total) = progress.bytes();
-                progress.set(done.max(total), done.max(total));
-                return Ok(());
-            }
-            Err(Failure::Failed(format!(
-                "pg_basebackup ended with {status}: {}",
-                messages.into_text().1.trim()
-            )))
-        }
+    let output = binaries::run_watching(command, note, cancelled).await?;
+    if output.status.success() {
+        let (done, total) = progress.bytes();
+        progress.set(done.max(total), done.max(total));
+        return Ok(());
     }
-}
-
-/// Reads what pg_basebackup writes until it ends. Its lines end with a carriage return while it reports progress.
-async fn follow_messages(
-    mut stderr: tokio::process::ChildStderr,
-    settings: &Settings,
-    progress: &Progress,
-    messages: &mut BoundedOutput,
-) {
-    let mut buffer = [0_u8; 4096];
-    let mut line = Vec::new();
-    let mut marked = false;
-    while let Ok(count @ 1..) = stderr.read(&mut buffer).await {
-        for byte in &buffer[..count] {
-            if !matches!(byte, b'\r' | b'\n') && line.len() < BoundedOutput::MAX_MESSAGE_BYTES {
-                line.push(*byte);
-                continue;
-            }
-            let text = String::from_utf8_lossy(&line).trim().to_owned();
-            line.clear();
-            match parse_progress(&text) {
-                Some((done, total)) => {
-                    progress.set(done, total);
-                    // Only from here on is the directory certainly ours, because pg_basebackup has found it empty.
-                    if !marked && done > 0 {
-                        marked = directory::mark_incomplete(&settings.data_dir, FillMethod::Clone)
-                            .is_ok();
-                    }
-                }
-                None if !text.is_empty() => {
-                    messages.push(text.as_bytes());
-                    messages.push(b"\n");
-                }
-                None => {}
-            }
-        }
-    }
-    messages.push(&line);
+    let mut lines: Vec<_> = output.stderr.split(['\r', '\n']).map(str::trim).collect();
+    lines.retain(|line| !line.is_empty() && parse_progress(line).is_none());
+    Err(Failure::Failed(format!(
+        "pg_basebackup ended with {}: {}",
+        output.status,
+        in_message(&lines.join("\n"))
+    )))
 }
 
 /// Parses `  23456/789012 kB (3%), 0/1 tablespace (…)` into bytes done and total bytes.

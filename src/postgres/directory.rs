@@ -4,6 +4,7 @@
 
 pub(in crate::postgres) mod clone_locations;
 pub mod cut;
+pub(in crate::postgres) mod disk;
 pub mod exchange;
 mod filling;
 pub mod former_primary;
@@ -18,13 +19,14 @@ pub mod unusable;
 
 use std::fs;
 use std::io;
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use crate::ha::observation::Unusable;
-use crate::postgres::files::write::{FileError, sync_directory};
+use crate::postgres::files::write::FileError;
 use crate::types::{PgVersion, SystemId};
 
+pub(in crate::postgres) use filling::fill;
 pub use removal::{Removal, remove};
 pub use set_aside::{SetAside, check_set_aside, move_aside, remove_diverged, set_aside_diverged};
 
@@ -133,7 +135,7 @@ pub fn ensure_support(
             continue;
         }
         if !path.exists() {
-            fs::create_dir_all(&path).map_err(|_| fail("couldn't create the directory"))?;
+            disk::create_all(&path).map_err(|_| fail("couldn't create the directory"))?;
         } else if !path.is_dir() {
             return Err(fail("is not a directory"));
         } else if rustix::fs::access(
@@ -214,25 +216,16 @@ pub fn is_empty(data_dir: &Path) -> Result<bool, DirectoryError> {
     if data_dir.join("global/pg_control").exists() {
         return Ok(false);
     }
-    let entries = match fs::read_dir(data_dir) {
-        Ok(entries) => entries,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(true),
-        Err(error) if error.kind() == io::ErrorKind::NotADirectory => {
-            return Err(DirectoryError::NotADirectory {
-                path: data_dir.to_owned(),
-            });
+    match disk::entries(data_dir) {
+        Err(error) if error.source.kind() == io::ErrorKind::NotADirectory => {
+            Err(DirectoryError::NotADirectory { path: error.path })
         }
-        Err(error) => return Err(FileError::wrap("read", data_dir)(error).into()),
-    };
-    for entry in entries {
-        let name = entry
-            .map_err(FileError::wrap("read", data_dir))?
-            .file_name();
-        if is_content(&name.to_string_lossy()) {
-            return Ok(false);
-        }
+        entries => Ok(!entries?.iter().any(|it| is_content(&name_of(it)))),
     }
-    Ok(true)
+}
+
+pub(in crate::postgres) fn name_of(path: &Path) -> std::borrow::Cow<'_, str> {
+    path.file_name().unwrap_or_default().to_string_lossy()
 }
 
 /// Whether an entry with this name keeps a directory from counting as empty.
@@ -277,14 +270,11 @@ pub fn is_standby(data_dir: &Path) -> bool {
 /// The marker could not be written.
 pub fn mark_incomplete(data_dir: &Path, filling: FillMethod) -> Result<(), FileError> {
     let path = data_dir.join(INCOMPLETE_MARKER);
-    let write = || {
+    match disk::write(&path, filling.word()) {
         // The file counts even if a full disk leaves it empty.
-        let mut file = fs::File::create(&path)?;
-        let _ = io::Write::write_all(&mut file, filling.word().as_bytes());
-        file.sync_all()?;
-        sync_directory(data_dir)
-    };
-    write().map_err(FileError::wrap("write", &path))
+        Err(error) if !path.exists() => Err(error),
+        _ => disk::sync(data_dir),
+    }
 }
 
 /// Removes the marker, because the directory is complete. Also removes other marks, which refer to the previous content.
@@ -293,14 +283,12 @@ pub fn mark_incomplete(data_dir: &Path, filling: FillMethod) -> Result<(), FileE
 /// A marker could not be removed. The directory would later be taken for incomplete.
 pub fn mark_complete(data_dir: &Path) -> Result<(), FileError> {
     unusable::clear(data_dir)?;
-    filling::clear(data_dir).map_err(FileError::wrap("write", data_dir))?;
-    let path = data_dir.join(INCOMPLETE_MARKER);
-    match fs::remove_file(&path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            Err(FileError::wrap("remove", &path)(error))
-        }
-        _ => sync_directory(data_dir).map_err(FileError::wrap("sync", data_dir)),
-    }
+    unmark_incomplete(data_dir)
+}
+
+pub(in crate::postgres) fn unmark_incomplete(data_dir: &Path) -> Result<(), FileError> {
+    filling::clear(data_dir)?;
+    disk::remove_file(&data_dir.join(INCOMPLETE_MARKER))
 }
 
 /// What was filling the directory, or `None` if the content is not our unfinished work.
@@ -309,53 +297,6 @@ pub fn incomplete(data_dir: &Path) -> Option<FillMethod> {
     match fs::read(data_dir.join(INCOMPLETE_MARKER)) {
         Ok(word) => Some(FillMethod::of_word(String::from_utf8_lossy(&word).trim())),
         Err(_) => filling::read(data_dir),
-    }
-}
-
-/// A guard for a directory that a tool is filling for us. Its partial content would be taken for foreign files, or even for a complete cluster.
-///
-/// While the guard exists, a record outside the directory says that the content is unfinished ([`filling`]). A cancelled job is dropped while it
-/// waits for the tool, so the guard writes the marker file if it is dropped before [`IncompleteGuard::disarm`].
-#[derive(Debug)]
-pub(in crate::postgres) struct IncompleteGuard<'a> {
-    data_dir: &'a Path,
-    filling: FillMethod,
-    is_ours: bool,
-    _record: Option<filling::Record>,
-}
-
-impl<'a> IncompleteGuard<'a> {
-    /// Creates the guard, before the tool starts. Whatever the directory holds counts as unfinished from here on.
-    pub(in crate::postgres) fn begin(data_dir: &'a Path, filling: FillMethod) -> Self {
-        let record = filling::Record::begin(data_dir, filling).inspect_err(|error| {
-            tracing::warn!(
-                "cannot record that {} is being filled: {error}; if this member is killed meanwhile, empty that directory by hand",
-                data_dir.display()
-            );
-        });
-        IncompleteGuard {
-            data_dir,
-            filling,
-            is_ours: true,
-            _record: record.ok(),
-        }
-    }
-
-    /// Disarms the guard after the tool has ended. The caller has marked the directory if it is to stay incomplete.
-    pub(in crate::postgres) fn disarm(mut self) {
-        self.is_ours = false;
-    }
-}
-
-impl Drop for IncompleteGuard<'_> {
-    fn drop(&mut self) {
-        // Do not mark an empty directory, because the marker alone would make initdb refuse it.
-        if !self.is_ours || !matches!(is_empty(self.data_dir), Ok(false)) {
-            return;
-        }
-        if let Err(error) = mark_incomplete(self.data_dir, self.filling) {
-            tracing::error!(%error, "the unfinished data directory cannot be marked; remove it by hand");
-        }
     }
 }
 
@@ -400,8 +341,7 @@ pub fn restrict_permissions(data_dir: &Path) -> Result<(), FileError> {
     if mode & 0o027 == 0 {
         return Ok(());
     }
-    fs::set_permissions(data_dir, fs::Permissions::from_mode(0o700))
-        .map_err(FileError::wrap("change the permissions of", data_dir))
+    disk::set_mode(data_dir, 0o700)
 }
 
 /// Checks that the directory has the same major version as the binaries. An empty directory always passes.
@@ -460,18 +400,8 @@ pub fn size(path: &Path) -> u64 {
     if !metadata.is_dir() {
         return metadata.len();
     }
-    let Ok(entries) = fs::read_dir(path) else {
-        return 0;
-    };
-    entries.flatten().map(|entry| size(&entry.path())).sum()
-}
-
-/// Creates an empty directory with the permissions of a data directory.
-fn create_private(path: &Path) -> Result<(), FileError> {
-    fs::DirBuilder::new()
-        .mode(0o700)
-        .create(path)
-        .map_err(FileError::wrap("create", path))
+    let entries = disk::entries(path).unwrap_or_default();
+    entries.iter().map(|entry| size(entry)).sum()
 }
 
 /// The place where the data is: the target of `data_dir` if that is a link, and otherwise `data_dir` itself. The link says on which volume the data
@@ -496,7 +426,7 @@ pub(in crate::postgres) fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::os::unix::fs::symlink;
+    use std::os::unix::fs::{PermissionsExt, symlink};
 
     pub(super) fn cluster(root: &Path) -> PathBuf {
         let data = root.join("data");

@@ -15,7 +15,7 @@ pub mod user_files;
 use std::fs;
 use std::io;
 use std::num::NonZero;
-use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
@@ -27,7 +27,7 @@ use crate::postgres::Settings;
 use crate::postgres::collations::StaleObjects;
 use crate::postgres::control::{self, ControlData, ControlError};
 use crate::postgres::directory::exchange::{ExchangeError, Replacement};
-use crate::postgres::directory::{Removal, remove, with_suffix};
+use crate::postgres::directory::{Removal, disk, remove, with_suffix};
 use crate::postgres::files::introspect;
 use crate::postgres::files::params::Parameters;
 use crate::postgres::files::render;
@@ -141,6 +141,15 @@ pub fn work_dir(data_dir: &Path) -> PathBuf {
     with_suffix(&Replacement::Upgrade.staging_path(data_dir), ".work")
 }
 
+/// Creates the working directory and the empty new data directory, in place of an earlier upgrade's. Returns the latter.
+pub(super) async fn begin(data_dir: &Path) -> Result<PathBuf, ExchangeError> {
+    abandon(data_dir).await?;
+    tidy(data_dir)?;
+    let new = Replacement::Upgrade.begin(data_dir)?;
+    disk::create_private(&work_dir(data_dir))?;
+    Ok(new)
+}
+
 /// Ends an upgrade that was not completed, and removes what is left of it.
 ///
 /// # Errors
@@ -217,14 +226,7 @@ impl Preparation {
     /// A step fails, or `pg_upgrade` refuses the upgrade. Call [`abandon`] to remove what is left.
     pub async fn prepare(&self) -> Result<PredictedProblems, UpgradeError> {
         let data_dir = &self.settings.data_dir;
-        abandon(data_dir).await?;
-        tidy(data_dir)?;
-        let new = Replacement::Upgrade.begin(data_dir)?;
-        let work = work_dir(data_dir);
-        fs::DirBuilder::new()
-            .mode(0o700)
-            .create(&work)
-            .map_err(FileError::wrap("create", &work))?;
+        let (new, work) = (begin(data_dir).await?, work_dir(data_dir));
         let session = Target::local(&self.settings)
             .named("Patroni")
             .connect()
@@ -254,9 +256,8 @@ impl Preparation {
             added_settings,
         };
         prepared.run(&self.settings, "--check").await?;
-        let text = serde_json::to_vec(&prepared).map_err(io::Error::other)?;
-        let path = work.join(PREPARED_FILE);
-        fs::write(&path, text).map_err(FileError::wrap("write", &path))?;
+        let text = serde_json::to_string(&prepared).map_err(io::Error::other)?;
+        disk::write(&work.join(PREPARED_FILE), &text)?;
         Ok(PredictedProblems {
             gone,
             refused: rehearsed.refused,
@@ -323,8 +324,7 @@ impl Preparation {
             (CONFIG_FILE, render::settings(&new).as_str()),
             (HBA_FILE, "local all all trust\n"),
         ] {
-            let path = work.join(name);
-            fs::write(&path, text).map_err(FileError::wrap("write", &path))?;
+            disk::write(&work.join(name), text)?;
         }
         Ok(render::settings(&added))
     }
@@ -332,13 +332,13 @@ impl Preparation {
     /// Checks that the new major version accepts the existing configuration files. Returns the settings that it does not have.
     async fn try_configuration(&self, work: &Path) -> Result<Vec<String>, UpgradeError> {
         let trial = work.join("configuration");
-        fs::create_dir(&trial).map_err(FileError::wrap("create", &trial))?;
+        disk::create_all(&trial)?;
         let new = self.new_settings(trial.clone());
         let known = introspect::known_names(&new).await?;
         let old = &self.settings;
         let gone = user_files::copy(&old.data_dir, &trial, &old.config_base_name, &known)?;
         let tried = introspect::value_by_files(&new, "port").await;
-        fs::remove_dir_all(&trial).map_err(FileError::wrap("remove", &trial))?;
+        remove(&trial, Removal::Scratch)?;
         match tried {
             Ok(_) => Ok(gone),
             Err(ToolError::Failed { stderr, .. }) => Err(UpgradeError::Configuration {
@@ -395,8 +395,8 @@ impl Prepared {
     /// Records why the upgrade failed, for the task that prepared it ([`Prepared::failure`]).
     pub fn give_up(data_dir: &Path, reason: &str) {
         let path = work_dir(data_dir).join(FAILURE_FILE);
-        if let Err(error) = fs::write(&path, reason) {
-            tracing::warn!("cannot write {}: {error}", path.display());
+        if let Err(error) = disk::write(&path, reason) {
+            tracing::warn!("{error}");
         }
     }
 
@@ -423,15 +423,7 @@ impl Prepared {
         let gone = user_files::copy(&settings.data_dir, &place, base, &known)?;
         let base = place.join(format!("{base}.base.conf"));
         if !self.added_settings.is_empty() {
-            let append = || {
-                let mut file = fs::OpenOptions::new()
-                    .append(true)
-                    .create(true)
-                    .open(&base)?;
-                io::Write::write_all(&mut file, format!("\n{}", self.added_settings).as_bytes())?;
-                file.sync_all()
-            };
-            append().map_err(FileError::wrap("write", &base))?;
+            disk::append(&base, &format!("\n{}", self.added_settings))?;
         }
         Ok(gone)
     }

@@ -113,7 +113,7 @@ impl Files {
 
 async fn inspect_directory(settings: &Settings) -> (Directory, Option<ControlData>) {
     let data_dir = &settings.data_dir;
-    let control = match directory::contents(data_dir) {
+    let control = match crate::postgres::operations::observe(data_dir) {
         Err(error) => return (Directory::Inaccessible(error.to_string()), None),
         Ok(Contents::Empty | Contents::Incomplete(_)) => return (Directory::Empty, None),
         Ok(Contents::Unrecognised) => None,

@@ -10,13 +10,13 @@ use crate::agent::job::{Ended, Reporter};
 use crate::ha::decision::ReplaceReason;
 use crate::ha::observation::{Divergence, JobEnd, Upstream};
 use crate::postgres::clone::{self, CloneRequest};
-use crate::postgres::control;
 use crate::postgres::directory::{self, Removal};
 use crate::postgres::files::conninfo::Conninfo;
 use crate::postgres::files::write;
 use crate::postgres::sql::{SqlError, Target};
 use crate::postgres::stop::Mode;
 use crate::postgres::wal::archive;
+use crate::postgres::{control, operations};
 
 use super::{ARCHIVE_COMMAND_TIMEOUT, JobContext, SessionShutdown, passwords};
 
@@ -205,17 +205,8 @@ impl JobContext {
             .await?;
             self.caller.run_callback(&self.plan, CallbackState::stopped);
         }
-        // An unfinished copy or rewind has torn WAL segments, which must not be archived.
-        let data_dir = &self.settings().data_dir;
-        if directory::incomplete(data_dir).is_none()
-            && directory::unusable::read(data_dir).is_none()
-        {
-            self.archive_waiting(ARCHIVE_COMMAND_TIMEOUT).await;
-        }
-        if directory::incomplete(data_dir).is_none() {
-            directory::own_files::take_out(self.settings()).await;
-        }
-        crate::postgres::rewind::own_wal::discard(data_dir);
+        let archive = self.archive_waiting(ARCHIVE_COMMAND_TIMEOUT);
+        operations::prepare_replacement(self.settings(), archive).await;
         self.copy_from(from, Some(because), reporter).await
     }
 }

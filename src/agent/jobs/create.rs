@@ -15,8 +15,8 @@ use crate::agent::job::Ended;
 use crate::agent::tasks::backups::end_of_archive;
 use crate::ha::observation::JobEnd;
 use crate::postgres::copies;
-use crate::postgres::directory;
 use crate::postgres::files::params::{Parameters, PendingRestart};
+use crate::postgres::operations;
 use crate::postgres::process;
 use crate::postgres::process::start::Output;
 use crate::postgres::provision;
@@ -29,30 +29,21 @@ use super::JobContext;
 
 impl JobContext {
     pub(super) async fn bootstrap(&self) -> anyhow::Result<Ended> {
-        match self.create_cluster().await {
-            Ok(ended) => Ok(ended),
-            Err(error) => {
-                if let Some(postmaster) = self.postmaster() {
-                    stop::stop(
-                        self.settings(),
-                        &postmaster,
-                        Mode::Immediate,
-                        Some(Duration::from_secs(10)),
-                        &mut (),
-                    )
-                    .await?;
-                }
-                match bootstrap::clean_up(self.settings()) {
-                    Ok(cleaned) => {
-                        tracing::info!(?cleaned, "cleaned up after the failed bootstrap")
-                    }
-                    Err(error) => {
-                        tracing::error!("cannot clean up after the failed bootstrap: {error}")
-                    }
-                }
-                Err(error)
+        let stop = async {
+            if let Some(postmaster) = self.postmaster() {
+                let limit = Some(Duration::from_secs(10));
+                stop::stop(
+                    self.settings(),
+                    &postmaster,
+                    Mode::Immediate,
+                    limit,
+                    &mut (),
+                )
+                .await?;
             }
-        }
+            Ok(())
+        };
+        operations::bootstrap(self.settings(), Box::pin(self.create_cluster()), stop).await
     }
 
     async fn create_cluster(&self) -> anyhow::Result<Ended> {
@@ -151,7 +142,6 @@ impl JobContext {
                 .await
                 .with_context(|| format!("set up Citus in database {:?}", citus.database))?;
         }
-        directory::mark_complete(&settings.data_dir)?;
         Ok(raised)
     }
 
@@ -357,7 +347,6 @@ impl JobContext {
             process::reload(&postmaster)?;
             layout.raised
         };
-        directory::mark_complete(&settings.data_dir)?;
         Ok(raised)
     }
 

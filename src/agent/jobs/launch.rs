@@ -16,12 +16,11 @@ use crate::ha::decision::Data;
 use crate::ha::observation::{ControlState, JobEnd, Upstream};
 use crate::mutex::lock;
 use crate::postgres::directory;
-use crate::postgres::directory::exchange::contents;
-use crate::postgres::directory::own_files;
 use crate::postgres::files::conninfo;
 use crate::postgres::files::locales;
 use crate::postgres::files::params::PendingRestart;
 use crate::postgres::files::write::Recovery;
+use crate::postgres::operations;
 use crate::postgres::process::Postmaster;
 use crate::postgres::process::hooks::Event;
 use crate::postgres::process::start::{self, StartError};
@@ -156,16 +155,12 @@ impl JobContext {
         tap: Option<OwnedFd>,
     ) -> anyhow::Result<Postmaster> {
         let settings = self.settings();
-        contents::resume(&settings.data_dir)?;
-        directory::check_startable(&settings.data_dir)?;
         // Take the lock again, because a tool may have recreated the directory.
-        self.lock.take(settings).await?;
+        let lock = self.lock.take(settings);
+        operations::prepare_start(&settings.data_dir, self.version, lock).await?;
         for problem in &layout.problems {
             tracing::warn!("{problem}");
         }
-        directory::restrict_permissions(&settings.data_dir)?;
-        own_files::put_back(&settings.data_dir)?;
-        crate::postgres::rewind::own_wal::discard(&settings.data_dir);
         directory::ensure_support(
             settings,
             layout.wanted.parameters.get("stats_temp_directory"),

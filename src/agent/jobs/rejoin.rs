@@ -5,15 +5,14 @@ use anyhow::{anyhow, bail};
 use crate::agent::instance::callbacks::CallbackState;
 use crate::agent::instance::plan::{StartAs, address_of};
 use crate::agent::job::{Ended, Reporter};
-use crate::ha::observation::{ControlState, Divergence, JobEnd, Source, Upstream};
+use crate::ha::observation::{Divergence, JobEnd, Source, Upstream};
 use crate::postgres::comparison::{self, Server, Verdict};
-use crate::postgres::directory::own_files;
 use crate::postgres::files::conninfo::Conninfo;
 use crate::postgres::rewind::{self, RewindError, RewindRequest};
 use crate::postgres::stop::{self, Mode};
 use crate::postgres::wal::history;
 use crate::postgres::wal::missing_wal::{self, MissingWal};
-use crate::postgres::{clone, control, directory};
+use crate::postgres::{clone, directory, operations};
 use crate::postgres::{files::write, process::single_user};
 
 use super::meter::metered;
@@ -181,38 +180,10 @@ impl JobContext {
             restore_command: restore_command.as_deref(),
         };
         tracing::info!(from = %self.source_of(from)?, "running pg_rewind");
-        own_files::take_out(settings).await;
-        own_files::clear_obstacles(&settings.data_dir)?;
-        let never = std::future::pending::<()>;
         let progress = clone::Progress::default();
-        let run = || {
-            metered(
-                "rewinding",
-                reporter,
-                async || Some(progress.bytes()),
-                rewind::run_reporting(&request, &progress, never()),
-            )
-        };
-        let mut rewound = run().await;
-        // pg_rewind ignores the WAL that a standby has received and its control file does not show as replayed. The next start would replay it.
-        let state = control::read(settings).await.map(|it| it.state);
-        if matches!(
-            (&rewound, state),
-            (
-                Err(RewindError::NothingFound { .. }),
-                Ok(ControlState::ShutDownInRecovery)
-            )
-        ) {
-            single_user::recover(settings, self.version, never()).await?;
-            rewound = run().await;
-        }
-        // A failure here must not hide the result of the rewind. The next start puts the files back, or says why it cannot.
-        if let Err(error) = own_files::clear_obstacles(&settings.data_dir)
-            .and_then(|()| own_files::put_back(&settings.data_dir))
-        {
-            tracing::warn!("{error}");
-        }
-        match rewound {
+        let rewinding = operations::rewind(&request, &progress);
+        let look = async || Some(progress.bytes());
+        match metered("rewinding", reporter, look, rewinding).await? {
             Ok(()) => {
                 let of = self.source_of(from)?;
                 Ok(Ended {

@@ -17,9 +17,8 @@ use crate::backup::restoring;
 use crate::config::restore::{Restore, Target};
 use crate::postgres::bootstrap;
 use crate::postgres::directory;
-use crate::postgres::directory::exchange::Replacement;
-
 use crate::postgres::files::write;
+use crate::postgres::operations;
 use crate::postgres::wal::archive;
 use crate::types::PgVersion;
 use crate::{causes, clock};
@@ -69,19 +68,7 @@ impl JobContext {
         if self.leased && !self.authority.holds(clock::now()) {
             bail!("the leader key is not ours any more; the restored files are not used");
         }
-        let data_dir = &self.settings().data_dir;
-        let cache = data_dir.join(DYNAMIC_CACHE_FILE);
-        if cache.exists() {
-            fs::copy(
-                cache,
-                Replacement::Restore
-                    .staging_path(data_dir)
-                    .join(DYNAMIC_CACHE_FILE),
-            )
-            .context("keep the cluster's settings")?;
-        }
-        Replacement::Restore.exchange(data_dir)?;
-        Ok(())
+        operations::take_restored(&self.settings().data_dir, DYNAMIC_CACHE_FILE)
     }
 
     /// Creates the cluster from the backup that suits the target. A target that is known to be unreachable is refused before anything is copied.

@@ -1,6 +1,5 @@
 //! Upgrades the data to another major version while the server is stopped: the leader's with `pg_upgrade`, the other members' from the leader's result or by a copy.
 
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,7 +17,7 @@ use crate::postgres::stop::Mode;
 use crate::postgres::upgrade::standby::{self, Manifest, Origin};
 use crate::postgres::upgrade::{Prepared, marks, slots};
 use crate::postgres::wal::archive;
-use crate::postgres::{control, directory};
+use crate::postgres::{control, operations};
 use crate::{causes, clock};
 
 use super::{Ended, JobContext, Reporter, SessionShutdown};
@@ -26,37 +25,6 @@ use super::{Ended, JobContext, Reporter, SessionShutdown};
 /// How long the archive may take to accept at least one more segment before the upgrade. Writes are down meanwhile, and the archive was up to date
 /// before.
 const ARCHIVE_PROGRESS_TIMEOUT: Duration = Duration::from_secs(20);
-/// Prepares the place for a second copy beside the data. Returns the reason if there can be no such copy.
-fn staging_obstacle(replacement: Replacement, data_dir: &Path) -> Option<String> {
-    if let Err(error) = replacement.begin(data_dir) {
-        return Some(error.to_string());
-    }
-    let (size, free) = (directory::size(data_dir), directory::free_space(data_dir));
-    let free = free.unwrap_or_default();
-    let needed = size + size / 10;
-    if free >= needed {
-        return None;
-    }
-    if let Err(error) = replacement.clear(data_dir) {
-        tracing::warn!("{error}");
-    }
-    let (needed, free) = (needed >> 20, free >> 20);
-    Some(format!(
-        "a second copy needs {needed} MB, and {free} MB are free"
-    ))
-}
-
-/// Restores the name of the old data's control file if the job ends, or is dropped, without having replaced the data.
-struct RollbackGuard<'a>(&'a JobContext);
-
-impl Drop for RollbackGuard<'_> {
-    fn drop(&mut self) {
-        let data_dir = &self.0.settings().data_dir;
-        if let Err(error) = marks::restore_control_file(data_dir) {
-            tracing::error!("the data cannot be used: {error}");
-        }
-    }
-}
 
 impl JobContext {
     /// Upgrades the present data into the prepared directory, which then replaces the data directory.
@@ -80,34 +48,32 @@ impl JobContext {
         let origin = Origin::of(settings, self.version, &before);
         // Archive all WAL first, because this directory is not used again unless the upgrade fails.
         let archives = self.archive_everything().await?;
-        let _reversible = RollbackGuard(self);
-        for gone in prepared.link(settings).await? {
-            tracing::warn!("left out because it no longer exists: {gone}");
-        }
-        let staged = prepared.staged(settings);
-        if self.has_other_members()
-            && let Err(error) =
-                async { standby::pack(settings, self.version, &before, origin?, &staged).await }
-                    .await
-        {
-            standby::remove(&staged.data_dir);
-            tracing::warn!(
-                "the standbys cannot be upgraded in place, and will be cloned: {error:#}"
-            );
-        }
-        prepared
-            .create_slots(settings, &slots, archives)
-            .await
-            .context("recreate the logical slots")?;
-        // Without the lease, another leader continues with the old data, so this member must keep it too.
-        if self.leased && !self.authority.holds(clock::now()) {
-            bail!("the leader key is not ours any more; the data is unchanged");
-        }
-        if self.gate.is_shut() {
-            bail!("cancelled; the data is unchanged");
-        }
-        marks::write(&staged.data_dir, &before.system_id)?;
-        Replacement::Upgrade.exchange(data_dir)?;
+        let finish = async {
+            let staged = prepared.staged(settings);
+            if self.has_other_members()
+                && let Err(error) =
+                    async { standby::pack(settings, self.version, &before, origin?, &staged).await }
+                        .await
+            {
+                standby::remove(&staged.data_dir);
+                tracing::warn!(
+                    "the standbys cannot be upgraded in place, and will be cloned: {error:#}"
+                );
+            }
+            prepared
+                .create_slots(settings, &slots, archives)
+                .await
+                .context("recreate the logical slots")?;
+            // Without the lease, another leader continues with the old data, so this member must keep it too.
+            if self.leased && !self.authority.holds(clock::now()) {
+                bail!("the leader key is not ours any more; the data is unchanged");
+            }
+            if self.gate.is_shut() {
+                bail!("cancelled; the data is unchanged");
+            }
+            Ok(())
+        };
+        operations::upgrade(settings, &prepared, &before.system_id, finish).await?;
         if let Err(error) = prepared.reindex_collations(settings, archives).await {
             tracing::error!("not all text indexes were rebuilt; run patronictl reindex: {error}");
         }
@@ -165,44 +131,14 @@ impl JobContext {
             .await?;
             self.caller.run_callback(&self.plan, CallbackState::stopped);
         }
+        // These futures are too large to pass on the stack.
+        let clone = Box::pin(self.clone_beside(from, reporter));
         if marks::predecessor(data_dir).is_some_and(|it| Some(&it) == self.system_id.as_ref()) {
-            return self.follow_undo(from, reporter).await;
+            return operations::follow_undo(data_dir, clone).await;
         }
-        let copied = match self.link_upgrade(from).await {
-            Ok(linked) => linked,
-            Err(error) => {
-                tracing::warn!(
-                    "this standby cannot be upgraded in place, and is cloned: {error:#}"
-                );
-                if let Some(reason) = staging_obstacle(Replacement::Upgrade, data_dir) {
-                    tracing::warn!("discarding the data from before the upgrade first: {reason}");
-                    return self.replace(from, because, reporter).await;
-                }
-                self.clone_beside(from, reporter).await?
-            }
-        };
-        let before = Replacement::Upgrade.exchange(data_dir)?;
-        if let Err(error) = directory::remove(&before, directory::Removal::ReplacedByUpgrade) {
-            tracing::warn!("{} stays: {}", before.display(), error.source);
-        }
-        Ok(copied)
-    }
-
-    /// Clones a cluster that has undone its upgrade. The upgraded data may be the only copy of the writes since the upgrade, so it stays.
-    async fn follow_undo(&self, from: &Upstream, reporter: &Reporter) -> anyhow::Result<Ended> {
-        let data_dir = &self.settings().data_dir;
-        if let Some(reason) = staging_obstacle(Replacement::Undo, data_dir) {
-            bail!(
-                "the upgrade was undone, and the upgraded data cannot be kept beside a clone ({reason}): stop this member, and move or delete its data"
-            );
-        }
-        let copied = self.clone_beside(from, reporter).await?;
-        let kept = Replacement::Undo.exchange(data_dir)?;
-        tracing::warn!(
-            "the upgrade was undone; the upgraded data, with the writes since the upgrade, is in {} until you remove it",
-            kept.display()
-        );
-        Ok(copied)
+        let link = Box::pin(self.link_upgrade(from));
+        let replace = Box::pin(self.replace(from, because, reporter));
+        operations::follow_upgrade(data_dir, link, clone, replace).await
     }
 
     /// A copy of this `JobContext` that works on the directory which is to replace the data directory.
@@ -244,7 +180,7 @@ impl JobContext {
         let leader = target.of_system(self.system_id.clone()).connect().await?;
         let manifest = Manifest::fetch(&leader).await?;
         let before = control::read(settings).await?.system_id;
-        let staging = Replacement::Upgrade.begin(&settings.data_dir)?;
+        let staging = Replacement::Upgrade.staging_path(&settings.data_dir);
         manifest
             .unpack(&leader, self.clone_rate(), settings, &staging)
             .await?;

@@ -8,10 +8,11 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use crate::clock;
+use crate::postgres::directory::disk::{self, entries};
 use crate::postgres::directory::lock;
-use crate::postgres::directory::outside::{self, STAGING_DIR, entries};
+use crate::postgres::directory::outside::{self, STAGING_DIR};
 use crate::postgres::directory::{self, FillMethod, Removal, free_space, remove, size};
-use crate::postgres::files::write::{FileError, sync_directory};
+use crate::postgres::files::write::FileError;
 use crate::postgres::sql::{Session, Target};
 use crate::types::PgVersion;
 
@@ -120,18 +121,9 @@ impl CloneLocations {
             let Some(place) = self.places.iter().find(place) else {
                 continue;
             };
-            for entry in entries(&part.place)? {
-                let to = place.join(entry.file_name().unwrap_or_default());
-                fs::rename(&entry, to).map_err(FileError::wrap("rename", &entry))?;
-            }
-            let mut new = part.link.clone().into_os_string();
-            new.push(".new");
-            std::os::unix::fs::symlink(place, &new)
-                .and_then(|()| fs::rename(&new, &part.link))
-                .and_then(|()| fs::remove_dir(&part.place))
-                .and_then(|()| sync_directory(place))
-                .and_then(|()| part.link.parent().map_or(Ok(()), sync_directory))
-                .map_err(FileError::wrap("link", &part.link))?;
+            disk::move_into(&entries(&part.place)?, place)?;
+            disk::link(place, &part.link)?;
+            disk::remove_dir(&part.place)?;
         }
         Ok(())
     }
@@ -188,18 +180,16 @@ impl Destination {
             place: self.path.clone(),
             why,
         };
-        let session = source.as_ref().map_err(|why| unknown(why.clone()))?;
         let stage = self.path.join(STAGING_DIR);
         let sign = format!("{:x}", clock::now().0.as_nanos());
-        let made = stage.join(&sign);
-        fs::create_dir_all(&made).map_err(FileError::wrap("create", &made))?;
+        disk::create_all(&stage.join(&sign))?;
         let seen = format!(
             "SELECT (pg_catalog.pg_stat_file('{}/{STAGING_DIR}/{sign}', true)).isdir",
             self.on_source
         );
-        let seen = session.simple(&seen).await;
+        let seen = ask(source, &seen).await;
         remove(&stage, Removal::CloneStaging)?;
-        let rows = seen.map_err(|error| unknown(error.to_string()))?;
+        let rows = seen.map_err(unknown)?;
         Ok(rows.iter().flatten().any(Option::is_some))
     }
 
@@ -219,11 +209,8 @@ impl Destination {
             return Err(LocationError::NoRoom(self.path.clone()));
         }
         remove(&remains, Removal::OlderRemains)?;
-        fs::create_dir(&remains).map_err(FileError::wrap("create", &remains))?;
-        for path in left {
-            let to = remains.join(path.file_name().unwrap_or_default());
-            fs::rename(path, to).map_err(FileError::wrap("rename", path))?;
-        }
+        disk::create_all(&remains)?;
+        disk::move_into(left, &remains)?;
         tracing::warn!(
             "the leftovers of a removed data directory in {place} are kept in {}",
             remains.display()
@@ -232,18 +219,23 @@ impl Destination {
     }
 }
 
+async fn ask(
+    source: &Result<Session, String>,
+    statement: &str,
+) -> Result<Vec<Vec<Option<String>>>, String> {
+    #[cfg(test)]
+    if let Some(hooks) = crate::postgres::test_hooks::HOOKS.get() {
+        return Ok((hooks.ask_source)(statement));
+    }
+    let rows = source.as_ref()?.simple(statement).await;
+    rows.map_err(|error| error.to_string())
+}
+
 /// The source's tablespaces outside of its data directory: object id and location.
 async fn tablespaces(source: &Result<Session, String>) -> Vec<(String, String)> {
     let statement =
         "SELECT oid, pg_catalog.pg_tablespace_location(oid) FROM pg_catalog.pg_tablespace";
-    let asked = match source {
-        Ok(session) => session
-            .simple(statement)
-            .await
-            .map_err(|error| error.to_string()),
-        Err(error) => Err(error.clone()),
-    };
-    let rows = asked.unwrap_or_else(|error| {
+    let rows = ask(source, statement).await.unwrap_or_else(|error| {
         tracing::warn!(
             "the source did not report its tablespaces, so their locations must be empty: {error}"
         );

@@ -7,13 +7,13 @@ pub mod contents;
 
 use std::fs;
 use std::io;
-use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{AtFlags, CWD, RenameFlags, StatxAttributes, StatxFlags, renameat_with, statx};
+use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
 
-use crate::postgres::directory::{Removal, outside, remove, with_suffix};
-use crate::postgres::files::write::{FileError, sync_directory};
+use crate::postgres::directory::{Removal, disk, outside, remove, with_suffix};
+use crate::postgres::files::write::FileError;
 
 /// Why the data directory is replaced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -167,23 +167,18 @@ impl Replacement {
         self.clear(data_dir)?;
         let place = self.staging_path(data_dir);
         let probe = with_suffix(&place, ".probe");
-        let make = |path: &Path| {
-            let made = fs::DirBuilder::new().mode(0o700).create(path);
-            made.map_err(FileError::wrap("create", path))
-        };
-        make(&place)?;
+        disk::create_private(&place)?;
         if is_inside {
             return Ok(place);
         }
-        let tried =
-            make(&probe).map(|()| renameat_with(CWD, &place, CWD, &probe, RenameFlags::EXCHANGE));
-        let removed = fs::remove_dir(&probe).map_err(FileError::wrap("remove", &probe));
-        if let Err(source) = tried? {
+        let tried = disk::create_private(&probe).map(|()| disk::swap(&place, &probe));
+        let removed = disk::remove_dir(&probe);
+        if let Err(FileError { source, .. }) = tried? {
             self.clear(data_dir)?;
             return Err(ExchangeError::Unable {
                 instead,
                 path: data_dir.to_owned(),
-                source: source.into(),
+                source,
             });
         }
         removed?;
@@ -210,30 +205,20 @@ impl Replacement {
     /// Fails if a rename or a sync fails. On a mount point, [`contents::resume`] completes the exchange. Elsewhere the exchange is undone.
     /// If that fails too, the old data has the name of the kept directory.
     pub fn exchange(self, data_dir: &Path) -> Result<PathBuf, FileError> {
-        self.exchange_with(data_dir, sync_parent)
-    }
-
-    /// Like [`Replacement::exchange`], with `sync` to make the new names durable.
-    fn exchange_with(
-        self,
-        data_dir: &Path,
-        sync: impl FnOnce(&Path) -> Result<(), FileError>,
-    ) -> Result<PathBuf, FileError> {
         let (ready, kept) = (self.staging_path(data_dir), self.kept_path(data_dir));
         if self.is_inside(data_dir) {
             contents::exchange(data_dir, self.kept(), self.staging_suffix())?;
             return Ok(kept);
         }
         // Rename the replacement first. A directory with the unfinished name may be removed at any time, so the old data must never get that name.
-        renameat_with(CWD, &ready, CWD, &kept, RenameFlags::NOREPLACE)
-            .map_err(|error| FileError::wrap("rename", &ready)(error.into()))?;
-        let error = match swap(data_dir, &kept).map(|()| sync(data_dir)) {
+        disk::rename(&ready, &kept)?;
+        let error = match disk::swap(data_dir, &kept).map(|()| disk::sync(disk::parent(data_dir))) {
             Ok(Ok(())) => return Ok(kept),
             // `kept` holds the old data at this point.
-            Ok(Err(unsynced)) => swap(data_dir, &kept).map(|()| unsynced)?,
+            Ok(Err(unsynced)) => disk::swap(data_dir, &kept).map(|()| unsynced)?,
             Err(unswapped) => unswapped,
         };
-        fs::rename(&kept, &ready).map_err(FileError::wrap("rename back", &kept))?;
+        disk::rename(&kept, &ready)?;
         Err(error)
     }
 
@@ -248,28 +233,17 @@ impl Replacement {
         if self.is_inside(data_dir) {
             return contents::exchange(data_dir, self.staging_suffix(), self.kept());
         }
-        swap(data_dir, &kept)?;
-        sync_parent(data_dir)?;
-        fs::rename(&kept, &unfinished).map_err(FileError::wrap("rename", &kept))
+        disk::swap(data_dir, &kept)?;
+        disk::sync(disk::parent(data_dir))?;
+        disk::rename(&kept, &unfinished)
     }
-}
-
-/// Swaps the names of the two directories in one step.
-fn swap(data_dir: &Path, other: &Path) -> Result<(), FileError> {
-    renameat_with(CWD, data_dir, CWD, other, RenameFlags::EXCHANGE)
-        .map_err(|error| FileError::wrap("exchange", data_dir)(error.into()))
-}
-
-/// Makes the names of the data directory and its siblings durable.
-fn sync_parent(data_dir: &Path) -> Result<(), FileError> {
-    let parent = above(data_dir);
-    sync_directory(parent).map_err(FileError::wrap("sync", parent))
 }
 
 fn is_mount_point(path: &Path) -> bool {
     // On older kernels a different device number reveals a mount point, except for a bind mount.
     let device = |path: &Path| fs::metadata(path).map(|it| it.dev()).ok();
-    is_known_mount_point(path) || device(path).is_some_and(|it| Some(it) != device(above(path)))
+    is_known_mount_point(path)
+        || device(path).is_some_and(|it| Some(it) != device(disk::parent(path)))
 }
 
 /// Whether the kernel reports that `path` is a mount point, which it does from Linux 5.8 on.
@@ -281,11 +255,6 @@ pub(super) fn is_known_mount_point(path: &Path) -> bool {
         StatxFlags::BASIC_STATS,
     );
     attributes.is_ok_and(|it| it.stx_attributes.contains(StatxAttributes::MOUNT_ROOT))
-}
-
-fn above(path: &Path) -> &Path {
-    let parent = path.parent().filter(|it| !it.as_os_str().is_empty());
-    parent.unwrap_or(Path::new("."))
 }
 
 #[cfg(test)]
@@ -328,18 +297,6 @@ mod tests {
         assert_eq!(which(&data), "present");
         assert_eq!(which(&RESTORE.staging_path(&data)), "past");
         assert!(!kept.exists());
-    }
-
-    #[test]
-    fn the_old_data_survives_a_sync_that_fails_after_the_swap() {
-        let root = tempfile::tempdir().unwrap();
-        let data = directory(root.path(), "present");
-        fs::write(RESTORE.begin(&data).unwrap().join("which"), "past").unwrap();
-        let fail = |path: &Path| Err(FileError::wrap("sync", path)(std::io::Error::other("EIO")));
-        RESTORE.exchange_with(&data, fail).unwrap_err();
-        RESTORE.clear(&data).unwrap();
-        assert_eq!(fs::read_to_string(data.join("which")).unwrap(), "present");
-        assert_eq!(fs::read_dir(root.path()).unwrap().count(), 1);
     }
 
     #[test]

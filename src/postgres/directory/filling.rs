@@ -6,19 +6,16 @@
 //! An operator who replaces the content does not see the record. It therefore names one entry that the program has made, and applies only while
 //! that very entry is there.
 
-use std::fs::{self, File};
-use std::io::{self, Write as _};
+use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::mpsc::{self, RecvTimeoutError};
-use std::thread::JoinHandle;
 use std::time::{Duration, UNIX_EPOCH};
 
-use rustix::fs::XattrFlags;
+use super::{FillMethod, disk, is_content, is_empty, mark_incomplete, with_suffix};
+use crate::postgres::files::write::FileError;
 
-use super::{FillMethod, is_content, with_suffix};
-use crate::postgres::files::write::sync_directory;
-
+/// The logger under which these lines were released.
+const LOGGER: &str = "howdah::postgres::directory";
 const ATTRIBUTE: &str = "user.howdah.filling";
 /// How soon the program's first entry is noticed, or the loss of the entry that the record names.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -53,31 +50,24 @@ fn any_entry(data_dir: &Path) -> Option<String> {
 }
 
 /// Writes both copies. One is enough.
-fn write(data_dir: &Path, method: FillMethod, entry: Option<&str>) -> io::Result<()> {
+fn write(data_dir: &Path, method: FillMethod, entry: Option<&str>) -> Result<(), FileError> {
     let text = format!("{}\n{}", method.word(), entry.unwrap_or_default());
-    let on_directory =
-        rustix::fs::setxattr(data_dir, ATTRIBUTE, text.as_bytes(), XattrFlags::empty())
-            .map_err(io::Error::from)
-            .and_then(|()| sync_directory(data_dir));
-    let beside = || {
-        let (path, new) = (file_beside(data_dir), with_suffix(data_dir, ".filling.new"));
-        let parent = path.parent().unwrap_or(data_dir);
-        fs::create_dir_all(parent)?;
-        let mut file = File::create(&new)?;
-        file.write_all(text.as_bytes())?;
-        file.sync_all()?;
-        fs::rename(&new, &path)?;
-        sync_directory(parent)
-    };
-    beside().or(on_directory)
+    let on_directory = disk::set_attribute(data_dir, ATTRIBUTE, Some(&text));
+    let path = file_beside(data_dir);
+    disk::create_all(disk::parent(&path))
+        .and_then(|()| disk::replace(&path, &with_suffix(&path, ".new"), &text))
+        .or(on_directory)
+}
+
+fn attribute(data_dir: &Path) -> Option<Vec<u8>> {
+    let mut buffer = [0; 512];
+    let length = rustix::fs::getxattr(data_dir, ATTRIBUTE, &mut buffer[..]).ok()?;
+    Some(buffer[..length].to_vec())
 }
 
 /// What was filling the directory when its agent was killed, if the content is still that program's.
 pub(super) fn read(data_dir: &Path) -> Option<FillMethod> {
-    let mut buffer = [0; 512];
-    let on_directory = rustix::fs::getxattr(data_dir, ATTRIBUTE, &mut buffer[..]).ok();
-    let on_directory = on_directory.map(|length| buffer[..length].to_vec());
-    let copies = [on_directory, fs::read(file_beside(data_dir)).ok()];
+    let copies = [attribute(data_dir), fs::read(file_beside(data_dir)).ok()];
     copies.into_iter().flatten().find_map(|bytes| {
         let text = String::from_utf8(bytes).ok()?;
         let (method, entry) = text.split_once('\n')?;
@@ -91,61 +81,71 @@ pub(super) fn read(data_dir: &Path) -> Option<FillMethod> {
 }
 
 /// Removes the record, if there is one.
-pub(super) fn clear(data_dir: &Path) -> io::Result<()> {
-    if rustix::fs::removexattr(data_dir, ATTRIBUTE).is_ok() {
-        sync_directory(data_dir)?;
+pub(super) fn clear(data_dir: &Path) -> Result<(), FileError> {
+    if attribute(data_dir).is_some() {
+        disk::set_attribute(data_dir, ATTRIBUTE, None)?;
     }
-    let path = file_beside(data_dir);
-    if path.exists() {
-        fs::remove_file(&path)?;
-        path.parent().map_or(Ok(()), sync_directory)?;
-    }
-    Ok(())
+    disk::remove_file(&file_beside(data_dir))
 }
 
-/// Keeps the record up to date while the program runs, and removes it when it is dropped.
-#[derive(Debug)]
-pub(super) struct Record {
-    data_dir: PathBuf,
-    keeper: Option<(mpsc::Sender<()>, JoinHandle<()>)>,
-}
-
-impl Record {
-    /// Durably writes the record. Call it before the program starts.
-    pub(super) fn begin(data_dir: &Path, method: FillMethod) -> io::Result<Record> {
-        let mut entry = any_entry(data_dir);
-        write(data_dir, method, entry.as_deref())?;
-        let (running, ended) = mpsc::channel();
-        let path = data_dir.to_owned();
-        let keeper = std::thread::Builder::new().spawn(move || {
-            while ended.recv_timeout(POLL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
-                if entry.as_ref().is_some_and(|entry| is_there(&path, entry)) {
-                    continue;
-                }
-                let found = any_entry(&path);
-                if found != entry && write(&path, method, found.as_deref()).is_ok() {
-                    entry = found;
-                }
-            }
-        })?;
-        Ok(Record {
-            data_dir: data_dir.to_owned(),
-            keeper: Some((running, keeper)),
-        })
+/// Runs a program that fills the directory. Partial content would be taken for foreign files, or even for a complete cluster. So whatever the
+/// directory holds counts as unfinished from here until [`super::mark_complete`], however the program ends.
+pub(in crate::postgres) async fn fill<T>(
+    data_dir: &Path,
+    method: FillMethod,
+    program: impl Future<Output = T>,
+) -> T {
+    let mut record = Record {
+        data_dir,
+        method,
+        entry: any_entry(data_dir),
+    };
+    if let Err(error) = write(data_dir, method, record.entry.as_deref()) {
+        record.entry = None;
+        tracing::warn!(
+            target: LOGGER,
+            "cannot record that {} is being filled: {error}; if this member is killed meanwhile, empty that directory by hand",
+            data_dir.display()
+        );
     }
-}
-
-impl Drop for Record {
-    fn drop(&mut self) {
-        if let Some((running, keeper)) = self.keeper.take() {
-            drop(running);
-            let _ = keeper.join();
+    // This is declared after the record, so that a cancelled job kills the program first.
+    let mut program = std::pin::pin!(program);
+    loop {
+        match tokio::time::timeout(POLL_INTERVAL, &mut program).await {
+            Ok(ended) => return ended,
+            Err(_) => record.refresh(),
         }
-        if let Err(error) = clear(&self.data_dir) {
-            tracing::error!(
-                "cannot remove {}: {error}",
-                file_beside(&self.data_dir).display()
-            );
+    }
+}
+
+/// The record of a running program. When it is dropped, the marker file inside the directory takes its place.
+struct Record<'a> {
+    data_dir: &'a Path,
+    method: FillMethod,
+    entry: Option<String>,
+}
+
+impl Record<'_> {
+    fn refresh(&mut self) {
+        if !self.entry.iter().any(|it| is_there(self.data_dir, it)) {
+            let found = any_entry(self.data_dir);
+            if found != self.entry && write(self.data_dir, self.method, found.as_deref()).is_ok() {
+                self.entry = found;
+            }
+        }
+    }
+}
+
+impl Drop for Record<'_> {
+    fn drop(&mut self) {
+        // Do not mark an empty directory, because the marker alone would make initdb refuse it.
+        if !matches!(is_empty(self.data_dir), Ok(true))
+            && let Err(error) = mark_incomplete(self.data_dir, self.method)
+        {
+            self.refresh();
+            tracing::error!(target: LOGGER, %error, "the unfinished data directory cannot be marked; remove it by hand");
+        } else if let Err(error) = clear(self.data_dir) {
+            tracing::error!("{error}");
         }
     }
 }
@@ -166,19 +166,20 @@ mod tests {
         write(data_dir, FillMethod::Clone, any_entry(data_dir).as_deref()).unwrap();
     }
 
-    #[test]
-    fn a_running_program_is_recorded_until_it_ends() {
+    #[tokio::test]
+    async fn a_running_program_is_recorded_until_it_ends() {
         let root = tempfile::tempdir().unwrap();
         let data = root.path().join("data");
-        let record = Record::begin(&data, FillMethod::Bootstrap).unwrap();
-        assert_eq!(read(&data), Some(FillMethod::Bootstrap));
-        fill(&data);
-        let deadline = crate::clock::now() + Duration::from_secs(20);
-        while read(&data).is_none() {
-            assert!(crate::clock::now() < deadline, "the content is not noticed");
-            std::thread::yield_now();
-        }
-        drop(record);
+        let program = async {
+            assert_eq!(read(&data), Some(FillMethod::Bootstrap));
+            fill(&data);
+            let deadline = crate::clock::now() + Duration::from_secs(20);
+            while read(&data).is_none() {
+                assert!(crate::clock::now() < deadline, "the content is not noticed");
+                tokio::task::yield_now().await;
+            }
+        };
+        super::fill(&data, FillMethod::Bootstrap, program).await;
         assert_eq!(read(&data), None);
         assert_eq!(fs::read_dir(root.path()).unwrap().count(), 1);
     }

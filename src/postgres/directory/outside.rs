@@ -4,9 +4,9 @@
 //! beside the new one. Code that removes or moves a data directory must include that cluster's directories and no others.
 
 use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
 
+use super::disk::entries;
 use crate::postgres::control;
 use crate::postgres::files::write::FileError;
 
@@ -102,17 +102,4 @@ fn own_versions(data_dir: &Path, place: &Path) -> Result<Vec<PathBuf>, FileError
             .is_some_and(|rest| rest.bytes().all(|b| b.is_ascii_digit()))
     });
     Ok(found)
-}
-
-/// The entries of a directory, or an empty list if it does not exist.
-pub(in crate::postgres) fn entries(directory: &Path) -> Result<Vec<PathBuf>, FileError> {
-    let entries = match fs::read_dir(directory) {
-        Ok(entries) => entries,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        Err(error) => return Err(FileError::wrap("read", directory)(error)),
-    };
-    let paths = entries.map(|entry| entry.map(|entry| entry.path()));
-    paths
-        .collect::<io::Result<_>>()
-        .map_err(FileError::wrap("read", directory))
 }

@@ -10,11 +10,11 @@ use std::path::{Component, Path, PathBuf};
 
 use futures_util::future::join_all;
 
-use super::outside::entries;
+use super::disk::{self, entries};
 use super::{Removal, remove, with_suffix};
 use crate::postgres::Settings;
 use crate::postgres::files::introspect;
-use crate::postgres::files::write::{FileError, sync_directory};
+use crate::postgres::files::write::FileError;
 
 /// The settings that name such files, with the default to assume if the server's configuration cannot be read.
 const SETTINGS: [(&str, &str); 5] = [
@@ -55,8 +55,7 @@ pub async fn take_out(settings: &Settings) {
         if !exists(&from) || exists(&to) {
             continue;
         }
-        let moved = fs::create_dir_all(shelf(data_dir))
-            .map_err(FileError::wrap("create", &shelf(data_dir)));
+        let moved = disk::create_all(&shelf(data_dir));
         if let Err(error) = moved.and_then(|()| move_to(&from, &to)) {
             tracing::warn!(
                 "{} cannot be kept, and the source's replaces it: {error}",
@@ -91,13 +90,12 @@ pub fn put_back(data_dir: &Path) -> Result<(), FileError> {
             continue;
         }
         let place = data_dir.join(name.replace(SEPARATOR, "/"));
-        let parent = place.parent().unwrap_or(data_dir);
-        fs::create_dir_all(parent).map_err(FileError::wrap("create", parent))?;
+        disk::create_all(disk::parent(&place))?;
         remove(&place, Removal::CopyOfOwnFile)?;
         move_to(&waiting, &place)?;
     }
     // An empty directory that stays does no harm.
-    let _ = fs::remove_dir(shelf);
+    let _ = disk::remove_dir(&shelf);
     Ok(())
 }
 
@@ -107,43 +105,38 @@ fn exists(path: &Path) -> bool {
 
 /// Moves a file or a directory durably, also to another volume. Each name has the whole of it or nothing.
 fn move_to(from: &Path, to: &Path) -> Result<(), FileError> {
-    let sync = || sync_directory(to.parent().unwrap_or(to));
-    match fs::rename(from, to) {
-        Err(error) if error.kind() == io::ErrorKind::CrossesDevices => {
+    match disk::rename(from, to) {
+        Err(error) if error.source.kind() == io::ErrorKind::CrossesDevices => {
             let (draft, moved) = (with_suffix(to, DRAFT), with_suffix(from, DRAFT));
             remove(&draft, Removal::CopyOfOwnFile)?;
-            let copied = copy(from, &draft)
-                .and_then(|()| fs::rename(&draft, to))
-                .and_then(|()| sync());
-            copied
-                .and_then(|()| fs::rename(from, &moved))
-                .map_err(FileError::wrap("copy", from))?;
+            copy(from, &draft)?;
+            disk::rename(&draft, to)?;
+            disk::sync(disk::parent(to))?;
+            disk::rename(from, &moved)?;
             remove(&moved, Removal::CopyOfOwnFile)
         }
-        renamed => renamed
-            .and_then(|()| sync())
-            .map_err(FileError::wrap("move", from)),
+        renamed => renamed.and_then(|()| disk::sync(disk::parent(to))),
     }
 }
 
-fn copy(from: &Path, to: &Path) -> io::Result<()> {
-    let found = fs::symlink_metadata(from)?;
+fn copy(from: &Path, to: &Path) -> Result<(), FileError> {
+    let found = fs::symlink_metadata(from).map_err(FileError::wrap("read", from))?;
     if found.is_symlink() {
-        return std::os::unix::fs::symlink(fs::read_link(from)?, to);
+        let target = fs::read_link(from).map_err(FileError::wrap("read", from))?;
+        return disk::link(&target, to);
     }
     if found.is_dir() {
-        fs::create_dir(to)?;
-        fs::set_permissions(to, found.permissions())?;
-        for entry in fs::read_dir(from)? {
-            let name = entry?.file_name();
-            copy(&from.join(&name), &to.join(&name))?;
+        disk::create_private(to)?;
+        disk::set_mode(to, found.permissions().mode())?;
+        for entry in entries(from)? {
+            copy(&entry, &to.join(entry.file_name().unwrap_or_default()))?;
         }
     } else if found.is_file() {
-        fs::copy(from, to)?;
+        disk::copy(from, to)?;
     } else {
         return Ok(());
     }
-    fs::File::open(to)?.sync_all()
+    disk::sync(to)
 }
 
 /// Removes what pg_rewind would fail on half-way: the sockets and their lock files, and the lack of write permission on other files. After a rewind,
@@ -158,13 +151,10 @@ pub fn clear_obstacles(data_dir: &Path) -> Result<(), FileError> {
         };
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         if found.file_type().is_socket() || name.starts_with(".s.PGSQL.") {
-            fs::remove_file(&path).map_err(FileError::wrap("remove", &path))?;
+            disk::remove_file(&path)?;
         } else if found.is_file() && found.permissions().mode() & 0o200 == 0 {
             // pg_rewind says so itself if this fails and the file is in its way.
-            let _ = fs::set_permissions(
-                &path,
-                fs::Permissions::from_mode(found.permissions().mode() | 0o200),
-            );
+            let _ = disk::set_mode(&path, found.permissions().mode() | 0o200);
         }
     }
     Ok(())

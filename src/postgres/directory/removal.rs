@@ -2,12 +2,11 @@
 //!
 //! [`Removal`] lists every reason. To see when one applies, search for its name.
 
-use std::fs;
 use std::io;
 use std::path::Path;
 
-use super::{FillMethod, INCOMPLETE_MARKER, outside};
-use crate::postgres::files::write::{FileError, sync_directory};
+use super::{FillMethod, INCOMPLETE_MARKER, disk, outside};
+use crate::postgres::files::write::FileError;
 
 /// Why data may be deleted. Only `OwnUnfinished`, `Reinitialise` and `Configured` delete the member's data directory under its own name, and
 /// they appear in the log.
@@ -56,16 +55,16 @@ pub fn remove(path: &Path, why: Removal) -> Result<(), FileError> {
             remove_with_linked_parts(path, why)
         }
         // An operator may have put the link's target to use again.
-        Removal::OlderSetAside if path.is_symlink() => remove_file_or_directory(path),
+        Removal::OlderSetAside if path.is_symlink() => disk::remove_all(path),
         Removal::OlderSetAside => remove_tree(path),
-        Removal::UnusedReplacement | Removal::ReplacedByUpgrade | Removal::Scratch => {
-            remove_if_present(path)
-        }
-        Removal::CloneStaging
+        Removal::UnusedReplacement
+        | Removal::ReplacedByUpgrade
+        | Removal::Scratch
+        | Removal::CloneStaging
         | Removal::OrphanedAndReinitialised
         | Removal::OlderRemains
         | Removal::CopyOfOwnFile
-        | Removal::LinksToOwnWal => remove_file_or_directory(path),
+        | Removal::LinksToOwnWal => disk::remove_all(path),
         Removal::SlotsOfRewindSource => empty_directory(path),
     }
 }
@@ -78,10 +77,10 @@ fn remove_with_linked_parts(data_dir: &Path, why: Removal) -> Result<(), FileErr
     let keeps_link = target != data_dir;
     // An agent that was killed while it set the data aside has left the link without its target.
     if keeps_link && !target.exists() && target.parent().is_some_and(Path::is_dir) {
-        return super::create_private(&target);
+        return disk::create_private(&target);
     }
     if data_dir.is_file() || (keeps_link && !target.exists()) {
-        return fs::remove_file(data_dir).map_err(FileError::wrap("remove", data_dir));
+        return disk::remove_file(data_dir);
     }
     if !data_dir.exists() {
         return Ok(());
@@ -114,17 +113,14 @@ fn remove_with_linked_parts(data_dir: &Path, why: Removal) -> Result<(), FileErr
 
 /// Points a link to the root of a volume, which pg_basebackup refuses, at a new directory on that volume.
 fn link_below(link: &Path, volume: &Path) -> Result<(), FileError> {
-    let (target, draft) = (volume.join("data"), super::with_suffix(link, ".link"));
+    let target = volume.join("data");
     tracing::warn!(
         "{} links to the root of a volume, which pg_basebackup refuses; linking it to {} instead",
         link.display(),
         target.display()
     );
-    super::create_private(&target)?;
-    remove_file_or_directory(&draft)?;
-    std::os::unix::fs::symlink(&target, &draft)
-        .and_then(|()| fs::rename(&draft, link.components().as_path()))
-        .map_err(FileError::wrap("link", link))
+    disk::create_private(&target)?;
+    disk::link(&target, link)
 }
 
 /// Marks the directory as incomplete before the first file goes. PostgreSQL starts without a tablespace or most of its tables, and streams.
@@ -135,77 +131,37 @@ fn mark_deleting(data_dir: &Path) -> Result<(), FileError> {
     super::mark_incomplete(data_dir, FillMethod::Clone).or_else(|error| {
         // A volume may be too full for another file, which is a common reason to delete the directory.
         let spare = data_dir.join("postgresql.auto.conf");
-        fs::rename(spare, data_dir.join(INCOMPLETE_MARKER))
-            .and_then(|()| sync_directory(data_dir))
+        disk::rename(&spare, &data_dir.join(INCOMPLETE_MARKER))
+            .and_then(|()| disk::sync(data_dir))
             .map_err(|_| error)
     })
 }
 
 /// Removes everything in a directory except `lost+found`. The marker of an incomplete directory goes last.
 fn empty_directory(directory: &Path) -> Result<(), FileError> {
-    let entries = match fs::read_dir(directory) {
-        Ok(entries) => entries,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        Err(error) => return Err(FileError::wrap("read", directory)(error)),
-    };
-    for entry in entries {
-        let entry = entry.map_err(FileError::wrap("read", directory))?;
-        if entry.file_name() == "lost+found" || entry.file_name() == INCOMPLETE_MARKER {
-            continue;
-        }
-        let path = entry.path();
-        let is_directory = entry
-            .file_type()
-            .map_err(FileError::wrap("read", &path))?
-            .is_dir();
-        let removed = if is_directory {
-            fs::remove_dir_all(&path)
-        } else {
-            fs::remove_file(&path)
-        };
-        removed.map_err(FileError::wrap("remove", &path))?;
-    }
     let marker = directory.join(INCOMPLETE_MARKER);
-    if marker.exists() {
-        sync_directory(directory)
-            .and_then(|()| fs::remove_file(&marker))
-            .map_err(FileError::wrap("remove", &marker))?;
+    for path in disk::entries(directory)? {
+        if !path.ends_with("lost+found") && path != marker {
+            disk::remove_all(&path)?;
+        }
     }
-    Ok(())
+    if marker.exists() {
+        disk::sync(directory)?;
+    }
+    disk::remove_file(&marker)
 }
 
 /// Removes a directory. It is only emptied if it is a mount point or its parent is not writable.
 fn remove_tree(directory: &Path) -> Result<(), FileError> {
     empty_directory(directory)?;
     if directory.is_symlink() {
-        return fs::remove_file(directory).map_err(FileError::wrap("remove", directory));
+        return disk::remove_file(directory);
     }
-    match fs::remove_dir(directory) {
-        Err(error) => match error.kind() {
-            io::ErrorKind::NotFound
-            | io::ErrorKind::ResourceBusy
-            | io::ErrorKind::PermissionDenied
-            | io::ErrorKind::DirectoryNotEmpty => Ok(()),
-            _ => Err(FileError::wrap("remove", directory)(error)),
-        },
-        Ok(()) => Ok(()),
-    }
-}
-
-/// Removes a directory that may be missing.
-fn remove_if_present(path: &Path) -> Result<(), FileError> {
-    match fs::remove_dir_all(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        removed => removed.map_err(FileError::wrap("remove", path)),
-    }
-}
-
-/// Removes a file or a whole directory, if it is there.
-fn remove_file_or_directory(path: &Path) -> Result<(), FileError> {
-    let removed = match path.is_dir() && !path.is_symlink() {
-        true => fs::remove_dir_all(path),
-        false if path.is_symlink() || path.exists() => fs::remove_file(path),
-        false => Ok(()),
-    };
-    removed.map_err(FileError::wrap("remove", path))
+    disk::remove_dir(directory).or_else(|error| match error.source.kind() {
+        io::ErrorKind::NotFound
+        | io::ErrorKind::ResourceBusy
+        | io::ErrorKind::PermissionDenied
+        | io::ErrorKind::DirectoryNotEmpty => Ok(()),
+        _ => Err(error),
+    })
 }

@@ -8,8 +8,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use super::{
-    Removal, behind_link, create_private, exchange, free_space, outside, remove, size, unusable,
-    with_suffix,
+    Removal, behind_link, disk, exchange, free_space, outside, remove, size, unusable, with_suffix,
 };
 use crate::ha::observation::Damage;
 use crate::postgres::files::write::FileError;
@@ -175,7 +174,7 @@ fn rename_in_place(data_dir: &Path, suffix: &str) -> Result<PathBuf, FileError> 
     let target = behind_link(data_dir);
     let kept = rename_with_links(&target, suffix)?;
     if target != data_dir {
-        create_private(&target)?;
+        disk::create_private(&target)?;
     }
     Ok(kept)
 }
@@ -220,18 +219,15 @@ fn rename_with_links(data_dir: &Path, suffix: &str) -> Result<PathBuf, FileError
     }
     for (done, (old, new)) in renames.iter().enumerate() {
         let renamed = remove(new, Removal::OlderSetAside)
-            .and_then(|()| {
-                let parent = new.parent().unwrap_or(new);
-                fs::create_dir_all(parent).map_err(FileError::wrap("create", parent))
-            })
-            .and_then(|()| fs::rename(old, new).map_err(FileError::wrap("rename", old)));
+            .and_then(|()| disk::create_all(disk::parent(new)))
+            .and_then(|()| disk::rename(old, new));
         if let Err(error) = renamed {
             for (old, new) in renames[..done].iter().rev() {
-                fs::rename(new, old).map_err(FileError::wrap("rename back", new))?;
+                disk::rename(new, old)?;
             }
             // An empty directory of that name would pass for a kept copy, and block the next attempt.
             for container in &containers {
-                let _ = fs::remove_dir(container);
+                let _ = disk::remove_dir(container);
             }
             if needs_mark {
                 unusable::clear(data_dir)?;
@@ -244,8 +240,7 @@ fn rename_with_links(data_dir: &Path, suffix: &str) -> Result<PathBuf, FileError
     for (part, new) in renamed.chain(inside.iter().map(|it| (it, in_kept(&it.place)))) {
         let link = in_kept(&part.link);
         if new.exists() {
-            fs::remove_file(&link).map_err(FileError::wrap("remove", &link))?;
-            std::os::unix::fs::symlink(new, &link).map_err(FileError::wrap("link", &link))?;
+            disk::link(&new, &link)?;
         }
     }
     if unusable::read(&kept).is_some_and(|it| it.damage == Damage::HalfMoved) {

@@ -3,13 +3,12 @@
 //! The mark is a second line in `PG_VERSION`, of which PostgreSQL reads only the first word. That is the one file that pg_rewind leaves alone, and
 //! it is on the data's own volume. The mark needs no free space, and it goes away with the data when an operator puts other data there.
 
-use std::fs::{self, File, OpenOptions};
-use std::io::{self, Write as _};
+use std::fs;
 use std::path::Path;
 
-use super::with_suffix;
+use super::{disk, with_suffix};
 use crate::ha::observation::{Damage, Unusable};
-use crate::postgres::files::write::{FileError, sync_directory};
+use crate::postgres::files::write::FileError;
 
 const FILE: &str = "PG_VERSION";
 
@@ -35,28 +34,21 @@ fn released_marks(data_dir: &Path) -> [std::path::PathBuf; 2] {
 /// # Errors
 /// `PG_VERSION` cannot be written.
 pub fn mark(data_dir: &Path, damage: Damage) -> Result<(), FileError> {
-    let path = data_dir.join(FILE);
-    let write = || {
-        let mut file = without_mark_at(&path)?;
-        writeln!(file, "{}", line(damage))?;
-        file.sync_all()
-    };
-    match read_own(data_dir) {
-        Some(_) => Ok(()),
-        None => write().map_err(FileError::wrap("write", &path)),
+    if read_own(data_dir).is_some() {
+        return Ok(());
     }
+    let path = data_dir.join(FILE);
+    keep_first_line(&path)?;
+    disk::append(&path, &format!("{}\n", line(damage)))
 }
 
-/// Opens the file for appending after its first line, and drops what followed that line.
-fn without_mark_at(path: &Path) -> io::Result<File> {
-    let text = fs::read(path)?;
-    let mut file = OpenOptions::new().append(true).open(path)?;
-    let Some(end) = text.iter().position(|byte| *byte == b'\n') else {
-        file.write_all(b"\n")?;
-        return Ok(file);
-    };
-    file.set_len(end as u64 + 1)?;
-    Ok(file)
+/// Leaves the file with its first line alone, which ends with a line feed.
+fn keep_first_line(path: &Path) -> Result<(), FileError> {
+    let text = fs::read(path).map_err(FileError::wrap("read", path))?;
+    match text.iter().position(|byte| *byte == b'\n') {
+        Some(end) => disk::truncate(path, end + 1),
+        None => disk::append(path, "\n"),
+    }
 }
 
 fn read_own(data_dir: &Path) -> Option<Damage> {
@@ -89,17 +81,8 @@ pub fn read(data_dir: &Path) -> Option<Unusable> {
 /// # Errors
 /// The mark could not be removed. No server will start while it exists.
 pub fn clear(data_dir: &Path) -> Result<(), FileError> {
-    // Check for existence first, because on a read-only file system removing even a missing file fails.
-    for mark in released_marks(data_dir).iter().filter(|it| it.exists()) {
-        fs::remove_file(mark)
-            .and_then(|()| mark.parent().map_or(Ok(()), sync_directory))
-            .map_err(FileError::wrap("remove", mark))?;
+    for mark in released_marks(data_dir) {
+        disk::remove_file(&mark)?;
     }
-    if read_own(data_dir).is_none() {
-        return Ok(());
-    }
-    let path = data_dir.join(FILE);
-    without_mark_at(&path)
-        .and_then(|file| file.sync_all())
-        .map_err(FileError::wrap("write", &path))
+    read_own(data_dir).map_or(Ok(()), |_| keep_first_line(&data_dir.join(FILE)))
 }

@@ -176,6 +176,16 @@ pub async fn run_watching(
     watch: impl Fn(&[u8]),
     cancelled: impl Future<Output = ()>,
 ) -> Result<ToolOutput, ToolError> {
+    #[cfg(test)]
+    if let Some(hooks) = crate::postgres::test_hooks::HOOKS.get() {
+        let (status, stdout, stderr) = (hooks.run)(command.as_std()).await;
+        return Ok(ToolOutput {
+            status,
+            stdout,
+            left_out: 0,
+            stderr,
+        });
+    }
     let program = name_of(&command);
     command.stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().map_err(|source| ToolError::Unstartable {

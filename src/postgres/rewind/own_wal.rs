@@ -6,13 +6,13 @@
 //! The segments wait as hard links beside the directory, and return before it loses its mark ([`crate::postgres::directory::unusable`]). So links that a killed rewind
 //! has left are never needed, and are only removed.
 
-use std::fs::{self, File};
-use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
+use std::fs;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use crate::postgres::directory::outside::entries;
+use crate::postgres::directory::disk::{self, entries};
 use crate::postgres::directory::{Removal, remove, with_suffix};
-use crate::postgres::files::write::{FileError, sync_directory};
+use crate::postgres::files::write::FileError;
 use crate::postgres::wal::content::LocalWal;
 use crate::postgres::wal::{self, archive, records};
 use crate::postgres::{Settings, control};
@@ -54,13 +54,11 @@ impl OwnWal {
     }
 
     fn link(&self) -> Result<(), FileError> {
-        let created = fs::DirBuilder::new().mode(0o700).create(&self.shelf);
-        created.map_err(FileError::wrap("create", &self.shelf))?;
+        disk::create_private(&self.shelf)?;
         for path in entries(self.before.directory())? {
             let name = path.file_name().unwrap_or_default().to_string_lossy();
             if archive::is_segment(&name) {
-                let link = self.shelf.join(&*name);
-                fs::hard_link(&path, &link).map_err(FileError::wrap("link", &link))?;
+                disk::hard_link(&path, &self.shelf.join(&*name))?;
             }
         }
         Ok(())
@@ -105,15 +103,13 @@ impl OwnWal {
                 continue;
             }
             // The source has removed the segment, so nothing waits for it to be archived.
-            let done = status.join(format!("{name}.done"));
-            File::create(&done).map_err(FileError::wrap("create", &done))?;
-            fs::rename(&link, &place).map_err(FileError::wrap("move", &link))?;
+            disk::write(&status.join(format!("{name}.done")), "")?;
+            disk::rename(&link, &place)?;
             count += 1;
         }
         if count > 0 {
-            for directory in [&status, wal] {
-                sync_directory(directory).map_err(FileError::wrap("sync", directory))?;
-            }
+            disk::sync(&status)?;
+            disk::sync(wal)?;
         }
         Ok(count)
     }

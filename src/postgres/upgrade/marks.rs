@@ -3,11 +3,11 @@
 //! Until that first start, the replaced directory is intact and can be put back (PostgreSQL documentation, pg_upgrade, "Reverting to old cluster").
 
 use std::fs;
-use std::io::{self, Write as _};
 use std::path::Path;
 
+use crate::postgres::directory::disk;
 use crate::postgres::directory::exchange::Replacement;
-use crate::postgres::files::write::{FileError, sync_directory};
+use crate::postgres::files::write::FileError;
 use crate::types::SystemId;
 
 /// The file with the system identifier from before the upgrade. A copy of the directory inherits it.
@@ -23,19 +23,9 @@ const CONTROL_FILES: [&str; 2] = ["global/pg_control", "global/pg_control.old"];
 /// # Errors
 /// A marker could not be written.
 pub fn write(dir: &Path, before: &SystemId) -> Result<(), FileError> {
-    for (name, text) in [
-        (PREDECESSOR_FILE, before.as_str()),
-        (NOT_STARTED_MARKER, ""),
-    ] {
-        let mark = dir.join(name);
-        fs::File::create(&mark)
-            .and_then(|mut file| {
-                file.write_all(text.as_bytes())?;
-                file.sync_all()
-            })
-            .map_err(FileError::wrap("write", &mark))?;
-    }
-    sync_directory(dir).map_err(FileError::wrap("sync", dir))
+    disk::write(&dir.join(PREDECESSOR_FILE), before.as_str())?;
+    disk::write(&dir.join(NOT_STARTED_MARKER), "")?;
+    disk::sync(dir)
 }
 
 /// Marks the directory of a standby that has been upgraded in place. There is no way back for it, because its leader has started.
@@ -64,13 +54,7 @@ pub fn is_unused(data_dir: &Path) -> bool {
 /// # Errors
 /// The marker could not be removed.
 pub fn mark_started(data_dir: &Path) -> Result<(), FileError> {
-    let mark = data_dir.join(NOT_STARTED_MARKER);
-    match fs::remove_file(&mark) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        removed => removed
-            .and_then(|()| sync_directory(data_dir))
-            .map_err(FileError::wrap("remove", &mark)),
-    }
+    disk::remove_file(&data_dir.join(NOT_STARTED_MARKER))
 }
 
 /// Restores the name of the control file after an unfinished upgrade has renamed it.
@@ -82,7 +66,7 @@ pub fn restore_control_file(dir: &Path) -> Result<(), FileError> {
     if name.exists() || !disabled.exists() {
         return Ok(());
     }
-    fs::rename(&disabled, &name).map_err(FileError::wrap("rename", &disabled))
+    disk::rename(&disabled, &name)
 }
 
 /// Reverts the upgrade by putting the old data directory back. Call it only if the new one is unused ([`is_unused`]).

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
+use crate::postgres::directory::disk;
 use crate::postgres::files::write::FileError;
 
 /// Files that are not copied, because they belong to the old server or describe its current state.
@@ -31,16 +32,14 @@ pub fn copy(
     known: &BTreeSet<String>,
 ) -> Result<Vec<String>, FileError> {
     let mut gone = Vec::new();
-    let entries = fs::read_dir(from).map_err(FileError::wrap("read", from))?;
-    for entry in entries {
-        let entry = entry.map_err(FileError::wrap("read", from))?;
-        let (path, name) = (entry.path(), entry.file_name());
+    for path in disk::entries(from)? {
+        let name = path.file_name().unwrap_or_default();
         let shown = name.to_string_lossy();
-        let target = to.join(&name);
+        let target = to.join(name);
         if path.is_dir() {
             // A directory named `*.d` is usually the target of a user's `include_dir`.
             if shown.ends_with(".d") {
-                fs::create_dir_all(&target).map_err(FileError::wrap("create", &target))?;
+                disk::create_all(&target)?;
                 gone.extend(copy(&path, &target, "", known)?);
             }
             continue;
@@ -50,12 +49,12 @@ pub fn copy(
             continue;
         }
         // The copy keeps the permissions, which matter for a private key.
-        fs::copy(&path, &target).map_err(FileError::wrap("copy", &path))?;
+        disk::copy(&path, &target)?;
         if is_configuration(&shown, base) {
             let bytes = fs::read(&path).map_err(FileError::wrap("read", &path))?;
             let (text, unknown) = without_unknown(&String::from_utf8_lossy(&bytes), known);
             if !unknown.is_empty() {
-                fs::write(&target, text).map_err(FileError::wrap("write", &target))?;
+                disk::write(&target, &text)?;
             }
             gone.extend(unknown.iter().map(|setting| format!("{setting} ({shown})")));
         }

@@ -3,10 +3,11 @@
 //! interruption.
 
 use std::fs;
-use std::io::{self, Write as _};
-use std::path::{Path, PathBuf};
+use std::io;
+use std::path::Path;
 
-use crate::postgres::files::write::{FileError, sync_directory};
+use crate::postgres::directory::{disk, name_of};
+use crate::postgres::files::write::FileError;
 
 /// The journal's file name. It is not hidden, because a directory with only hidden files counts as empty.
 const JOURNAL: &str = "howdah-exchange";
@@ -53,20 +54,16 @@ pub fn resume(data_dir: &Path) -> Result<(), FileError> {
     };
     if step == name(Step::Out) {
         let folder = data_dir.join(aside);
-        match fs::create_dir(&folder) {
-            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
-            made => made.map_err(FileError::wrap("create", &folder))?,
-        }
+        disk::create_all(&folder)?;
         move_all(data_dir, &folder, stays)?;
         write(data_dir, Step::In, aside, ready)?;
     }
     let folder = data_dir.join(ready);
     if folder.exists() {
         move_all(&folder, data_dir, |_| false)?;
-        fs::remove_dir(&folder).map_err(FileError::wrap("remove", &folder))?;
+        disk::remove_dir(&folder)?;
     }
-    fs::remove_file(&journal).map_err(FileError::wrap("remove", &journal))?;
-    sync_directory(data_dir).map_err(FileError::wrap("sync", data_dir))
+    disk::remove_file(&journal)
 }
 
 fn name(step: Step) -> &'static str {
@@ -78,40 +75,16 @@ fn name(step: Step) -> &'static str {
 
 /// Durably records the next step in the journal.
 fn write(data_dir: &Path, step: Step, aside: &str, ready: &str) -> Result<(), FileError> {
-    let (journal, draft) = (
-        data_dir.join(JOURNAL),
-        data_dir.join(format!("{ready}.next")),
-    );
-    fs::File::create(&draft)
-        .and_then(|mut file| {
-            write!(file, "{}\n{aside}\n{ready}\n", name(step))?;
-            file.sync_all()
-        })
-        .and_then(|()| fs::rename(&draft, &journal))
-        .and_then(|()| sync_directory(data_dir))
-        .map_err(FileError::wrap("write", &journal))
+    let draft = data_dir.join(format!("{ready}.next"));
+    let text = format!("{}\n{aside}\n{ready}\n", name(step));
+    disk::replace(&data_dir.join(JOURNAL), &draft, &text)
 }
 
 fn move_all(from: &Path, to: &Path, stays: impl Fn(&str) -> bool) -> Result<(), FileError> {
-    let entries = fs::read_dir(from).map_err(FileError::wrap("read", from))?;
-    // List all entries first, because a directory that changes while it is read may return a name twice or not at all.
-    let entries: Vec<PathBuf> = entries
-        .map(|entry| Ok(entry?.path()))
-        .collect::<io::Result<_>>()
-        .map_err(FileError::wrap("read", from))?;
-    for path in entries {
-        let Some(name) = path
-            .file_name()
-            .filter(|name| !stays(&name.to_string_lossy()))
-        else {
-            continue;
-        };
-        fs::rename(&path, to.join(name)).map_err(FileError::wrap("rename", &path))?;
-    }
-    for directory in [from, to] {
-        sync_directory(directory).map_err(FileError::wrap("sync", directory))?;
-    }
-    Ok(())
+    let mut entries = disk::entries(from)?;
+    entries.retain(|path| !stays(&name_of(path)));
+    disk::move_into(&entries, to)?;
+    disk::sync(from)
 }
 
 #[cfg(test)]

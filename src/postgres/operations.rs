@@ -1,0 +1,212 @@
+//! The order of steps in the jobs that change a data directory. What needs a server or the agent is passed in as a future, so the tests run these
+//! very functions, and interrupt them at every call. A clone's steps are in [`super::clone`].
+
+#[cfg(test)]
+mod tests;
+
+use std::future::pending;
+use std::path::Path;
+
+use anyhow::{Context as _, Result, bail};
+
+use super::clone::Progress;
+use super::directory::exchange::{Replacement, contents};
+use super::directory::{self, Contents, DirectoryError, Removal, disk, own_files};
+use super::process::single_user;
+use super::rewind::{self, RewindError, RewindRequest, own_wal};
+use super::upgrade::{Prepared, marks};
+use super::{Settings, bootstrap, control};
+use crate::ha::observation::ControlState;
+use crate::types::{PgVersion, SystemId};
+
+// Users know these lines by the loggers of their jobs.
+const CREATE: &str = "howdah::agent::jobs::create";
+const REJOIN: &str = "howdah::agent::jobs::rejoin";
+const UPGRADE: &str = "howdah::agent::jobs::upgrade";
+
+/// What the directory contains, for the agent that holds its lock.
+pub(crate) fn observe(data_dir: &Path) -> Result<Contents, DirectoryError> {
+    directory::contents(data_dir)
+}
+
+/// Checks that a server of this version may start, and finishes what the last operation has left to the start. `lock` locks the directory.
+pub(crate) async fn prepare_start(
+    data_dir: &Path,
+    version: PgVersion,
+    lock: impl Future<Output = std::io::Result<()>>,
+) -> Result<()> {
+    contents::resume(data_dir)?;
+    directory::check_startable(data_dir)?;
+    lock.await?;
+    directory::restrict_permissions(data_dir)?;
+    own_files::put_back(data_dir)?;
+    own_wal::discard(data_dir);
+    Ok(())
+}
+
+/// Creates a cluster with `create`. After a failure, `stop` ends its server, and the directory is cleared for the next attempt.
+pub(crate) async fn bootstrap<T>(
+    settings: &Settings,
+    create: impl Future<Output = Result<T>>,
+    stop: impl Future<Output = Result<()>>,
+) -> Result<T> {
+    let complete = |it| Ok(directory::mark_complete(&settings.data_dir).map(|()| it)?);
+    let created = create.await.and_then(complete);
+    if created.is_err() {
+        stop.await?;
+        match bootstrap::clean_up(settings) {
+            Ok(cleaned) => {
+                tracing::info!(target: CREATE, ?cleaned, "cleaned up after the failed bootstrap")
+            }
+            Err(error) => {
+                tracing::error!(target: CREATE, "cannot clean up after the failed bootstrap: {error}")
+            }
+        }
+    }
+    created
+}
+
+/// Saves what must outlast a stopped server's data, before a clone replaces it. `archive` archives its WAL.
+pub(crate) async fn prepare_replacement(settings: &Settings, archive: impl Future) {
+    let data_dir = &settings.data_dir;
+    // An unfinished copy or rewind has torn WAL segments, which must not be archived.
+    if directory::incomplete(data_dir).is_none() {
+        if directory::unusable::read(data_dir).is_none() {
+            archive.await;
+        }
+        own_files::take_out(settings).await;
+    }
+    own_wal::discard(data_dir);
+}
+
+/// Rewinds a stopped server, and keeps its own files. The inner result is pg_rewind's.
+pub(crate) async fn rewind(
+    request: &RewindRequest<'_>,
+    progress: &Progress,
+) -> Result<Result<(), RewindError>> {
+    let (settings, data_dir) = (request.settings, &request.settings.data_dir);
+    own_files::take_out(settings).await;
+    own_files::clear_obstacles(data_dir)?;
+    let mut rewound = rewind::run_reporting(request, progress, pending()).await;
+    // pg_rewind ignores the WAL that a standby has received and its control file does not show as replayed. The next start would replay it.
+    if matches!(rewound, Err(RewindError::NothingFound { .. }))
+        && (control::read(settings).await)
+            .is_ok_and(|it| it.state == ControlState::ShutDownInRecovery)
+    {
+        single_user::recover(settings, request.version, pending()).await?;
+        rewound = rewind::run_reporting(request, progress, pending()).await;
+    }
+    // A failure here must not hide the result of the rewind. The next start puts the files back, or says why it cannot.
+    if let Err(error) =
+        own_files::clear_obstacles(data_dir).and_then(|()| own_files::put_back(data_dir))
+    {
+        tracing::warn!(target: REJOIN, "{error}");
+    }
+    Ok(rewound)
+}
+
+/// Replaces the data with what was restored beside it, except for the file with the cluster's settings.
+pub(crate) fn take_restored(data_dir: &Path, settings_file: &str) -> Result<()> {
+    let current = data_dir.join(settings_file);
+    if current.exists() {
+        let restored = Replacement::Restore.staging_path(data_dir);
+        disk::copy(&current, &restored.join(settings_file))
+            .context("keep the cluster's settings")?;
+    }
+    Replacement::Restore.exchange(data_dir)?;
+    Ok(())
+}
+
+/// Restores the name of the old data's control file if the job ends, or is dropped, without having replaced the data.
+struct RollbackGuard<'a>(&'a Path);
+
+impl Drop for RollbackGuard<'_> {
+    fn drop(&mut self) {
+        if let Err(error) = marks::restore_control_file(self.0) {
+            tracing::error!(target: UPGRADE, "the data cannot be used: {error}");
+        }
+    }
+}
+
+/// Upgrades the stopped leader's data into the prepared directory, which replaces the data directory if `finish` succeeds.
+pub(crate) async fn upgrade(
+    settings: &Settings,
+    prepared: &Prepared,
+    before: &SystemId,
+    finish: impl Future<Output = Result<()>>,
+) -> Result<()> {
+    let _reversible = RollbackGuard(&settings.data_dir);
+    for gone in prepared.link(settings).await? {
+        tracing::warn!(target: UPGRADE, "left out because it no longer exists: {gone}");
+    }
+    finish.await?;
+    marks::write(&prepared.staged(settings).data_dir, before)?;
+    Replacement::Upgrade.exchange(&settings.data_dir)?;
+    Ok(())
+}
+
+/// Gives a stopped standby the upgraded data. `link`, or else `clone`, fills the staging directory. Where there can be none, `replace` discards the
+/// old data first.
+pub(crate) async fn follow_upgrade<T>(
+    data_dir: &Path,
+    link: impl Future<Output = Result<T>>,
+    clone: impl Future<Output = Result<T>>,
+    replace: impl Future<Output = Result<T>>,
+) -> Result<T> {
+    let linked = match Replacement::Upgrade.begin(data_dir) {
+        Ok(_) => link.await,
+        Err(error) => Err(error.into()),
+    };
+    let copied = match linked {
+        Ok(linked) => linked,
+        Err(error) => {
+            tracing::warn!(target: UPGRADE, "this standby cannot be upgraded in place, and is cloned: {error:#}");
+            if let Err(reason) = begin_second_copy(Replacement::Upgrade, data_dir) {
+                tracing::warn!(target: UPGRADE, "discarding the data from before the upgrade first: {reason}");
+                return replace.await;
+            }
+            clone.await?
+        }
+    };
+    let before = Replacement::Upgrade.exchange(data_dir)?;
+    if let Err(error) = directory::remove(&before, Removal::ReplacedByUpgrade) {
+        tracing::warn!(target: UPGRADE, "{} stays: {}", before.display(), error.source);
+    }
+    Ok(copied)
+}
+
+/// Clones a cluster that has undone its upgrade. The upgraded data may be the only copy of the writes since the upgrade, so it stays.
+pub(crate) async fn follow_undo<T>(
+    data_dir: &Path,
+    clone: impl Future<Output = Result<T>>,
+) -> Result<T> {
+    if let Err(reason) = begin_second_copy(Replacement::Undo, data_dir) {
+        bail!(
+            "the upgrade was undone, and the upgraded data cannot be kept beside a clone ({reason}): stop this member, and move or delete its data"
+        );
+    }
+    let copied = clone.await?;
+    let kept = Replacement::Undo.exchange(data_dir)?;
+    tracing::warn!(
+        target: UPGRADE,
+        "the upgrade was undone; the upgraded data, with the writes since the upgrade, is in {} until you remove it",
+        kept.display()
+    );
+    Ok(copied)
+}
+
+/// Prepares the place for a second copy beside the data, if there can be one.
+fn begin_second_copy(replacement: Replacement, data_dir: &Path) -> Result<()> {
+    replacement.begin(data_dir)?;
+    let size = directory::size(data_dir);
+    let free = directory::free_space(data_dir).unwrap_or_default();
+    let needed = size + size / 10;
+    if free >= needed {
+        return Ok(());
+    }
+    if let Err(error) = replacement.clear(data_dir) {
+        tracing::warn!(target: UPGRADE, "{error}");
+    }
+    let (needed, free) = (needed >> 20, free >> 20);
+    bail!("a second copy needs {needed} MB, and {free} MB are free")
+}

@@ -4,7 +4,7 @@
 //! archive and slots. The other modules build on these: they connect to, start and stop the server, and create, clone and rewind a cluster. They wait
 //! for events (pidfd, inotify, changes of the control file), never for a tool that polls.
 //!
-//! This module makes no decisions, reads no settings from the environment, and does not talk to the store. It has no locks and no globals, because
+//! This module makes no decisions, reads no settings from the environment, and does not talk to the store. It needs almost no locks, because
 //! its functions are called by the agent's single job and by its observation.
 
 pub mod bootstrap;

@@ -291,6 +291,15 @@ pub(in crate::postgres) fn unmark_incomplete(data_dir: &Path) -> Result<(), File
     disk::remove_file(&data_dir.join(INCOMPLETE_MARKER))
 }
 
+/// Finishes a deletion or a [`move_aside`] that has left the directory empty. initdb refuses a lone marker, and a link without a target.
+pub(in crate::postgres) fn finish_clearing(data_dir: &Path) -> Result<(), FileError> {
+    let target = behind_link(data_dir);
+    if target != data_dir && !target.exists() && with_suffix(&target, ".failed").exists() {
+        disk::create_private(&target)?;
+    }
+    unmark_incomplete(data_dir)
+}
+
 /// What was filling the directory, or `None` if the content is not our unfinished work.
 #[must_use]
 pub fn incomplete(data_dir: &Path) -> Option<FillMethod> {

@@ -10,7 +10,7 @@ use std::path::Path;
 use anyhow::{Context as _, Result, bail};
 
 use super::clone::Progress;
-use super::directory::exchange::{Replacement, contents};
+use super::directory::exchange::{self, Replacement, contents};
 use super::directory::{self, Contents, DirectoryError, Removal, disk, own_files};
 use super::process::single_user;
 use super::rewind::{self, RewindError, RewindRequest, own_wal};
@@ -26,6 +26,10 @@ const UPGRADE: &str = "howdah::agent::jobs::upgrade";
 
 /// What the directory contains, for the agent that holds its lock.
 pub(crate) fn observe(data_dir: &Path) -> Result<Contents, DirectoryError> {
+    // No job would ever be chosen for the half of a cluster that a failed exchange has left.
+    if contents::is_pending(data_dir) {
+        contents::resume(data_dir)?;
+    }
     directory::contents(data_dir)
 }
 
@@ -37,7 +41,12 @@ pub(crate) async fn prepare_start(
 ) -> Result<()> {
     contents::resume(data_dir)?;
     directory::check_startable(data_dir)?;
+    // An exchange that has failed may have taken effect nonetheless. A start with the old binaries would only end the chance to revert it.
+    if marks::is_unused(data_dir) {
+        directory::check_major(data_dir, version)?;
+    }
     lock.await?;
+    exchange::mark_in_use(data_dir)?;
     directory::restrict_permissions(data_dir)?;
     own_files::put_back(data_dir)?;
     own_wal::discard(data_dir);

@@ -166,6 +166,7 @@ pub async fn abandon(data_dir: &Path) -> Result<(), FileError> {
 /// # Errors
 /// A directory could not be removed.
 pub fn tidy(data_dir: &Path) -> Result<(), FileError> {
+    let _settled = Replacement::Upgrade.settle(data_dir)?;
     if marks::is_unused(data_dir) {
         return Ok(());
     }

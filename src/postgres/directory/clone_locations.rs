@@ -10,14 +10,14 @@ use std::path::{Path, PathBuf};
 use crate::clock;
 use crate::postgres::directory::disk::{self, entries};
 use crate::postgres::directory::lock;
-use crate::postgres::directory::outside::{self, STAGING_DIR};
+use crate::postgres::directory::outside::{self, LEFTOVERS_DIR, STAGING_DIR};
 use crate::postgres::directory::{self, FillMethod, Removal, free_space, remove, size};
 use crate::postgres::files::write::FileError;
 use crate::postgres::sql::{Session, Target};
 use crate::types::PgVersion;
 
-/// The directory, inside a WAL or tablespace location, that keeps the files left there by a lost data directory.
-const LEFTOVERS_DIR: &str = "howdah-remains";
+/// The name of [`LEFTOVERS_DIR`] until all files are in it. A second attempt would otherwise replace the first half with the rest.
+const LEFTOVERS_DRAFT: &str = "howdah-remains.new";
 
 /// The WAL and tablespace locations of one clone.
 #[derive(Debug, Default)]
@@ -121,8 +121,9 @@ impl CloneLocations {
             let Some(place) = self.places.iter().find(place) else {
                 continue;
             };
-            disk::move_into(&entries(&part.place)?, place)?;
+            // The link goes first. Files that no link leads to would pass for those of a lost data directory.
             disk::link(place, &part.link)?;
+            disk::move_into(&entries(&part.place)?, place)?;
             disk::remove_dir(&part.place)?;
         }
         Ok(())
@@ -157,9 +158,10 @@ impl Destination {
         let mut left = entries(&self.path)?;
         left.retain(|path| {
             let name = path.file_name().unwrap_or_default().to_string_lossy();
-            !matches!(&*name, "lost+found" | LEFTOVERS_DIR) && (self.in_the_way)(&name, version)
+            !matches!(&*name, "lost+found" | LEFTOVERS_DIR | LEFTOVERS_DRAFT)
+                && (self.in_the_way)(&name, version)
         });
-        if left.is_empty() {
+        if left.is_empty() && !self.path.join(LEFTOVERS_DRAFT).exists() {
             return Ok(stage);
         }
         let is_locked =
@@ -195,10 +197,12 @@ impl Destination {
 
     fn clear_leftovers(&self, left: &[PathBuf], may_delete: bool) -> Result<(), LocationError> {
         let place = self.path.display();
+        let draft = self.path.join(LEFTOVERS_DRAFT);
         if may_delete {
             tracing::warn!("removing the leftovers of a removed data directory in {place}");
             return Ok(left
                 .iter()
+                .chain([&draft])
                 .try_for_each(|path| remove(path, Removal::OrphanedAndReinitialised))?);
         }
         let remains = self.path.join(LEFTOVERS_DIR);
@@ -209,8 +213,9 @@ impl Destination {
             return Err(LocationError::NoRoom(self.path.clone()));
         }
         remove(&remains, Removal::OlderRemains)?;
-        disk::create_all(&remains)?;
-        disk::move_into(left, &remains)?;
+        disk::create_all(&draft)?;
+        disk::move_into(left, &draft)?;
+        disk::rename(&draft, &remains)?;
         tracing::warn!(
             "the leftovers of a removed data directory in {place} are kept in {}",
             remains.display()

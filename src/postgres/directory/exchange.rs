@@ -9,11 +9,20 @@ use std::fs;
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::MutexGuard;
 
 use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
 
 use crate::postgres::directory::{Removal, disk, outside, remove, with_suffix};
 use crate::postgres::files::write::FileError;
+
+/// The marker file of a replacement on which no server has run. Just before the swap, it has the name that the old data has just after.
+const REPLACEMENT_MARKER: &str = ".howdah-replacement";
+
+/// Keeps this data from ever being taken for an unused replacement.
+pub(in crate::postgres) fn mark_in_use(data_dir: &Path) -> Result<(), FileError> {
+    disk::remove_file(&data_dir.join(REPLACEMENT_MARKER))
+}
 
 /// Why the data directory is replaced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -126,11 +135,22 @@ impl Replacement {
         self == Replacement::Upgrade && !data_dir.is_symlink() && is_mount_point(data_dir)
     }
 
+    /// Call this before deleting the staging or the kept directory, and hold the result. During an exchange on a mount point, both have parts of
+    /// the data.
+    pub(in crate::postgres) fn settle(
+        self,
+        data_dir: &Path,
+    ) -> Result<Option<MutexGuard<'static, ()>>, FileError> {
+        let is_inside = self.is_inside(data_dir);
+        is_inside.then(|| contents::settle(data_dir)).transpose()
+    }
+
     /// Removes an unfinished replacement.
     ///
     /// # Errors
     /// Fails if the directory cannot be removed.
     pub fn clear(self, data_dir: &Path) -> Result<(), FileError> {
+        let _settled = self.settle(data_dir)?;
         remove(&self.staging_path(data_dir), Removal::UnusedReplacement)
     }
 
@@ -149,6 +169,10 @@ impl Replacement {
     pub fn begin(self, data_dir: &Path) -> Result<PathBuf, ExchangeError> {
         let instead = self.alternative();
         let before = self.kept_path(data_dir);
+        if before.join(REPLACEMENT_MARKER).exists() {
+            self.clear(data_dir)?;
+            disk::rename(&before, &self.staging_path(data_dir))?;
+        }
         if before.exists() {
             return Err(ExchangeError::StillKept {
                 path: before,
@@ -171,7 +195,7 @@ impl Replacement {
         if is_inside {
             return Ok(place);
         }
-        let tried = disk::create_private(&probe).map(|()| disk::swap(&place, &probe));
+        let tried = disk::create_all(&probe).map(|()| disk::swap(&place, &probe));
         let removed = disk::remove_dir(&probe);
         if let Err(FileError { source, .. }) = tried? {
             self.clear(data_dir)?;
@@ -210,6 +234,8 @@ impl Replacement {
             contents::exchange(data_dir, self.kept(), self.staging_suffix())?;
             return Ok(kept);
         }
+        mark_in_use(data_dir)?;
+        disk::write(&ready.join(REPLACEMENT_MARKER), "")?;
         // Rename the replacement first. A directory with the unfinished name may be removed at any time, so the old data must never get that name.
         disk::rename(&ready, &kept)?;
         let error = match disk::swap(data_dir, &kept).map(|()| disk::sync(disk::parent(data_dir))) {
@@ -229,7 +255,7 @@ impl Replacement {
     /// completes the operation.
     pub fn undo(self, data_dir: &Path) -> Result<(), FileError> {
         let (unfinished, kept) = (self.staging_path(data_dir), self.kept_path(data_dir));
-        remove(&unfinished, Removal::UnusedReplacement)?;
+        self.clear(data_dir)?;
         if self.is_inside(data_dir) {
             return contents::exchange(data_dir, self.staging_suffix(), self.kept());
         }

@@ -13,6 +13,9 @@ use crate::postgres::files::write::FileError;
 /// The staging directory of a running clone, inside a tablespace or WAL location. It may be removed whenever it is found.
 pub(in crate::postgres) const STAGING_DIR: &str = ".howdah-copy";
 
+/// The directory, inside a WAL or tablespace location, that keeps the files left there by a lost data directory.
+pub(super) const LEFTOVERS_DIR: &str = "howdah-remains";
+
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Part {
     /// The symbolic link in the data directory.

@@ -91,6 +91,8 @@ fn remove_with_linked_parts(data_dir: &Path, why: Removal) -> Result<(), FileErr
         let is_wal = part.link.parent() == Some(data_dir);
         let mut own = part.own.iter();
         let removed = own.try_for_each(|own| match *own == part.place {
+            // What a lost data directory has left is no part of our unfinished work.
+            true if why == Removal::OwnUnfinished => empty_except(own, &[outside::LEFTOVERS_DIR]),
             // It may be a mount point.
             true => empty_directory(own),
             false => remove_tree(own),
@@ -119,8 +121,9 @@ fn link_below(link: &Path, volume: &Path) -> Result<(), FileError> {
         link.display(),
         target.display()
     );
-    disk::create_private(&target)?;
-    disk::link(&target, link)
+    // In the other order, a kill would leave a directory with foreign content.
+    disk::link(&target, link)?;
+    disk::create_private(&target)
 }
 
 /// Marks the directory as incomplete before the first file goes. PostgreSQL starts without a tablespace or most of its tables, and streams.
@@ -139,9 +142,14 @@ fn mark_deleting(data_dir: &Path) -> Result<(), FileError> {
 
 /// Removes everything in a directory except `lost+found`. The marker of an incomplete directory goes last.
 fn empty_directory(directory: &Path) -> Result<(), FileError> {
+    empty_except(directory, &[])
+}
+
+fn empty_except(directory: &Path, spared: &[&str]) -> Result<(), FileError> {
     let marker = directory.join(INCOMPLETE_MARKER);
     for path in disk::entries(directory)? {
-        if !path.ends_with("lost+found") && path != marker {
+        let mut spared = spared.iter().chain(&["lost+found", INCOMPLETE_MARKER]);
+        if !spared.any(|name| path.ends_with(name)) {
             disk::remove_all(&path)?;
         }
     }

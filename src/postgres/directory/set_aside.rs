@@ -93,7 +93,8 @@ fn check_can_keep(data_dir: &Path, limit: u64, may_delete: bool) -> Result<(), S
         let mut names = places
             .chain([data_dir.to_owned()])
             .map(|place| with_suffix(&place, UNREWINDABLE_SUFFIX));
-        if let Some(kept) = names.find(|name| name.exists()) {
+        // Such an attempt may also have left an empty directory.
+        if let Some(kept) = names.find(|name| !disk::entries(name).is_ok_and(|it| it.is_empty())) {
             return Err(format!("{} is kept already", kept.display()));
         }
     }
@@ -157,8 +158,7 @@ pub fn remove_diverged(data_dir: &Path) -> Result<bool, FileError> {
     if takes_space {
         // An agent that was killed while it set the directory aside has left links to places that are in use again.
         let is_renamed = |part: &outside::Part| {
-            let name = part.place.as_os_str().as_encoded_bytes();
-            name.ends_with(DIVERGED_SUFFIX.as_bytes()) || part.place.starts_with(&kept)
+            has_suffix(&part.place, DIVERGED_SUFFIX) || part.place.starts_with(&kept)
         };
         let why = match outside::parts(&kept)?.iter().all(is_renamed) {
             true => Removal::Configured,
@@ -167,6 +167,10 @@ pub fn remove_diverged(data_dir: &Path) -> Result<bool, FileError> {
         remove(&kept, why)?;
     }
     Ok(takes_space)
+}
+
+fn has_suffix(path: &Path, suffix: &str) -> bool {
+    super::name_of(path).ends_with(suffix)
 }
 
 /// Renames the data on its own volume. If `data_dir` is a link, it stays, and leads to an empty directory.
@@ -182,7 +186,12 @@ fn rename_in_place(data_dir: &Path, suffix: &str) -> Result<PathBuf, FileError> 
 /// Appends a suffix to the data directory and to its external WAL directory and tablespaces. If one of them cannot be renamed, the earlier
 /// renames are undone.
 fn rename_with_links(data_dir: &Path, suffix: &str) -> Result<PathBuf, FileError> {
-    let parts = outside::parts(data_dir)?;
+    let kept = with_suffix(data_dir, suffix);
+    let mut parts = outside::parts(data_dir)?;
+    // An attempt that was killed has finished with these.
+    if unusable::read_own(data_dir).is_some() {
+        parts.retain(|part| !has_suffix(&part.place, suffix) && !part.place.starts_with(&kept));
+    }
     // Each rename deletes the older copy in its way, so a foreseeable failure must come before the first.
     if let Some(place) = first_mount_point(data_dir, &parts) {
         let error = io::Error::new(io::ErrorKind::ResourceBusy, "it is a mount point");
@@ -194,57 +203,60 @@ fn rename_with_links(data_dir: &Path, suffix: &str) -> Result<PathBuf, FileError
         let relative = path.strip_prefix(data_dir).or(path.strip_prefix(&real));
         relative.ok().map(Path::to_owned)
     };
-    let (inside, parts): (Vec<_>, Vec<_>) =
-        (parts.into_iter()).partition(|part| relative(&part.place).is_some());
-    let mut renames: Vec<(PathBuf, PathBuf)> = Vec::new();
-    let mut containers = Vec::new();
-    for part in parts.iter().filter(|part| part.place.exists()) {
-        let new = with_suffix(&part.place, suffix);
-        if part.owns_location() {
-            renames.push((part.place.clone(), new));
+    let (mut renames, mut links, mut containers) = (Vec::new(), Vec::new(), Vec::new());
+    for part in &parts {
+        let mut new = with_suffix(&part.place, suffix);
+        if let Some(inside) = relative(&part.place) {
+            new = kept.join(inside);
+        } else if !part.place.exists() {
+            // An attempt that was killed has renamed it, so only the link is left to change.
+        } else if part.owns_location() {
+            renames.push((part.place.clone(), new.clone()));
         } else {
             let name = |path: &PathBuf| new.join(path.file_name().unwrap_or_default());
             renames.extend(part.own.iter().map(|own| (own.clone(), name(own))));
-            containers.push(new);
+            containers.push(new.clone());
         }
+        let old = fs::read_link(&part.link).map_err(FileError::wrap("read", &part.link))?;
+        links.push((&part.link, old, new));
     }
-    let kept = with_suffix(data_dir, suffix);
-    renames.push((data_dir.to_owned(), kept.clone()));
-    // Between two renames, the directory lacks its WAL or a tablespace.
-    let needs_mark = renames.len() > 1
+    // Between two steps, the directory lacks its WAL or a tablespace.
+    let needs_mark = !parts.is_empty()
         && super::major_version(data_dir).is_some()
-        && unusable::read(data_dir).is_none();
+        && unusable::read_own(data_dir).is_none();
     if needs_mark {
         unusable::mark(data_dir, Damage::HalfMoved)?;
     }
-    for (done, (old, new)) in renames.iter().enumerate() {
-        let renamed = remove(new, Removal::OlderSetAside)
-            .and_then(|()| disk::create_all(disk::parent(new)))
-            .and_then(|()| disk::rename(old, new));
-        if let Err(error) = renamed {
-            for (old, new) in renames[..done].iter().rev() {
-                disk::rename(new, old)?;
+    let rename = |old: &Path, new: &Path| {
+        remove(new, Removal::OlderSetAside)?;
+        disk::create_all(disk::parent(new))?;
+        disk::rename(old, new)
+    };
+    // The directory itself goes last, because nothing would finish the work once it is gone.
+    let mut done = 0;
+    let renamed = (renames.iter())
+        .try_for_each(|(old, new)| rename(old, new).map(|()| done += 1))
+        .and_then(|()| (links.iter()).try_for_each(|(link, _, new)| disk::link(new, link)))
+        .and_then(|()| rename(data_dir, &kept));
+    if let Err(error) = renamed {
+        for (link, old, _) in &links {
+            if !fs::read_link(link).is_ok_and(|it| it == *old) {
+                disk::link(old, link)?;
             }
-            // An empty directory of that name would pass for a kept copy, and block the next attempt.
-            for container in &containers {
-                let _ = disk::remove_dir(container);
-            }
-            if needs_mark {
-                unusable::clear(data_dir)?;
-            }
-            return Err(error);
         }
-    }
-    let in_kept = |path: &Path| kept.join(relative(path).as_deref().unwrap_or(path));
-    let renamed = parts.iter().map(|it| (it, with_suffix(&it.place, suffix)));
-    for (part, new) in renamed.chain(inside.iter().map(|it| (it, in_kept(&it.place)))) {
-        let link = in_kept(&part.link);
-        if new.exists() {
-            disk::link(&new, &link)?;
+        for (old, new) in renames[..done].iter().rev() {
+            disk::rename(new, old)?;
         }
+        for container in &containers {
+            let _ = disk::remove_dir(container);
+        }
+        if needs_mark {
+            unusable::clear_own(data_dir)?;
+        }
+        return Err(error);
     }
-    if unusable::read(&kept).is_some_and(|it| it.damage == Damage::HalfMoved) {
-        unusable::clear(&kept)?;
+    if unusable::read_own(&kept) == Some(Damage::HalfMoved) {
+        unusable::clear_own(&kept)?;
     }
     Ok(kept)
 }

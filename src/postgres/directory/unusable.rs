@@ -51,7 +51,7 @@ fn keep_first_line(path: &Path) -> Result<(), FileError> {
     }
 }
 
-fn read_own(data_dir: &Path) -> Option<Damage> {
+pub(super) fn read_own(data_dir: &Path) -> Option<Damage> {
     let text = fs::read_to_string(data_dir.join(FILE)).ok()?;
     let all = [Damage::HalfRewound, Damage::HalfMoved, Damage::TwoHistories];
     let second = text.lines().nth(1)?;
@@ -84,5 +84,9 @@ pub fn clear(data_dir: &Path) -> Result<(), FileError> {
     for mark in released_marks(data_dir) {
         disk::remove_file(&mark)?;
     }
+    clear_own(data_dir)
+}
+
+pub(super) fn clear_own(data_dir: &Path) -> Result<(), FileError> {
     read_own(data_dir).map_or(Ok(()), |_| keep_first_line(&data_dir.join(FILE)))
 }

@@ -64,6 +64,9 @@ fn run_in_namespace(name: &str) {
         .arg("--mount")
         .arg(std::env::current_exe().unwrap())
         .args(["--exact", &format!("{module}::{name}")])
+        // Every program's command copies the environment, which adds up over thousands of runs.
+        .env_clear()
+        .envs(std::env::var_os("PATH").map(|path| ("PATH", path)))
         .env(ROOT_VARIABLE, root.path().canonicalize().unwrap())
         .output()
         .expect("unshare is installed");

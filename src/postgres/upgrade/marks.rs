@@ -6,7 +6,7 @@ use std::fs;
 use std::path::Path;
 
 use crate::postgres::directory::disk;
-use crate::postgres::directory::exchange::Replacement;
+use crate::postgres::directory::exchange::{Replacement, contents};
 use crate::postgres::files::write::FileError;
 use crate::types::SystemId;
 
@@ -74,6 +74,10 @@ pub fn restore_control_file(dir: &Path) -> Result<(), FileError> {
 /// # Errors
 /// The old directory could not be put back.
 pub fn undo(data_dir: &Path) -> Result<(), FileError> {
+    // An earlier attempt may have come half-way, and a second exchange would undo it.
+    if contents::is_pending(data_dir) {
+        return contents::resume(data_dir);
+    }
     restore_control_file(&Replacement::Upgrade.kept_path(data_dir))?;
     Replacement::Upgrade.undo(data_dir)
 }

@@ -5,6 +5,7 @@
 use std::fs;
 use std::io;
 use std::path::Path;
+use std::sync::{Mutex, MutexGuard};
 
 use crate::postgres::directory::{disk, name_of};
 use crate::postgres::files::write::FileError;
@@ -13,6 +14,9 @@ use crate::postgres::files::write::FileError;
 const JOURNAL: &str = "howdah-exchange";
 /// The file system's own directory, which is never moved.
 const LOST_AND_FOUND: &str = "lost+found";
+
+/// Keeps the job, the observation and the upgrade's task from moving or deleting the same entries at once.
+static EXCHANGING: Mutex<()> = Mutex::new(());
 
 /// The next phase: moving the old contents out, or the new contents in.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -27,8 +31,19 @@ enum Step {
 /// # Errors
 /// Fails if a file operation fails. Once the journal is written, [`resume`] can complete the exchange.
 pub(super) fn exchange(data_dir: &Path, aside: &str, ready: &str) -> Result<(), FileError> {
+    let _alone = settle(data_dir)?;
     write(data_dir, Step::Out, aside, ready)?;
-    resume(data_dir)
+    complete(data_dir)
+}
+
+pub(in crate::postgres) fn is_pending(data_dir: &Path) -> bool {
+    data_dir.join(JOURNAL).exists()
+}
+
+/// Completes an exchange that has begun, and lets no other begin while the guard lives.
+pub(super) fn settle(data_dir: &Path) -> Result<MutexGuard<'static, ()>, FileError> {
+    let alone = crate::mutex::lock(&EXCHANGING);
+    complete(data_dir).map(|()| alone)
 }
 
 /// Completes an exchange that has begun, if there is one.
@@ -36,6 +51,13 @@ pub(super) fn exchange(data_dir: &Path, aside: &str, ready: &str) -> Result<(), 
 /// # Errors
 /// Fails if the journal is malformed or a file operation fails. Another call continues the exchange.
 pub fn resume(data_dir: &Path) -> Result<(), FileError> {
+    match data_dir.join(JOURNAL).try_exists() {
+        Ok(false) => Ok(()),
+        Ok(true) | Err(_) => settle(data_dir).map(drop),
+    }
+}
+
+fn complete(data_dir: &Path) -> Result<(), FileError> {
     let journal = data_dir.join(JOURNAL);
     let text = match fs::read_to_string(&journal) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),

@@ -139,7 +139,7 @@ impl<'a> Member<'a> {
         };
         let _ = faults::during(fault, programs::job(work)).await;
         let fault = fault.map(|(fault, _)| fault);
-if fault == Some(Fault::Kill) {
+        if fault == Some(Fault::Kill) {
             self.machine.restart();
             contents::resume(self.data_dir)?;
             upgrade::abandon(self.data_dir).await?;

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 use std::fs::{self, OpenOptions};
+use std::future::pending;
 use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
@@ -44,7 +45,7 @@ pub enum BootstrapError {
     /// The custom method or the post_bootstrap command failed.
     #[error(transparent)]
     Hook(#[from] HookError),
-    /// initdb could not be started, or was cancelled.
+    /// initdb could not be started.
     #[error(transparent)]
     NotRun(#[from] ToolError),
     /// The data directory cannot be used.
@@ -80,7 +81,6 @@ pub async fn initdb(
     settings: &Settings,
     section: &Value,
     words: &[String],
-    cancelled: impl Future<Output = ()>,
 ) -> Result<(), BootstrapError> {
     let (mut arguments, problems) = options::parse("initdb", section, &FORBIDDEN_INITDB);
     let refused = words.iter().find_map(|word| options::refused_word(word));
@@ -118,7 +118,7 @@ pub async fn initdb(
         password_file = Some(file);
     }
     command.arg(&settings.data_dir);
-    let initdb = binaries::run_until(command, cancelled);
+    let initdb = binaries::run(command);
     let output = directory::fill(&settings.data_dir, FillMethod::Bootstrap, initdb).await;
     drop(password_file);
     let output = output?;
@@ -356,13 +356,12 @@ pub fn custom_arguments(
 /// Runs the custom bootstrap method of this name (§7.3). It does not fall back to initdb.
 ///
 /// # Errors
-/// Fails if the data directory is not empty or not usable, or if the command fails or is cancelled.
+/// Fails if the data directory is not empty or not usable, or if the command fails.
 pub async fn custom(
     settings: &Settings,
     method: &str,
     section: &Map<String, Value>,
     scope: &str,
-    cancelled: impl Future<Output = ()>,
 ) -> Result<(), BootstrapError> {
     prepare(settings)?;
     let command = section
@@ -371,7 +370,7 @@ pub async fn custom(
         .unwrap_or_default();
     let arguments = custom_arguments(section, scope, settings);
     let setting = format!("bootstrap.{method}.command");
-    let program = hooks::run(&setting, command, &arguments, &[], None, cancelled);
+    let program = hooks::run(&setting, command, &arguments, &[], None, pending());
     directory::fill(&settings.data_dir, FillMethod::Bootstrap, program).await?;
     directory::mark_incomplete(&settings.data_dir, FillMethod::Bootstrap)?;
     Ok(())
@@ -612,7 +611,6 @@ pub async fn post_bootstrap(
     settings: &Settings,
     command: &str,
     version: PgVersion,
-    cancelled: impl Future<Output = ()>,
 ) -> Result<(), BootstrapError> {
     let local = Upstream::local(&settings.local_host(), settings.port);
     let conninfo = Conninfo::new(&local, &settings.superuser, &settings.database, version);
@@ -641,7 +639,7 @@ pub async fn post_bootstrap(
         &[conninfo.for_command_line().to_string()],
         &environment,
         None,
-        cancelled,
+        pending(),
     )
     .await?;
     Ok(())
@@ -797,14 +795,13 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let settings = settings_in(root.path());
         fs::write(settings.data_dir.join("precious"), "").unwrap();
-        let never = std::future::pending::<()>;
-        let refused = initdb(&settings, &Value::Null, &[], never()).await;
+        let refused = initdb(&settings, &Value::Null, &[]).await;
         assert!(
             matches!(refused, Err(BootstrapError::NotEmpty { .. })),
             "{refused:?}"
         );
         for (section, word) in [(json!([{"pgdata": "/x"}]), "-k"), (Value::Null, "-D/x")] {
-            let refused = initdb(&settings, &section, &[word.to_owned()], never()).await;
+            let refused = initdb(&settings, &section, &[word.to_owned()]).await;
             assert!(
                 matches!(refused, Err(BootstrapError::Option(_))),
                 "{refused:?}"
@@ -818,14 +815,7 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let settings = settings_in(root.path());
         let section = json!({"command": "/bin/sh -c 'touch ${1#--datadir=}/part; exit 1'"});
-        let result = custom(
-            &settings,
-            "restore",
-            section.as_object().unwrap(),
-            "demo",
-            std::future::pending(),
-        )
-        .await;
+        let result = custom(&settings, "restore", section.as_object().unwrap(), "demo").await;
         assert!(matches!(result, Err(BootstrapError::Hook(_))), "{result:?}");
         let CleanUp::Moved(path) = clean_up(&settings).unwrap() else {
             panic!("not moved")
@@ -853,12 +843,11 @@ mod tests {
         settings.bin_dir = Some(root.path().to_owned());
         let section = json!({"command": program.display().to_string()});
         let section = section.as_object().unwrap();
-        let never = std::future::pending::<()>;
         for is_custom in [false, true] {
             let bootstrap = async {
                 match is_custom {
-                    false => initdb(&settings, &Value::Null, &[], never()).await,
-                    true => custom(&settings, "restore", section, "demo", never()).await,
+                    false => initdb(&settings, &Value::Null, &[]).await,
+                    true => custom(&settings, "restore", section, "demo").await,
                 }
             };
             let has_begun = async {

@@ -3,10 +3,12 @@
 //! [`clone`] tries the configured methods in order. It clears the data directory only if it counts as empty, holds our own unfinished work, or the
 //! caller explicitly allows replacing it. It does not choose the source, and does not start the server.
 
+use std::future::pending;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use anyhow::{Context as _, bail};
 use serde_json::{Map, Value};
 
 use super::client::secrets_for_tool;
@@ -19,7 +21,7 @@ use crate::postgres::directory::clone_locations::CloneLocations;
 use crate::postgres::directory::{self, Contents, DirectoryError, FillMethod, Removal};
 use crate::postgres::files::options::{self, FORBIDDEN_BASEBACKUP, OptionProblem};
 use crate::postgres::files::write::{FileError, write_member_passwords};
-use crate::postgres::process::binaries::{self, ToolError};
+use crate::postgres::process::binaries;
 use crate::postgres::process::hooks;
 use crate::postgres::process::output::in_message;
 use crate::types::{PgVersion, SystemId};
@@ -191,9 +193,6 @@ pub enum CloneError {
         /// One error message for each method.
         failures: Vec<String>,
     },
-    /// The clone was cancelled. The directory has been emptied, or marked as incomplete if the method has `keep_data`.
-    #[error("creating the replica was cancelled")]
-    Cancelled,
     /// The data directory cannot be used.
     #[error(transparent)]
     Directory(#[from] DirectoryError),
@@ -230,14 +229,9 @@ pub struct CloneRequest<'a> {
 /// After success the directory carries no marker. The caller restores the configuration files (`write::restore`).
 ///
 /// # Errors
-/// Fails if the directory may not be replaced, all methods fail, or the clone is cancelled (see [`CloneError`]). What a failed method left has been
-/// removed.
-pub async fn clone(
-    request: &CloneRequest<'_>,
-    cancelled: impl Future<Output = ()>,
-) -> Result<String, CloneError> {
+/// Fails if the directory may not be replaced or all methods fail. What a failed method left has been removed.
+pub async fn clone(request: &CloneRequest<'_>) -> Result<String, CloneError> {
     let settings = request.settings;
-    let mut cancelled = std::pin::pin!(cancelled);
     if request.methods.is_empty() {
         // No copy can be made, so leave the existing data alone.
         return Err(CloneError::AllFailed {
@@ -269,14 +263,8 @@ pub async fn clone(
         }
         let copying = async {
             match method {
-                Method::BaseBackup(options) => (
-                    "basebackup",
-                    base_backup(request, options, cancelled.as_mut()).await,
-                ),
-                Method::Custom(custom) => (
-                    custom.name.as_str(),
-                    run_custom(request, custom, cancelled.as_mut()).await,
-                ),
+                Method::BaseBackup(options) => ("basebackup", base_backup(request, options).await),
+                Method::Custom(custom) => (custom.name.as_str(), run_custom(request, custom).await),
             }
         };
         let (name, result) = directory::fill(&settings.data_dir, FillMethod::Clone, copying).await;
@@ -290,13 +278,7 @@ pub async fn clone(
                 directory::restrict_permissions(&settings.data_dir)?;
                 return Ok(name.to_owned());
             }
-            Err(Failure::Cancelled) => {
-                if !keep {
-                    directory::remove(&settings.data_dir, Removal::OwnUnfinished)?;
-                }
-                return Err(CloneError::Cancelled);
-            }
-            Err(Failure::Failed(text)) => {
+            Err(text) => {
                 tracing::error!(method = name, "making a replica failed: {text}");
                 failures.push(format!("{name}: {text}"));
             }
@@ -313,14 +295,14 @@ pub async fn clone(
 
 /// Checks the copy's system identifier. A backup repository may belong to another cluster, and so may a server that has just taken over the source's
 /// address.
-async fn is_of_cluster(request: &CloneRequest<'_>) -> Result<(), Failure> {
+async fn is_of_cluster(request: &CloneRequest<'_>) -> anyhow::Result<()> {
     let Some(wanted) = request.system_id else {
         return Ok(());
     };
     match control::system_id(request.settings).await {
-        Some(found) if found != *wanted => Err(Failure::Failed(format!(
+        Some(found) if found != *wanted => bail!(
             "this is a copy of another cluster: its system identifier is {found}, not {wanted}"
-        ))),
+        ),
         Some(_) | None => Ok(()),
     }
 }
@@ -372,74 +354,38 @@ fn clear(
     Ok(directory::remove(data_dir, removal)?)
 }
 
-enum Failure {
-    Cancelled,
-    Failed(String),
-}
-
-impl From<ToolError> for Failure {
-    fn from(error: ToolError) -> Self {
-        match error {
-            ToolError::Cancelled { .. } => Failure::Cancelled,
-            ToolError::Unstartable { source, .. } => {
-                Failure::Failed(format!("pg_basebackup: {source}"))
-            }
-            other => Failure::Failed(other.to_string()),
-        }
-    }
-}
-
-async fn base_backup(
-    request: &CloneRequest<'_>,
-    options: &[String],
-    mut cancelled: impl Future<Output = ()> + Unpin,
-) -> Result<(), Failure> {
+async fn base_backup(request: &CloneRequest<'_>, options: &[String]) -> anyhow::Result<()> {
     let settings = request.settings;
-    let Some(source) = request.source else {
-        return Err(Failure::Failed("no source".to_owned()));
-    };
-    let failed = |error: FileError| Failure::Failed(error.to_string());
+    let source = request.source.context("no source")?;
     let may_delete = request.replace == Some(Removal::Reinitialise);
     let locations =
-        CloneLocations::prepare(options, source.sql.as_ref(), source.version, may_delete);
-    let locations = locations
-        .await
-        .map_err(|error| Failure::Failed(error.to_string()))?;
+        CloneLocations::prepare(options, source.sql.as_ref(), source.version, may_delete).await?;
     let mut attempt = 1;
     loop {
         request.progress.set(0, 0);
-        let copied = base_backup_once(
-            settings,
-            source,
-            &locations.options,
-            request.progress,
-            &mut cancelled,
-        );
+        let copied = base_backup_once(settings, source, &locations.options, request.progress);
         let is_full = match copied.await {
-            Ok(()) => return locations.settle(&settings.data_dir).map_err(failed),
-            Err(Failure::Failed(text)) if attempt < MAX_ATTEMPTS => {
+            Ok(()) => return Ok(locations.settle(&settings.data_dir)?),
+            Err(text) if attempt < MAX_ATTEMPTS => {
                 tracing::error!("pg_basebackup failed, one more attempt follows: {text}");
-                text.contains(NO_SPACE)
+                text.to_string().contains(NO_SPACE)
             }
             Err(failure) => {
-                locations.clear().map_err(failed)?;
+                locations.clear()?;
                 return Err(failure);
             }
         };
         attempt += 1;
         // The directory was empty before the attempt, so everything in it is ours.
-        directory::remove(&settings.data_dir, Removal::OwnUnfinished).map_err(failed)?;
-        locations.clear().map_err(failed)?;
-        if is_full && directory::remove_diverged(&settings.data_dir).map_err(failed)? {
+        directory::remove(&settings.data_dir, Removal::OwnUnfinished)?;
+        locations.clear()?;
+        if is_full && directory::remove_diverged(&settings.data_dir)? {
             tracing::warn!(
                 "removed the diverged data directory that was kept, to make room for the copy"
             );
             continue;
         }
-        tokio::select! {
-            () = &mut cancelled => return Err(Failure::Cancelled),
-            () = tokio::time::sleep(RETRY_DELAY) => {}
-        }
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 
@@ -475,8 +421,7 @@ async fn base_backup_once(
     source: &Source,
     options: &[String],
     progress: &Progress,
-    cancelled: impl Future<Output = ()>,
-) -> Result<(), Failure> {
+) -> anyhow::Result<()> {
     let mut command = settings.tool("pg_basebackup");
     command
         .args(base_backup_arguments(settings, source, options))
@@ -494,7 +439,7 @@ async fn base_backup_once(
             }
         }
     };
-    let output = binaries::run_watching(command, note, cancelled).await?;
+    let output = binaries::run_watching(command, note, pending()).await?;
     if output.status.success() {
         let (done, total) = progress.bytes();
         progress.set(done.max(total), done.max(total));
@@ -502,11 +447,11 @@ async fn base_backup_once(
     }
     let mut lines: Vec<_> = output.stderr.split(['\r', '\n']).map(str::trim).collect();
     lines.retain(|line| !line.is_empty() && parse_progress(line).is_none());
-    Err(Failure::Failed(format!(
+    bail!(
         "pg_basebackup ended with {}: {}",
         output.status,
         in_message(&lines.join("\n"))
-    )))
+    )
 }
 
 /// Parses `  23456/789012 kB (3%), 0/1 tablespace (…)` into bytes done and total bytes.
@@ -519,31 +464,13 @@ fn parse_progress(line: &str) -> Option<(u64, u64)> {
     ))
 }
 
-async fn run_custom(
-    request: &CloneRequest<'_>,
-    method: &CustomMethod,
-    cancelled: impl Future<Output = ()>,
-) -> Result<(), Failure> {
+async fn run_custom(request: &CloneRequest<'_>, method: &CustomMethod) -> anyhow::Result<()> {
     let settings = request.settings;
     let arguments = custom_arguments(request, method);
     let environment = secrets_for_tool(&settings.pgpass, &settings.replication);
-    match hooks::run(
-        &format!("postgresql.{}.command", method.name),
-        &method.command,
-        &arguments,
-        &environment,
-        None,
-        cancelled,
-    )
-    .await
-    {
-        Ok(()) => Ok(()),
-        Err(hooks::HookError::NotRun {
-            source: ToolError::Cancelled { .. },
-            ..
-        }) => Err(Failure::Cancelled),
-        Err(error) => Err(Failure::Failed(error.to_string())),
-    }
+    let setting = format!("postgresql.{}.command", method.name);
+    let command = &method.command;
+    Ok(hooks::run(&setting, command, &arguments, &environment, None, pending()).await?)
 }
 
 fn custom_arguments(request: &CloneRequest<'_>, method: &CustomMethod) -> Vec<String> {
@@ -720,8 +647,7 @@ mod tests {
         let precious = scene.settings.data_dir.join("precious");
         fs::write(&precious, "").unwrap();
         let methods = [Method::Custom(custom("m", "/bin/true"))];
-        let never = std::future::pending::<()>;
-        let refused = clone(&scene.request(&methods, None), never()).await;
+        let refused = clone(&scene.request(&methods, None)).await;
         assert!(
             matches!(refused, Err(CloneError::Occupied { .. })),
             "{refused:?}"
@@ -735,11 +661,8 @@ mod tests {
             no_params: true,
             ..make
         };
-        let done = clone(
-            &scene.request(&[Method::Custom(make)], Some(Removal::Reinitialise)),
-            never(),
-        )
-        .await;
+        let done =
+            clone(&scene.request(&[Method::Custom(make)], Some(Removal::Reinitialise))).await;
         assert_eq!(done.unwrap(), "m");
         assert!(!precious.exists());
         let mode = fs::metadata(&scene.settings.data_dir)
@@ -750,7 +673,7 @@ mod tests {
             0o700
         );
         fs::write(&precious, "").unwrap();
-        let nothing = clone(&scene.request(&[], Some(Removal::Reinitialise)), never()).await;
+        let nothing = clone(&scene.request(&[], Some(Removal::Reinitialise))).await;
         assert!(
             matches!(nothing, Err(CloneError::AllFailed { .. })),
             "{nothing:?}"
@@ -771,15 +694,11 @@ mod tests {
             &format!("/bin/sh -c 'test ! -e {data}/junk && mkdir -p {data} && touch {data}/good'"),
         );
         let methods = [Method::Custom(first.clone()), Method::Custom(second)];
-        let done = clone(&scene.request(&methods, None), std::future::pending()).await;
+        let done = clone(&scene.request(&methods, None)).await;
         assert_eq!(done.unwrap(), "second");
         assert_eq!(directory::incomplete(&scene.settings.data_dir), None);
         let methods = [Method::Custom(first)];
-        let failed = clone(
-            &scene.request(&methods, Some(Removal::Configured)),
-            std::future::pending(),
-        )
-        .await;
+        let failed = clone(&scene.request(&methods, Some(Removal::Configured))).await;
         assert!(
             matches!(failed, Err(CloneError::AllFailed { .. })),
             "{failed:?}"
@@ -810,7 +729,7 @@ mod tests {
             .unwrap();
             fs::create_dir(&taking_room).unwrap();
             let methods = [Method::BaseBackup(Vec::new())];
-            let done = clone(&scene.request(&methods, None), std::future::pending()).await;
+            let done = clone(&scene.request(&methods, None)).await;
             assert_eq!(done.is_ok(), makes_room, "{done:?}");
             assert_eq!(PathBuf::from(taking_room).exists(), !makes_room);
         }
@@ -834,15 +753,6 @@ mod tests {
         (slow, has_started)
     }
 
-    #[tokio::test]
-    async fn a_cancelled_clone_leaves_nothing() {
-        let scene = Scene::new();
-        let (slow, cancel) = slow(&scene);
-        let result = clone(&scene.request(&[Method::Custom(slow)], None), cancel).await;
-        assert!(matches!(result, Err(CloneError::Cancelled)), "{result:?}");
-        assert!(!scene.settings.data_dir.exists());
-    }
-
     /// Cancelling a job drops its future in the same way.
     #[tokio::test]
     async fn a_clone_that_is_dropped_marks_what_it_has_filled_or_overwritten() {
@@ -858,7 +768,7 @@ mod tests {
             let methods = [Method::Custom(CustomMethod { keep_data, ..slow })];
             let request = scene.request(&methods, Some(Removal::Reinitialise));
             tokio::select! {
-                ended = clone(&request, std::future::pending()) => panic!("{ended:?}"),
+                ended = clone(&request) => panic!("{ended:?}"),
                 () = has_started => {}
             }
             let found = directory::contents(data_dir).unwrap();
@@ -880,7 +790,7 @@ mod tests {
         let methods = [in_place, custom("full", "/bin/false")].map(Method::Custom);
         let mut request = scene.request(&methods, Some(Removal::Configured));
         request.keep_replaced = Some(u64::MAX);
-        clone(&request, std::future::pending()).await.unwrap_err();
+        clone(&request).await.unwrap_err();
         let kept = directory::contents(&data.with_file_name("data.diverged"));
         assert!(matches!(kept, Ok(Contents::Cluster(_))), "{kept:?}");
     }
@@ -897,14 +807,14 @@ mod tests {
         let methods = [Method::Custom(method)];
         let mut request = scene.request(&methods, Some(Removal::Configured));
         request.only_if_kept = true;
-        let refused = clone(&request, std::future::pending()).await;
+        let refused = clone(&request).await;
         assert!(
             matches!(refused, Err(CloneError::NotKept { .. })),
             "{refused:?}"
         );
         assert!(data.join("precious").exists());
         request.keep_replaced = Some(u64::MAX);
-        let failed = clone(&request, std::future::pending()).await;
+        let failed = clone(&request).await;
         assert!(
             matches!(failed, Err(CloneError::AllFailed { .. })),
             "{failed:?}"

@@ -1,4 +1,4 @@
-//! The data directory on disk: what it contains, and which cluster and user it belongs to (spec/postgres-management.md §1.3).
+//! The data directory on disk: what it contains, and which user it belongs to (spec/postgres-management.md §1.3).
 //!
 //! Data is deleted only by [`remove`], which takes the reason (safety rule S4).
 
@@ -24,7 +24,7 @@ use std::path::{Path, PathBuf};
 
 use crate::ha::observation::Unusable;
 use crate::postgres::files::write::FileError;
-use crate::types::{PgVersion, SystemId};
+use crate::types::PgVersion;
 
 pub(in crate::postgres) use filling::fill;
 pub use removal::{Removal, remove};
@@ -68,21 +68,6 @@ pub enum DirectoryError {
         /// The major version of the binaries.
         programs: String,
     },
-    /// The directory belongs to another cluster. Joining would destroy one of the two.
-    #[error("system ID mismatch, node {node} belongs to a different cluster: {cluster} != {found}")]
-    OtherCluster {
-        /// This member.
-        node: String,
-        /// The system identifier in the store's `/initialize` key.
-        cluster: SystemId,
-        /// The system identifier in pg_control.
-        found: SystemId,
-    },
-    /// The directory has content, but is not a data directory.
-    #[error(
-        "data dir for the cluster is not empty, but system ID is invalid; consider doing reinitialize"
-    )]
-    Unrecognised,
     /// An operation of the file system failed.
     #[error(transparent)]
     File(#[from] FileError),
@@ -368,25 +353,6 @@ pub fn check_major(data_dir: &Path, programs: PgVersion) -> Result<(), Directory
     }
 }
 
-/// Checks that the directory belongs to this cluster.
-///
-/// # Errors
-/// Returns [`DirectoryError::OtherCluster`] if the system identifiers differ.
-pub fn check_cluster(
-    node: &str,
-    cluster: &SystemId,
-    found: &SystemId,
-) -> Result<(), DirectoryError> {
-    if cluster == found {
-        return Ok(());
-    }
-    Err(DirectoryError::OtherCluster {
-        node: node.to_owned(),
-        cluster: cluster.clone(),
-        found: found.clone(),
-    })
-}
-
 /// Bytes free for this user on the file system of `path` (or of its nearest existing parent).
 ///
 /// # Errors
@@ -569,18 +535,6 @@ mod tests {
             error
                 .ends_with("PG_VERSION' is defined in unix_socket_directories, is not a directory"),
             "{error}"
-        );
-    }
-
-    #[test]
-    fn another_clusters_directory_is_refused_in_patronis_words() {
-        let id = |text: &str| text.parse::<SystemId>().unwrap();
-        assert!(check_cluster("n", &id("1234567890"), &id("1234567890")).is_ok());
-        assert_eq!(
-            check_cluster("n", &id("1234567890"), &id("1234567891"))
-                .unwrap_err()
-                .to_string(),
-            "system ID mismatch, node n belongs to a different cluster: 1234567890 != 1234567891"
         );
     }
 

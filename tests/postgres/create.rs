@@ -242,7 +242,6 @@ async fn primary() -> (Cluster, Postmaster) {
         &node.settings,
         &json!([{"encoding": "UTF8"}, "no-locale"]),
         &["--no-sync".to_owned()],
-        std::future::pending(),
     )
     .await
     .unwrap();
@@ -302,7 +301,7 @@ async fn clone_for(
         system_id,
         progress: &progress,
     };
-    let done = clone::clone(&request, std::future::pending()).await;
+    let done = clone::clone(&request).await;
     if done.is_ok() {
         let (bytes, total) = progress.bytes();
         assert!(bytes > 1_000_000 && bytes == total, "{bytes} of {total}");
@@ -363,8 +362,7 @@ async fn a_cluster_is_made_with_its_settings_and_users() {
         "{leftovers:?}"
     );
 
-    let refused =
-        bootstrap::initdb(&node.settings, &json!(null), &[], std::future::pending()).await;
+    let refused = bootstrap::initdb(&node.settings, &json!(null), &[]).await;
     assert!(
         matches!(refused, Err(bootstrap::BootstrapError::NotEmpty { .. })),
         "{refused:?}"
@@ -508,14 +506,9 @@ async fn the_post_bootstrap_command_connects_with_what_it_is_given() {
         "/bin/sh -c '{} -d \"$0\" -c \"CREATE TABLE made_by_hook ()\"'",
         psql.display()
     );
-    bootstrap::post_bootstrap(
-        &node.settings,
-        &command,
-        major(&node),
-        std::future::pending(),
-    )
-    .await
-    .unwrap();
+    bootstrap::post_bootstrap(&node.settings, &command, major(&node))
+        .await
+        .unwrap();
     assert_eq!(
         value(
             &client(&node).await,
@@ -548,15 +541,9 @@ async fn a_custom_bootstrap_recovers_to_its_target() {
         from.conninfo
     );
     let section = json!({"command": command, "recovery_conf": {}});
-    bootstrap::custom(
-        settings,
-        "restore",
-        section.as_object().unwrap(),
-        "demo",
-        std::future::pending(),
-    )
-    .await
-    .unwrap();
+    bootstrap::custom(settings, "restore", section.as_object().unwrap(), "demo")
+        .await
+        .unwrap();
     let contents = directory::contents(&settings.data_dir).unwrap();
     assert_eq!(
         contents,

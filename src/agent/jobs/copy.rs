@@ -116,7 +116,7 @@ impl JobContext {
             system_id: self.system_id.as_ref(),
             progress: &progress,
         };
-        let copying = clone::clone(&request, std::future::pending::<()>());
+        let copying = clone::clone(&request);
         let method = super::meter::metered(
             "copying",
             reporter,

@@ -66,25 +66,16 @@ impl JobContext {
 
     async fn create_empty(&self) -> anyhow::Result<PendingRestart> {
         let settings = self.settings();
-        let never = std::future::pending::<()>;
         match &self.plan.bootstrap.custom {
             Some(section) => {
                 let plan = &self.plan;
-                bootstrap::custom(
-                    settings,
-                    &plan.bootstrap.method,
-                    section,
-                    &plan.scope,
-                    never(),
-                )
-                .await?
+                bootstrap::custom(settings, &plan.bootstrap.method, section, &plan.scope).await?
             }
             None => {
                 bootstrap::initdb(
                     settings,
                     &Value::Array(self.plan.bootstrap.initdb.clone()),
                     &self.plan.bootstrap.initdb_words,
-                    never(),
                 )
                 .await?
             }
@@ -248,8 +239,7 @@ impl JobContext {
             provision::application(settings, application).await?;
         }
         if let Some(command) = &self.plan.bootstrap.post_bootstrap {
-            let never = std::future::pending::<()>();
-            bootstrap::post_bootstrap(settings, command, self.version, never).await?;
+            bootstrap::post_bootstrap(settings, command, self.version).await?;
         }
         if replicates {
             bootstrap::create_replication_users(session.client(), settings, self.version).await?;

@@ -124,8 +124,7 @@ impl JobContext {
             command,
             found.major,
         );
-        let never = std::future::pending::<()>();
-        let copying = bootstrap::custom(settings, "restore", &section, &self.plan.scope, never);
+        let copying = bootstrap::custom(settings, "restore", &section, &self.plan.scope);
         if let Err(error) = copying.await {
             let reason = causes::line(&error.into());
             // Replace pgBackRest's hint, because following it would overwrite existing files.

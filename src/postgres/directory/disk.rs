@@ -54,11 +54,11 @@ pub(crate) fn write(path: &Path, text: &str) -> Result {
 
 /// Appends to a file, which may be missing, and syncs its content.
 pub(crate) fn append(path: &Path, text: &str) -> Result {
-    call("write", path, || {
+    let file = call("write", path, || {
         let mut file = File::options().append(true).create(true).open(path)?;
-        file.write_all(text.as_bytes())
+        file.write_all(text.as_bytes()).map(|()| file)
     })?;
-    sync(path)
+    call("sync", path, || file.sync_all())
 }
 
 /// Durably replaces a file in one step, by way of the file `draft`.

@@ -209,7 +209,10 @@ fn rename_with_links(data_dir: &Path, suffix: &str) -> Result<PathBuf, FileError
         if let Some(inside) = relative(&part.place) {
             new = kept.join(inside);
         } else if !part.place.exists() {
-            // An attempt that was killed has renamed it, so only the link is left to change.
+            // If an attempt that was killed has renamed it, only the link is left to change.
+            if !new.exists() {
+                continue;
+            }
         } else if part.owns_location() {
             renames.push((part.place.clone(), new.clone()));
         } else {

@@ -1,6 +1,6 @@
 //! Runs the product's operations as a member does, and judges what they leave. It chooses only which operation comes next.
 
-use std::future::{pending, ready};
+use std::future::ready;
 use std::path::Path;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
@@ -44,7 +44,10 @@ pub(super) enum Operation {
 
 impl Operation {
     pub(super) fn runs_on(self, layout: Layout) -> bool {
-        use Layout::{Full, InnerWal, Linked, MountPoint, Plain, SeparateWal, Tablespace};
+        use Layout::{
+            Full, InnerWal, Linked, LinkedToRoot, MountPoint, Plain, SeparateWal, Tablespace,
+            Volumes,
+        };
         match self {
             // A new cluster has no tablespaces, and initdb refuses the root of a volume.
             Self::Initdb | Self::FailedBootstrap => {
@@ -56,6 +59,9 @@ impl Operation {
             // Elsewhere these take the steps of `Reinit` or `Diverged`.
             Self::CloneUpgrade => matches!(layout, Plain | MountPoint | Full),
             Self::Overwrite => matches!(layout, Plain | MountPoint | Full | Tablespace),
+            // Where nothing can be kept, these two take the same steps, so they share those layouts.
+            Self::Reinit => !matches!(layout, Full | Volumes),
+            Self::Diverged => !matches!(layout, MountPoint | LinkedToRoot),
             _ => true,
         }
     }
@@ -309,13 +315,8 @@ impl<'a> Member<'a> {
             Operation::Initdb => self.initdb().await,
             Operation::FailedBootstrap => {
                 let section = json!({"command": "fails-half-way"});
-                let custom = bootstrap::custom(
-                    settings,
-                    "script",
-                    section.as_object().unwrap(),
-                    "demo",
-                    pending(),
-                );
+                let custom =
+                    bootstrap::custom(settings, "script", section.as_object().unwrap(), "demo");
                 operations::bootstrap(settings, async { Ok(custom.await?) }, ready(Ok(()))).await
             }
             Operation::Clone => self.clone_into(data_dir, None).await,
@@ -397,8 +398,7 @@ impl<'a> Member<'a> {
 
     async fn initdb(&self) -> Result<()> {
         let (settings, words) = (&self.settings, self.wal_option());
-        let create =
-            async { Ok(bootstrap::initdb(settings, &Value::Null, &words, pending()).await?) };
+        let create = async { Ok(bootstrap::initdb(settings, &Value::Null, &words).await?) };
         operations::bootstrap(settings, create, ready(Ok(()))).await
     }
 
@@ -434,7 +434,7 @@ impl<'a> Member<'a> {
             system_id: None,
             progress: &Progress::default(),
         };
-        Box::pin(clone::clone(&request, pending())).await?;
+        Box::pin(clone::clone(&request)).await?;
         Ok(())
     }
 

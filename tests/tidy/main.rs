@@ -39,6 +39,10 @@ fn sources(folder: &str) -> Vec<(String, String)> {
     found
 }
 
+fn is_test(path: &str) -> bool {
+    path.ends_with("tests.rs") || path.contains("/tests/")
+}
+
 /// The files of a module: `src/core/ha.rs` and everything below `src/core/ha/`.
 fn module(name: &str) -> Vec<(String, String)> {
     let (file, folder) = (format!("src/{name}.rs"), format!("src/{name}/"));
@@ -139,9 +143,13 @@ fn clocks_and_environment_have_one_reader() {
                 "clock_gettime",
             ],
         ),
-        // Init's guard passes a private variable to its child.
+        // Init's guard and the test of crash points each pass a private variable to their child.
         (
-            &["src/config/env.rs", "src/init/guard.rs"],
+            &[
+                "src/config/env.rs",
+                "src/init/guard.rs",
+                "src/postgres/operations/tests.rs",
+            ],
             &["env::var", "env::set_var", "env::remove_var"],
         ),
     ];
@@ -179,7 +187,7 @@ fn programs_inherit_what_one_place_decides() {
     let all = others.len();
     others.retain(|(path, _)| !starters.contains(&path.as_str()));
     assert_eq!(others.len() + starters.len(), all, "a file has moved");
-    others.retain(|(path, _)| !path.ends_with("tests.rs"));
+    others.retain(|(path, _)| !is_test(path));
     for (_, text) in &mut others {
         let tests = text.find("#[cfg(test)]\nmod tests {");
         text.truncate(tests.unwrap_or(text.len()));
@@ -200,18 +208,19 @@ fn data_is_deleted_in_one_place() {
         ("src/agent/jobs/import.rs", 2),
         // PgBouncer's configuration.
         ("src/pooler/files.rs", 1),
-        // Copies of configuration files that the new major version was tried with.
-        ("src/postgres/upgrade.rs", 1),
+        // The file layer, which offers it to `directory::remove`.
+        ("src/postgres/directory/disk.rs", 1),
         // A logical slot that a new copy replaces.
         ("src/postgres/wal/slot_copy.rs", 1),
     ];
     let mut found = Vec::new();
     for (path, text) in sources("src") {
-        if path == "src/postgres/directory/removal.rs" || path.ends_with("tests.rs") {
+        if path == "src/postgres/directory/removal.rs" || is_test(&path) {
             continue;
         }
         let code = text.split("#[cfg(test)]\nmod tests {").next().unwrap();
-        let calls = code.matches("remove_dir_all").count();
+        let calls =
+            code.matches("remove_dir_all").count() + code.matches("disk::remove_all").count();
         let listed = allowed.iter().find(|(file, _)| *file == path);
         let expected = listed.map_or(0, |(_, calls)| *calls);
         if calls != expected {

@@ -166,7 +166,7 @@ mod tests {
 
     /// Writes a segment whose first page says that it is the segment `number`.
     fn write(path: &Path, number: u64) {
-        let file = File::create(path).unwrap();
+        let file = fs::File::create(path).unwrap();
         file.set_len(SIZE.into()).unwrap();
         file.write_all_at(&(number << 20).to_ne_bytes(), 8).unwrap();
         file.write_all_at(&8192_u32.to_ne_bytes(), 36).unwrap();
@@ -190,7 +190,7 @@ mod tests {
         kept.link().unwrap();
 
         // One is cut short, one is reused, one waits for reuse under a later name, and one is the source's.
-        File::options()
+        fs::File::options()
             .write(true)
             .open(path(3))
             .unwrap()

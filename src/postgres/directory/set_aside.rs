@@ -94,7 +94,11 @@ fn check_can_keep(data_dir: &Path, limit: u64, may_delete: bool) -> Result<(), S
             .chain([data_dir.to_owned()])
             .map(|place| with_suffix(&place, UNREWINDABLE_SUFFIX));
         // Such an attempt may also have left an empty directory.
-        if let Some(kept) = names.find(|name| !disk::entries(name).is_ok_and(|it| it.is_empty())) {
+        let is_left = |name: &Path| {
+            unusable::read_own(data_dir).is_some()
+                && disk::entries(name).is_ok_and(|it| it.is_empty())
+        };
+        if let Some(kept) = names.find(|name| name.exists() && !is_left(name)) {
             return Err(format!("{} is kept already", kept.display()));
         }
     }

@@ -15,8 +15,8 @@ use crate::agent::job::Ended;
 use crate::agent::tasks::backups::end_of_archive;
 use crate::ha::observation::JobEnd;
 use crate::postgres::copies;
-use crate::postgres::directory;
 use crate::postgres::files::params::{Parameters, PendingRestart};
+use crate::postgres::operations;
 use crate::postgres::process;
 use crate::postgres::process::start::Output;
 use crate::postgres::provision;
@@ -29,30 +29,21 @@ use super::JobContext;
 
 impl JobContext {
     pub(super) async fn bootstrap(&self) -> anyhow::Result<Ended> {
-        match self.create_cluster().await {
-            Ok(ended) => Ok(ended),
-            Err(error) => {
-                if let Some(postmaster) = self.postmaster() {
-                    stop::stop(
-                        self.settings(),
-                        &postmaster,
-                        Mode::Immediate,
-                        Some(Duration::from_secs(10)),
-                        &mut (),
-                    )
-                    .await?;
-                }
-                match bootstrap::clean_up(self.settings()) {
-                    Ok(cleaned) => {
-                        tracing::info!(?cleaned, "cleaned up after the failed bootstrap")
-                    }
-                    Err(error) => {
-                        tracing::error!("cannot clean up after the failed bootstrap: {error}")
-                    }
-                }
-                Err(error)
+        let stop = async {
+            if let Some(postmaster) = self.postmaster() {
+                let limit = Some(Duration::from_secs(10));
+                stop::stop(
+                    self.settings(),
+                    &postmaster,
+                    Mode::Immediate,
+                    limit,
+                    &mut (),
+                )
+                .await?;
             }
-        }
+            Ok(())
+        };
+        operations::bootstrap(self.settings(), Box::pin(self.create_cluster()), stop).await
     }
 
     async fn create_cluster(&self) -> anyhow::Result<Ended> {
@@ -75,25 +66,16 @@ impl JobContext {
 
     async fn create_empty(&self) -> anyhow::Result<PendingRestart> {
         let settings = self.settings();
-        let never = std::future::pending::<()>;
         match &self.plan.bootstrap.custom {
             Some(section) => {
                 let plan = &self.plan;
-                bootstrap::custom(
-                    settings,
-                    &plan.bootstrap.method,
-                    section,
-                    &plan.scope,
-                    never(),
-                )
-                .await?
+                bootstrap::custom(settings, &plan.bootstrap.method, section, &plan.scope).await?
             }
             None => {
                 bootstrap::initdb(
                     settings,
                     &Value::Array(self.plan.bootstrap.initdb.clone()),
                     &self.plan.bootstrap.initdb_words,
-                    never(),
                 )
                 .await?
             }
@@ -151,7 +133,6 @@ impl JobContext {
                 .await
                 .with_context(|| format!("set up Citus in database {:?}", citus.database))?;
         }
-        directory::mark_complete(&settings.data_dir)?;
         Ok(raised)
     }
 
@@ -258,8 +239,7 @@ impl JobContext {
             provision::application(settings, application).await?;
         }
         if let Some(command) = &self.plan.bootstrap.post_bootstrap {
-            let never = std::future::pending::<()>();
-            bootstrap::post_bootstrap(settings, command, self.version, never).await?;
+            bootstrap::post_bootstrap(settings, command, self.version).await?;
         }
         if replicates {
             bootstrap::create_replication_users(session.client(), settings, self.version).await?;
@@ -357,7 +337,6 @@ impl JobContext {
             process::reload(&postmaster)?;
             layout.raised
         };
-        directory::mark_complete(&settings.data_dir)?;
         Ok(raised)
     }
 

@@ -3,15 +3,20 @@
 //! interruption.
 
 use std::fs;
-use std::io::{self, Write as _};
-use std::path::{Path, PathBuf};
+use std::io;
+use std::path::Path;
+use std::sync::{Mutex, MutexGuard};
 
-use crate::postgres::files::write::{FileError, sync_directory};
+use crate::postgres::directory::{disk, name_of};
+use crate::postgres::files::write::FileError;
 
 /// The journal's file name. It is not hidden, because a directory with only hidden files counts as empty.
 const JOURNAL: &str = "howdah-exchange";
 /// The file system's own directory, which is never moved.
 const LOST_AND_FOUND: &str = "lost+found";
+
+/// Keeps the job, the observation and the upgrade's task from moving or deleting the same entries at once.
+static EXCHANGING: Mutex<()> = Mutex::new(());
 
 /// The next phase: moving the old contents out, or the new contents in.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -26,8 +31,19 @@ enum Step {
 /// # Errors
 /// Fails if a file operation fails. Once the journal is written, [`resume`] can complete the exchange.
 pub(super) fn exchange(data_dir: &Path, aside: &str, ready: &str) -> Result<(), FileError> {
+    let _alone = settle(data_dir)?;
     write(data_dir, Step::Out, aside, ready)?;
-    resume(data_dir)
+    complete(data_dir)
+}
+
+pub(in crate::postgres) fn is_pending(data_dir: &Path) -> bool {
+    data_dir.join(JOURNAL).exists()
+}
+
+/// Completes an exchange that has begun, and lets no other begin while the guard lives.
+pub(super) fn settle(data_dir: &Path) -> Result<MutexGuard<'static, ()>, FileError> {
+    let alone = crate::mutex::lock(&EXCHANGING);
+    complete(data_dir).map(|()| alone)
 }
 
 /// Completes an exchange that has begun, if there is one.
@@ -35,6 +51,13 @@ pub(super) fn exchange(data_dir: &Path, aside: &str, ready: &str) -> Result<(), 
 /// # Errors
 /// Fails if the journal is malformed or a file operation fails. Another call continues the exchange.
 pub fn resume(data_dir: &Path) -> Result<(), FileError> {
+    match data_dir.join(JOURNAL).try_exists() {
+        Ok(false) => Ok(()),
+        Ok(true) | Err(_) => settle(data_dir).map(drop),
+    }
+}
+
+fn complete(data_dir: &Path) -> Result<(), FileError> {
     let journal = data_dir.join(JOURNAL);
     let text = match fs::read_to_string(&journal) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -53,20 +76,16 @@ pub fn resume(data_dir: &Path) -> Result<(), FileError> {
     };
     if step == name(Step::Out) {
         let folder = data_dir.join(aside);
-        match fs::create_dir(&folder) {
-            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
-            made => made.map_err(FileError::wrap("create", &folder))?,
-        }
+        disk::create_all(&folder)?;
         move_all(data_dir, &folder, stays)?;
         write(data_dir, Step::In, aside, ready)?;
     }
     let folder = data_dir.join(ready);
     if folder.exists() {
         move_all(&folder, data_dir, |_| false)?;
-        fs::remove_dir(&folder).map_err(FileError::wrap("remove", &folder))?;
+        disk::remove_dir(&folder)?;
     }
-    fs::remove_file(&journal).map_err(FileError::wrap("remove", &journal))?;
-    sync_directory(data_dir).map_err(FileError::wrap("sync", data_dir))
+    disk::remove_file(&journal)
 }
 
 fn name(step: Step) -> &'static str {
@@ -78,40 +97,16 @@ fn name(step: Step) -> &'static str {
 
 /// Durably records the next step in the journal.
 fn write(data_dir: &Path, step: Step, aside: &str, ready: &str) -> Result<(), FileError> {
-    let (journal, draft) = (
-        data_dir.join(JOURNAL),
-        data_dir.join(format!("{ready}.next")),
-    );
-    fs::File::create(&draft)
-        .and_then(|mut file| {
-            write!(file, "{}\n{aside}\n{ready}\n", name(step))?;
-            file.sync_all()
-        })
-        .and_then(|()| fs::rename(&draft, &journal))
-        .and_then(|()| sync_directory(data_dir))
-        .map_err(FileError::wrap("write", &journal))
+    let draft = data_dir.join(format!("{ready}.next"));
+    let text = format!("{}\n{aside}\n{ready}\n", name(step));
+    disk::replace(&data_dir.join(JOURNAL), &draft, &text)
 }
 
 fn move_all(from: &Path, to: &Path, stays: impl Fn(&str) -> bool) -> Result<(), FileError> {
-    let entries = fs::read_dir(from).map_err(FileError::wrap("read", from))?;
-    // List all entries first, because a directory that changes while it is read may return a name twice or not at all.
-    let entries: Vec<PathBuf> = entries
-        .map(|entry| Ok(entry?.path()))
-        .collect::<io::Result<_>>()
-        .map_err(FileError::wrap("read", from))?;
-    for path in entries {
-        let Some(name) = path
-            .file_name()
-            .filter(|name| !stays(&name.to_string_lossy()))
-        else {
-            continue;
-        };
-        fs::rename(&path, to.join(name)).map_err(FileError::wrap("rename", &path))?;
-    }
-    for directory in [from, to] {
-        sync_directory(directory).map_err(FileError::wrap("sync", directory))?;
-    }
-    Ok(())
+    let mut entries = disk::entries(from)?;
+    entries.retain(|path| !stays(&name_of(path)));
+    disk::move_into(&entries, to)?;
+    disk::sync(from)
 }
 
 #[cfg(test)]

@@ -210,8 +210,8 @@ struct TaskSettings {
     pooler: watch::Sender<Option<config::Secret>>,
     /// The session on which draining routers are answered.
     held_sorter: crate::postgres::drain::HeldSorter,
-    /// The `restore_command` of this cluster's standbys. It is sent in each turn in which inherited WAL waits for the archive.
-    inherited: watch::Sender<Option<String>>,
+    /// This member's part for the WAL archive. It is sent in each turn.
+    inherited: watch::Sender<Option<tasks::inherited::Duty>>,
     /// The configured settings of PostgreSQL, including those that the running version does not have.
     parameters: watch::Sender<crate::postgres::files::params::Parameters>,
 }

@@ -241,8 +241,8 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
     tokio::task::spawn_local(tasks::pooler::provide(pooler_password, context.clone()));
     tokio::task::spawn_local(tasks::prewarm::keep_warm(context.clone()));
     tasks::readings::start(&config, api_settings.subscribe(), context.clone());
-    let (inherited, restore_command) = watch::channel(None);
-    tokio::task::spawn_local(tasks::inherited::archive(restore_command, context.clone()));
+    let (inherited, duties) = watch::channel(None);
+    tokio::task::spawn_local(tasks::inherited::archive(duties, context.clone()));
     let (parameters, configured) = watch::channel(effective.parameters.clone());
     let upgrades = tasks::upgrade::start(context.clone(), configured);
     if let Some(followed) = config.bootstrap.restore.clone().filter(|it| it.follow) {

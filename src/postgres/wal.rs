@@ -17,9 +17,14 @@ pub mod senders;
 pub mod silent_archive;
 pub mod slot_copy;
 pub mod slots;
+pub mod spare;
+pub mod unarchived;
 pub mod upstream;
 
 use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use crate::types::PgVersion;
 
 /// The WAL directory of existing data. It has another name before PostgreSQL 10.
 #[must_use]
@@ -30,4 +35,37 @@ pub fn directory_of(data_dir: &Path) -> PathBuf {
     } else {
         data_dir.join("pg_wal")
     }
+}
+
+fn directory_name(version: PgVersion) -> &'static str {
+    match version.at_least(10) {
+        true => "pg_wal",
+        false => "pg_xlog",
+    }
+}
+
+/// The names in a directory, in order.
+fn names(directory: &Path) -> io::Result<Vec<String>> {
+    let entries =
+        fs::read_dir(directory)?.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()));
+    let mut names = entries.collect::<io::Result<Vec<_>>>()?;
+    names.sort();
+    Ok(names)
+}
+
+/// Turns the error about a missing file into `None`.
+pub(crate) fn if_present<T>(done: io::Result<T>) -> io::Result<Option<T>> {
+    match done {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        done => done.map(Some),
+    }
+}
+
+/// Runs file operations on a thread that may block, with a clone of `subject`.
+pub(crate) async fn beside<S: Clone + Send + 'static, T: Send + 'static>(
+    subject: &S,
+    work: impl FnOnce(&S) -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
+    let subject = subject.clone();
+    tokio::task::spawn_blocking(move || work(&subject)).await?
 }

@@ -53,23 +53,7 @@ fn standbys_keep_what_the_archive_lacks_and_the_next_leader_archives_it() {
         |mode| fs::set_permissions(archive.path(), fs::Permissions::from_mode(mode)).unwrap();
     allow(0o500);
     let segments: Vec<String> = (0..5).map(|_| fill_segment(&cluster.nodes[old])).collect();
-    // Restartpoints remove whatever no slot keeps, once the slots have followed the leader's position.
-    for _ in 0..2 {
-        let end = cluster.nodes[old].query("CHECKPOINT; SELECT pg_current_wal_lsn() - '0/0'");
-        await_replay(&cluster, old);
-        for standby in cluster.others(old).into_iter().map(|at| &cluster.nodes[at]) {
-            let turns = standby
-                .ask("GET", "/metrics", "")
-                .map(|(_, page)| turns(&page))
-                .unwrap();
-            wait_until(&format!("{} has seen {end}", standby.name), TIMEOUT, || {
-                standby
-                    .ask("GET", "/metrics", "")
-                    .is_some_and(|(_, page)| self::turns(&page) > turns + 2)
-            });
-            standby.query("CHECKPOINT");
-        }
-    }
+    remove_old_wal(&cluster, old);
     cluster.nodes[old].kill();
     let new = cluster.await_other(old, TIMEOUT);
     cluster.nodes[new].await_log("WAL of the last leader is waiting to be archived");
@@ -81,12 +65,173 @@ fn standbys_keep_what_the_archive_lacks_and_the_next_leader_archives_it() {
     });
 }
 
-fn turns(page: &str) -> u64 {
-    let line = page
-        .lines()
-        .find(|line| line.starts_with("howdah_loop_turns_total"))
-        .unwrap();
-    line.rsplit(' ').next().unwrap().parse().unwrap()
+/// Restartpoints remove whatever no slot keeps, once the slots have followed the leader's position.
+fn remove_old_wal(cluster: &Cluster, leader: usize) {
+    for _ in 0..2 {
+        cluster.nodes[leader].query("CHECKPOINT");
+        await_replay(cluster, leader);
+        for at in cluster.others(leader) {
+            let turns = || cluster.nodes[at].metric("howdah_loop_turns_total");
+            let before = turns().unwrap();
+            wait_until(
+                "the standby has seen the leader's position",
+                TIMEOUT,
+                || turns() > Some(before + 2.0),
+            );
+            cluster.nodes[at].query("CHECKPOINT");
+        }
+    }
+}
+
+/// Two members without a `restore_command`, whose archive is out of order until it is opened.
+struct Outage {
+    cluster: Cluster,
+    archive: tempfile::TempDir,
+    old: usize,
+}
+
+impl Outage {
+    fn begin(use_slots: bool) -> Outage {
+        let archive = repository();
+        let path = archive.path().display();
+        let settings = format!(
+            "{{ttl: 90, loop_wait: 1, retry_timeout: 30, maximum_lag_on_failover: 1073741824, postgresql: {{use_slots: {use_slots},
+                parameters: {{wal_keep_size: 16MB, archive_mode: 'on', archive_command: 'test -e {path}/open && test ! -e {path}/%f && cp %p {path}/%f'}}}}}}"
+        );
+        let cluster = Cluster::start_with(2, &[("PATRONI_BOOTSTRAP_DCS", &settings)]);
+        let old = cluster.await_primary();
+        Outage {
+            cluster,
+            archive,
+            old,
+        }
+    }
+
+    fn leader(&self) -> &Node {
+        &self.cluster.nodes[self.old]
+    }
+
+    fn heir(&self) -> &Node {
+        &self.cluster.nodes[1 - self.old]
+    }
+
+    /// Fills some segments, and returns the name and content of every one since `initdb`. The first is older than the standby.
+    fn backlog(&self) -> Vec<(String, Vec<u8>)> {
+        let [_, _, last] = [(); 3].map(|()| fill_segment(self.leader()));
+        let names = (1..).map(|number| format!("00000001{number:016X}"));
+        let wal = self.leader().data().join("pg_wal");
+        let read = |name: String| (name.clone(), fs::read(wal.join(name)).unwrap());
+        names.take_while(|name| *name <= last).map(read).collect()
+    }
+
+    /// The segments that the heir has in a directory below `pg_wal`.
+    fn copies(&self, directory: &str) -> Vec<String> {
+        let entries = fs::read_dir(self.heir().data().join("pg_wal").join(directory));
+        let entries = entries.into_iter().flatten().flatten();
+        let names = entries.map(|entry| entry.file_name().into_string().unwrap());
+        names.filter(|name| name.len() == 24).collect()
+    }
+
+    fn await_copies(&self, segments: &[(String, Vec<u8>)]) {
+        wait_until("the standby has copies", TIMEOUT, || {
+            let copies = self.copies("howdah-unarchived");
+            segments.iter().all(|(name, _)| copies.contains(name))
+        });
+    }
+
+    fn open(&self) {
+        fs::write(self.archive.path().join("open"), "").unwrap();
+    }
+
+    /// The archive opens only once the former leader is a standby, so that it archives nothing itself.
+    fn end_under_the_heir(&self) {
+        remove_old_wal(&self.cluster, self.old);
+        self.cluster.switchover(1 - self.old);
+        self.cluster.await_healthy();
+        self.open();
+    }
+
+    fn await_archived(&self, segments: &[(String, Vec<u8>)]) {
+        for (name, content) in segments {
+            wait_until(&format!("the archive has {name}"), TIMEOUT, || {
+                fs::read(self.archive.path().join(name)).is_ok_and(|it| it == *content)
+            });
+        }
+    }
+}
+
+#[test]
+fn a_leader_archives_wal_from_before_it_was_cloned() {
+    let outage = Outage::begin(true);
+    let segments = outage.backlog();
+    outage.await_copies(&segments[..1]);
+    outage.end_under_the_heir();
+    outage.await_archived(&segments);
+}
+
+#[test]
+fn a_standby_without_slots_keeps_what_the_archive_lacks_through_a_restart() {
+    let outage = Outage::begin(false);
+    let segments = outage.backlog();
+    outage.await_copies(&segments);
+    assert_eq!(outage.heir().ask("POST", "/restart", "{}").unwrap().0, 200);
+    outage.cluster.await_healthy();
+    outage.end_under_the_heir();
+    outage.await_archived(&segments[1..]);
+}
+
+/// With `archive_mode: always` a leader publishes no position, like one that runs Patroni.
+#[test]
+fn the_wal_of_a_leader_that_publishes_nothing_is_archived() {
+    let outage = Outage::begin(true);
+    let leader = outage.leader();
+    leader.query("ALTER SYSTEM SET archive_mode = always");
+    leader.query("ALTER SYSTEM SET archive_command = 'false'");
+    assert_eq!(leader.ask("POST", "/restart", "{}").unwrap().0, 200);
+    outage.cluster.await_healthy();
+    assert_eq!(leader.query("SHOW archive_mode"), "always");
+    let segments = outage.backlog();
+    outage.await_copies(&segments);
+    outage.end_under_the_heir();
+    outage.await_archived(&segments[1..]);
+}
+
+#[test]
+fn copies_stay_within_their_limit_and_go_once_they_are_archived() {
+    let outage = Outage::begin(false);
+    outage.await_copies(&outage.backlog());
+    let limit = r#"{"postgresql": {"parameters": {"max_slot_wal_keep_size": "32MB"}}}"#;
+    outage.cluster.configure(limit);
+    outage.heir().await_log("more than max_slot_wal_keep_size");
+    assert_eq!(outage.copies("howdah-unarchived").len(), 2);
+    outage.open();
+    // A new segment wakes the archiver.
+    fill_segment(outage.leader());
+    wait_until("the copies are gone", TIMEOUT, || {
+        outage.copies("howdah-unarchived").is_empty()
+    });
+}
+
+/// A leader that dies while it archives leaves a part of a file, for which the command refuses the whole one.
+#[test]
+fn a_refused_segment_is_kept_until_the_archive_takes_it() {
+    let outage = Outage::begin(true);
+    let refused = outage.backlog().pop().unwrap();
+    let part = outage.archive.path().join(&refused.0);
+    fs::write(&part, "a part").unwrap();
+    outage.end_under_the_heir();
+    let given_up = format!("accepts other files but refuses {}", refused.0);
+    wait_until("the segment holds nothing up", TIMEOUT * 3, || {
+        let last = outage.archive.path().join(fill_segment(outage.heir()));
+        wait_until("the archive goes on", TIMEOUT, || last.exists());
+        outage.heir().log().contains(&given_up)
+    });
+    assert_eq!(fs::read(&part).unwrap(), b"a part");
+    fs::remove_file(part).unwrap();
+    outage.await_archived(&[refused]);
+    wait_until("the copy is gone", TIMEOUT, || {
+        outage.copies("howdah-refused").is_empty()
+    });
 }
 
 /// The old leader archives its last segment while it stops, after it has published its position.

@@ -1,14 +1,18 @@
 //! Keeps the WAL archive whole across changes of leader. The primary publishes where its unarchived WAL begins, standbys keep their WAL from there
 //! on, and a new primary inherits it (`postgres::wal::inherited`).
 
+use super::Instance;
 use crate::agent::Agent;
+use crate::agent::tasks::inherited::Duty;
 use crate::cluster::{Cluster, Unarchived};
 use crate::ha::observation::{Observation, Position};
 use crate::postgres::directory;
+use crate::postgres::files::conninfo::Upstream;
 use crate::postgres::wal::content::LocalWal;
 use crate::postgres::wal::inherited;
+use crate::postgres::wal::unarchived::Standby;
 use crate::slots::DesiredSlots;
-use crate::types::{Lsn, Timeline};
+use crate::types::{Lsn, PgState, Timeline};
 
 /// A standby keeps this much WAL for the archive without looking at its free space.
 const ALWAYS_KEPT_BYTES: u64 = 64 << 20;
@@ -65,6 +69,11 @@ impl Agent {
             }) if !self.lead.is_held() => {
                 self.instance.wal.archive.unarchived = None;
                 self.decide_what_to_keep(cluster, timeline).await;
+                let may_inherit =
+                    self.settings.standby_cluster.is_none() && !self.tags.never_leads();
+                let is_proven = crate::ha::shares_history(obs, &self.memory, cluster);
+                let duty = standby_duty(&self.instance, obs, may_inherit, is_proven);
+                self.task_settings.inherited.send_replace(duty);
             }
             Some(Position::Primary { .. } | Position::Standby { .. }) | None => {}
         }
@@ -73,6 +82,8 @@ impl Agent {
     async fn find_backlog(&mut self, cluster: &Cluster, timeline: Timeline, flushed: Lsn) {
         if !self.instance.sample.as_ref().is_some_and(|it| it.archives) {
             self.instance.wal.archive.keeps_from = None;
+            let duty = self.instance.sample.as_ref().map(|_| Duty::KeepNothing);
+            self.task_settings.inherited.send_replace(duty);
             return;
         }
         let known = self.instance.wal.archive.unarchived.as_ref();
@@ -88,8 +99,8 @@ impl Agent {
             (Timeline(first)..timeline, last.lsn)
         });
         let looking = move |wal: LocalWal| {
-            if let Some((timelines, from)) = legacy {
-                inherited::take_over(&wal, timelines, from)?;
+            if is_new {
+                inherited::take_over(&wal, timeline, legacy)?;
             }
             inherited::backlog(&wal, flushed)
         };
@@ -108,18 +119,8 @@ impl Agent {
             timeline,
             lsn: backlog.first,
         });
-        if backlog.has_inherited {
-            let major = self.instance.version().first_of_major();
-            let (recovery, _) = self
-                .instance
-                .plan()
-                .recovery(major, &crate::ha::observation::Upstream::Nobody);
-            let command = recovery
-                .parameters
-                .get("restore_command")
-                .map(str::to_owned);
-            self.task_settings.inherited.send_replace(command);
-        }
+        let duty = primary_duty(&self.instance, backlog.has_inherited);
+        self.task_settings.inherited.send_replace(Some(duty));
     }
 
     async fn decide_what_to_keep(&mut self, cluster: &Cluster, timeline: Timeline) {
@@ -172,6 +173,49 @@ impl Agent {
             slot.advance_to = slot.advance_to.map(|to| to.min(from));
         }
     }
+}
+
+fn primary_duty(instance: &Instance, has_inherited: bool) -> Duty {
+    let major = instance.version().first_of_major();
+    let nobody = crate::ha::observation::Upstream::Nobody;
+    let parameters = instance.plan().recovery(major, &nobody).0.parameters;
+    Duty::Archive {
+        has_inherited,
+        restore_command: parameters.get("restore_command").map(str::to_owned),
+    }
+}
+
+/// What a standby has to keep, or `None` if this turn does not tell. `is_proven` says that it has its leader's history.
+fn standby_duty(
+    instance: &Instance,
+    obs: &Observation,
+    may_inherit: bool,
+    is_proven: bool,
+) -> Option<Duty> {
+    let (cluster, sample) = (obs.cluster()?, instance.sample.as_ref()?);
+    if !may_inherit || !sample.archives {
+        return Some(Duty::KeepNothing);
+    }
+    let position = obs.postgres.position.as_ref()?;
+    let Position::Standby { replayed, .. } = *position else {
+        return None;
+    };
+    let leader = cluster.leader.as_ref().map(|it| &it.name);
+    let published = (cluster.status.unarchived.as_ref())
+        // On Kubernetes, the value outlives a change to a leader that publishes none.
+        .filter(|it| leader.is_none_or(|leader| *leader == it.by));
+    let running = (leader.and_then(|name| cluster.members.get(name)))
+        .filter(|it| is_proven && it.state == Some(PgState::Running));
+    let slots = sample.slots.iter().flatten();
+    Some(Duty::Keep(Box::new(Standby {
+        version: sample.version,
+        control: instance.control.clone()?,
+        timeline: position.timeline()?,
+        replayed,
+        held_from: slots.filter_map(|slot| slot.restart_lsn).min(),
+        published: published.map(|it| it.lsn..cluster.status.optime),
+        leader: running.and_then(|it| Upstream::from_url(it.conn_url.as_ref()?).ok()),
+    })))
 }
 
 /// The earliest position from `wanted` on for which the WAL up to `end` takes no more space than it leaves free. The WAL is kept from `kept` on

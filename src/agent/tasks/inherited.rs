@@ -1,14 +1,17 @@
-//! Archives the WAL that this primary has inherited (`postgres::wal::inherited`).
+//! Keeps the WAL that this standby may inherit (`postgres::wal::unarchived`), and archives what this primary has inherited
+//! (`postgres::wal::inherited`).
 //!
 //! The archive may have a segment already, and a command that refuses a second copy fails just as it does in an outage. So a refused segment is
-//! compared with what `restore_command` supplies. Without that command, only one thing tells the two cases apart: the archive takes other files.
+//! compared with what `restore_command` supplies. If that proves nothing while the archive takes other files, the segment is set aside, where it
+//! holds nothing up, and is offered again from time to time.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
+use tokio::time::{sleep, timeout};
 
 use super::Context;
 use crate::agent::log_dedup::LogDedup;
@@ -17,8 +20,10 @@ use crate::node::NodeView;
 use crate::postgres::Settings;
 use crate::postgres::process::output::in_message;
 use crate::postgres::sql::Target;
+use crate::postgres::wal::spare::Spares;
+use crate::postgres::wal::unarchived::Standby;
 use crate::postgres::wal::{self, archive, archiver, inherited};
-use crate::types::PgState;
+use crate::types::{Moment, PgState};
 use crate::{causes, clock};
 
 /// How long the former leader may go on archiving while it shuts down, before this member does the same work beside it.
@@ -27,48 +32,64 @@ const PREDECESSOR_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a command may take for one segment.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// A segment is given up once it has been refused this many times, each time after the archive has taken another file.
+/// A segment is set aside once it has been refused this many times, each time after the archive has taken another file.
 const REFUSALS: u32 = 3;
+
+/// The most WAL that stays set aside, in bytes.
+const SET_ASIDE_BYTES: u64 = 1 << 30;
+
+/// The first and the longest delay before the segments that are set aside are offered again.
+const RETRY_DELAYS: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(3600));
 
 const ARCHIVER_QUERY: &str = "SELECT pg_catalog.current_setting('archive_command'),
     EXISTS (SELECT FROM pg_catalog.pg_settings WHERE name = 'archive_library' AND setting <> ''), archived_count FROM pg_catalog.pg_stat_archiver";
 
-/// Goes through the inherited segments whenever the loop sends the `restore_command`, until the agent ends.
-pub(in crate::agent) async fn archive(
-    mut restore_command: watch::Receiver<Option<String>>,
-    context: Context,
-) {
-    let mut heir = Heir::default();
-    while restore_command.changed().await.is_ok() {
-        let mut view = context.view.clone();
-        let _late = tokio::time::timeout(
-            PREDECESSOR_TIMEOUT,
-            view.wait_for(|view| !is_anybody_stopping(view)),
-        )
-        .await
-        .is_err();
-        let (settings, command) = (
-            context.settings(),
-            restore_command.borrow_and_update().clone(),
-        );
-        let done = tokio::select! {
-            done = heir.round(&settings, command.as_deref()) => done,
-            _ = view.wait_for(|view| !view.takes_writes(clock::now())) => continue,
-        };
-        match done {
-            Ok(()) => {
-                heir = Heir::default();
-                // The archiver may have given up on a segment that is out of its way since.
-                let _woken = spawn_blocking(move || archiver::wake(&settings))
-                    .await
-                    .is_ok();
+/// A member's part for the archive.
+#[derive(Debug, Clone)]
+pub(in crate::agent) enum Duty {
+    /// This member cannot inherit any WAL.
+    KeepNothing,
+    Keep(Box<Standby>),
+    Archive {
+        has_inherited: bool,
+        /// The command of this cluster's standbys.
+        restore_command: Option<String>,
+    },
+}
+
+/// Does each duty that the loop sends, until the agent ends.
+pub(in crate::agent) async fn archive(mut duties: watch::Receiver<Option<Duty>>, context: Context) {
+    let (mut heir, mut logged) = (Heir::default(), LogDedup::default());
+    while duties.changed().await.is_ok() {
+        let duty = duties.borrow_and_update().clone();
+        let (settings, mut view) = (context.settings(), context.view.clone());
+        let (done, failure) = match duty {
+            None => continue,
+            Some(Duty::KeepNothing) => {
+                let clear =
+                    |data: &Path, _: &str| Spares::unarchived(&wal::directory_of(data)).clear();
+                let done = beside(&settings.data_dir, "", clear).await;
+                (done, "cannot remove the copies of unarchived WAL")
             }
-            Err(error) => {
-                let line = causes::line(&error);
-                if heir.logged.is_new_line(&line) {
-                    tracing::warn!("WAL of the last leader is waiting to be archived: {line}");
+            Some(Duty::Keep(standby)) => tokio::select! {
+                biased;
+                _ = view.wait_for(|view| view.state != PgState::Running || view.is_leader(clock::now())) => continue,
+                done = standby.keep(&settings, || duties.has_changed().unwrap_or(true)) => {
+                    (done, "a failover may leave a gap in the archive, because this standby does not keep all unarchived WAL")
                 }
-            }
+            },
+            Some(Duty::Archive {
+                has_inherited,
+                restore_command,
+            }) => tokio::select! {
+                done = heir.work(&context, has_inherited, restore_command.as_deref()) => (done, "WAL of the last leader is waiting to be archived"),
+                _ = view.wait_for(|view| !view.takes_writes(clock::now())) => continue,
+            },
+        };
+        match done.map_err(|error| causes::line(&error)) {
+            Ok(()) => logged.forget(),
+            Err(line) if logged.is_new_line(&line) => tracing::warn!("{failure}: {line}"),
+            Err(_) => {}
         }
     }
 }
@@ -87,7 +108,8 @@ struct Heir {
     /// The archive has taken a file from this task since the last round began.
     has_delivered: bool,
     refusals: BTreeMap<String, u32>,
-    logged: LogDedup,
+    /// When the segments that are set aside were last offered, and how long they wait after that.
+    retried: Option<(Moment, Duration)>,
 }
 
 /// What `restore_command` says about a segment.
@@ -100,27 +122,94 @@ enum Copy {
     Unknown,
 }
 
+impl Copy {
+    /// Whether a segment that `command` has refused is archived nonetheless.
+    fn is_proof(&self, command: &str) -> bool {
+        // pgBackRest accepts a second copy. It refuses one that it can supply only if another of its repositories fails.
+        *self == Copy::Same && !command.contains(PROGRAM)
+    }
+}
+
 async fn beside<T: Send + 'static>(
     wal: &Path,
     name: &str,
     work: fn(&Path, &str) -> std::io::Result<T>,
 ) -> anyhow::Result<T> {
-    let (wal, name): (PathBuf, String) = (wal.to_owned(), name.to_owned());
-    Ok(spawn_blocking(move || work(&wal, &name)).await??)
+    let name = name.to_owned();
+    Ok(wal::beside(&wal.to_owned(), move |wal| work(wal, &name)).await?)
+}
+
+/// The `archive_command`, unless the server uses none, and the number of files that its archiver has archived.
+async fn ask_archiver(settings: &Settings) -> anyhow::Result<(Option<String>, i64)> {
+    let session = Target::local(settings).named("Patroni").connect().await?;
+    let row = session.query_one(ARCHIVER_QUERY, &[]).await?;
+    let (command, has_library): (String, bool) = (row.get(0), row.get(1));
+    let command = Some(command).filter(|it| !has_library && !it.is_empty());
+    Ok((command, row.get(2)))
+}
+
+/// Takes a refused segment out of the archiver's way, and keeps a copy of it.
+fn set_aside(wal: &Path, name: &str) -> std::io::Result<()> {
+    for dropped in Spares::refused(wal).push(name, SET_ASIDE_BYTES)? {
+        tracing::warn!(
+            "there is no room to keep {dropped}, which the archive refuses: take a new backup unless the archive has it"
+        );
+    }
+    inherited::mark_archived(wal, name)
+}
+
+/// Offers the segments that are set aside, and removes those that the archive takes or proves to have.
+async fn offer_again(settings: &Settings, restore_command: Option<&str>) -> anyhow::Result<()> {
+    let spares = Spares::refused(&wal::directory_of(&settings.data_dir));
+    let place = &spares.directory;
+    for name in wal::beside(&spares, Spares::segments).await? {
+        let (Some(command), _) = ask_archiver(settings).await? else {
+            break;
+        };
+        if offer(settings, place, &command, &name).await?.is_ok()
+            || compare(settings, place, restore_command, &name)
+                .await?
+                .is_proof(&command)
+        {
+            tracing::info!(file = name, "archived WAL of the last leader");
+            wal::beside(&spares, move |it| it.remove(&name)).await?;
+        }
+    }
+    Ok(())
 }
 
 impl Heir {
+    /// Does a primary's duty.
+    async fn work(
+        &mut self,
+        context: &Context,
+        has_inherited: bool,
+        restore_command: Option<&str>,
+    ) -> anyhow::Result<()> {
+        let (settings, now) = (context.settings(), clock::now());
+        if has_inherited {
+            let mut view = context.view.clone();
+            let alone = view.wait_for(|view| !is_anybody_stopping(view));
+            let _late = timeout(PREDECESSOR_TIMEOUT, alone).await.is_err();
+            self.round(&settings, restore_command).await?;
+            *self = Heir::default();
+            // The archiver may have given up on a segment that is out of its way since.
+            spawn_blocking(move || archiver::wake(&settings)).await?;
+        } else if self.retried.is_none_or(|(at, delay)| now >= at + delay) {
+            let delay = self.retried.map_or(RETRY_DELAYS.0, |(_, delay)| delay * 2);
+            self.retried = Some((now, delay.min(RETRY_DELAYS.1)));
+            offer_again(&settings, restore_command).await?;
+        }
+        Ok(())
+    }
+
     /// Offers the inherited segments to the archive. Fails if one of them is left.
     async fn round(
         &mut self,
         settings: &Settings,
         restore_command: Option<&str>,
     ) -> anyhow::Result<()> {
-        let session = Target::local(settings).named("Patroni").connect().await?;
-        let row = session.query_one(ARCHIVER_QUERY, &[]).await?;
-        drop(session);
-        let (command, has_library, archived): (String, bool, i64) =
-            (row.get(0), row.get(1), row.get(2));
+        let (command, archived) = ask_archiver(settings).await?;
         let before = self.archived.replace(archived);
         let works = std::mem::take(&mut self.has_delivered)
             || before.is_some_and(|before| before < archived);
@@ -128,36 +217,38 @@ impl Heir {
         let wal = wal::directory_of(&settings.data_dir);
         let mut left = None;
         for name in beside(&wal, "", |wal, _| inherited::waiting(wal)).await? {
-            if has_library || command.is_empty() {
+            let Some(command) = &command else {
                 beside(&wal, &name, inherited::pass_to_archiver).await?;
                 continue;
-            }
-            let Err(refusal) = self.deliver(settings, &command, &name).await? else {
+            };
+            let Err(refusal) = self.deliver(settings, command, &name).await? else {
                 tracing::info!(file = name, "archived WAL of the last leader");
                 continue;
             };
-            let copy = compare(settings, restore_command, &name).await?;
+            let copy = compare(settings, &wal, restore_command, &name).await?;
             let refusals = self.refusals.entry(name.clone()).or_default();
             *refusals += u32::from(works && copy != Copy::Absent);
-            // pgBackRest accepts a second copy. It refuses one that it can supply only if another of its repositories fails.
-            let is_there = copy == Copy::Same && !command.contains(PROGRAM);
-            if is_there || *refusals >= REFUSALS {
+            if copy.is_proof(command) {
+                beside(&wal, &name, inherited::mark_archived).await?;
+                continue;
+            }
+            if *refusals >= REFUSALS {
                 if copy == Copy::Different {
                     tracing::error!(
                         "{name} in the archive differs from this server's and may be incomplete: take a new backup"
                     );
-                } else if !is_there {
+                } else {
                     tracing::warn!(
-                        "the archive accepts other files but refuses {name}; assuming that the last leader archived it"
+                        "the archive accepts other files but refuses {name}; assuming that the last leader archived it, but keeping a copy to offer again"
                     );
                 }
-                beside(&wal, &name, inherited::mark_archived).await?;
+                beside(&wal, &name, set_aside).await?;
                 continue;
             }
             if left.is_none()
                 && let Some(later) = beside(&wal, &name, inherited::held_up_by).await?
             {
-                let _refused = self.deliver(settings, &command, &later).await?.is_err();
+                let _refused = self.deliver(settings, command, &later).await?.is_err();
             }
             left.get_or_insert(format!("{name} is refused: {refusal}"));
             if copy == Copy::Absent || !(works || before.is_none()) {
@@ -175,28 +266,29 @@ impl Heir {
         name: &str,
     ) -> anyhow::Result<Result<(), String>> {
         let wal = wal::directory_of(&settings.data_dir);
-        let output = archive::offer(
-            settings,
-            &wal,
-            command,
-            name,
-            tokio::time::sleep(COMMAND_TIMEOUT),
-        )
-        .await?;
-        if !output.status.success() {
-            return Ok(Err(format!(
-                "{} {}",
-                output.status,
-                in_message(output.complaint())
-            )));
+        if let Err(refusal) = offer(settings, &wal, command, name).await? {
+            return Ok(Err(refusal));
         }
         self.has_delivered = true;
         beside(&wal, name, inherited::mark_archived).await.map(Ok)
     }
 }
 
+/// Runs the archive command for a file in the directory `wal`. The inner error is its complaint.
+async fn offer(
+    settings: &Settings,
+    wal: &Path,
+    command: &str,
+    name: &str,
+) -> anyhow::Result<Result<(), String>> {
+    let output = archive::offer(settings, wal, command, name, sleep(COMMAND_TIMEOUT)).await?;
+    let refusal = || format!("{} {}", output.status, in_message(output.complaint()));
+    Ok(output.status.success().then_some(()).ok_or_else(refusal))
+}
+
 async fn compare(
     settings: &Settings,
+    wal: &Path,
     restore_command: Option<&str>,
     name: &str,
 ) -> anyhow::Result<Copy> {
@@ -206,19 +298,11 @@ async fn compare(
     let Some(command) = restore_command.filter(|it| !it.is_empty()) else {
         return Ok(Copy::Unknown);
     };
-    let wal = wal::directory_of(&settings.data_dir);
-    if !archive::fetch(
-        settings,
-        command,
-        name,
-        &wal.join(FETCHED),
-        tokio::time::sleep(COMMAND_TIMEOUT),
-    )
-    .await?
-    {
+    let late = sleep(COMMAND_TIMEOUT);
+    if !archive::fetch(settings, command, name, &wal.join(FETCHED), late).await? {
         return Ok(Copy::Absent);
     }
-    beside(&wal, name, |wal, name| {
+    beside(wal, name, |wal, name| {
         let is_same = std::fs::read(wal.join(FETCHED))? == std::fs::read(wal.join(name))?;
         std::fs::remove_file(wal.join(FETCHED))?;
         Ok(if is_same { Copy::Same } else { Copy::Different })

@@ -33,21 +33,12 @@ pub enum ArchiveError {
 pub fn not_archived(settings: &Settings, version: PgVersion) -> Result<Vec<String>, FileError> {
     let wal = wal_dir(settings, version);
     let status = wal.join("archive_status");
-    let entries = match fs::read_dir(&status) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        entries => entries.map_err(FileError::wrap("read", &status))?,
-    };
-    let mut names: Vec<String> = entries
-        .flatten()
-        .filter_map(|entry| {
-            let name = entry.file_name();
-            Some(name.to_str()?.strip_suffix(".ready")?.to_owned())
-        })
-        .filter(|name| {
-            is_segment(name.strip_suffix(".partial").unwrap_or(name)) && wal.join(name).exists()
-        })
-        .collect();
-    names.sort();
+    let ready = super::if_present(super::inherited::ready(&wal));
+    let ready = ready.map_err(FileError::wrap("read", &status))?;
+    let mut names = ready.unwrap_or_default();
+    names.retain(|name| {
+        is_segment(name.strip_suffix(".partial").unwrap_or(name)) && wal.join(name).exists()
+    });
     Ok(names)
 }
 
@@ -244,11 +235,7 @@ pub(in crate::postgres) fn is_segment(name: &str) -> bool {
 
 /// Where a data directory has its WAL.
 pub(in crate::postgres) fn wal_dir(settings: &Settings, version: PgVersion) -> PathBuf {
-    settings.data_dir.join(if version.at_least(10) {
-        "pg_wal"
-    } else {
-        "pg_xlog"
-    })
+    settings.data_dir.join(super::directory_name(version))
 }
 
 /// Runs a command of the configuration as PostgreSQL would: through the shell, in the data directory.

@@ -31,10 +31,7 @@ pub enum CatchUpError {
 /// # Errors
 /// [`SqlError`] if a query fails.
 pub async fn waiting(session: &Session) -> Result<i64, SqlError> {
-    let wal = match session.version().await?.at_least(10) {
-        true => "pg_wal",
-        false => "pg_xlog",
-    };
+    let wal = super::directory_name(session.version().await?);
     let query = format!(
         "SELECT count(*) FROM pg_catalog.pg_ls_dir('{wal}/archive_status') AS name WHERE name ~ '^[0-9A-F]{{24}}[.]ready$'"
     );

@@ -7,9 +7,12 @@
 
 use std::fs::{self, File};
 use std::io;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use super::content::LocalWal;
+use super::spare::Spares;
+use super::{if_present, names};
 use crate::postgres::files::atomic_write::sync_directory;
 use crate::types::{Lsn, Timeline};
 
@@ -26,14 +29,6 @@ fn status(wal: &Path, name: &str, suffix: &str) -> PathBuf {
     statuses(wal).join(format!("{name}.{suffix}"))
 }
 
-fn names(directory: &Path) -> io::Result<Vec<String>> {
-    let entries =
-        fs::read_dir(directory)?.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()));
-    let mut names = entries.collect::<io::Result<Vec<_>>>()?;
-    names.sort();
-    Ok(names)
-}
-
 fn with_status(wal: &Path, suffix: &str) -> io::Result<Vec<String>> {
     let all = names(&statuses(wal))?;
     let stems = all
@@ -42,23 +37,44 @@ fn with_status(wal: &Path, suffix: &str) -> io::Result<Vec<String>> {
     Ok(stems.map(str::to_owned).collect())
 }
 
-fn remove(path: &Path) -> io::Result<()> {
-    match fs::remove_file(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        removed => removed,
-    }
+/// The files that wait for PostgreSQL's archiver, oldest first.
+pub(crate) fn ready(wal: &Path) -> io::Result<Vec<String>> {
+    with_status(wal, READY)
 }
 
-/// Marks the segments of the `timelines` as inherited, from the position `from` on. An earlier one that PostgreSQL does not count as archived is
-/// marked too, because another leader has probably archived it. Returns how many were marked.
+fn remove(path: &Path) -> io::Result<()> {
+    if_present(fs::remove_file(path)).map(drop)
+}
+
+/// Makes a new primary of `timeline` responsible for the WAL that its predecessors have not archived, including the copies that it has kept as a
+/// standby. `published` has the timelines and the first position of that WAL, according to the store.
 ///
 /// # Errors
 /// A directory cannot be read or changed. Another call completes the work.
 pub fn take_over(
     wal: &LocalWal,
-    timelines: std::ops::Range<Timeline>,
-    from: Lsn,
-) -> io::Result<usize> {
+    timeline: Timeline,
+    published: Option<(Range<Timeline>, Lsn)>,
+) -> io::Result<()> {
+    let (directory, spares) = (wal.directory(), Spares::unarchived(wal.directory()));
+    let asked = spares.position()?.map(|from| (Timeline(1)..timeline, from));
+    for (timelines, from) in published.into_iter().chain(asked) {
+        for name in spares.segments()? {
+            let place = wal.locate(&name);
+            if place.is_some_and(|(of, start)| timelines.contains(&of) && start >= from) {
+                // A checkpoint may remove the segment for as long as it has this mark.
+                remove(&status(directory, &name, DONE))?;
+                fs::rename(spares.directory.join(&name), directory.join(&name))?;
+            }
+        }
+        mark(wal, timelines, from)?;
+    }
+    spares.clear()
+}
+
+/// Marks the segments of the `timelines` as inherited, from the position `from` on. An earlier one that PostgreSQL does not count as archived is
+/// marked too, because another leader has probably archived it. Returns how many were marked.
+fn mark(wal: &LocalWal, timelines: Range<Timeline>, from: Lsn) -> io::Result<usize> {
     let directory = wal.directory();
     let mut count = 0;
     for name in names(directory)? {
@@ -74,6 +90,7 @@ pub fn take_over(
         }
     }
     if count > 0 {
+        sync_directory(directory)?;
         sync_directory(&statuses(directory))?;
     }
     Ok(count)
@@ -87,24 +104,32 @@ pub struct Backlog {
     pub has_inherited: bool,
 }
 
+impl Backlog {
+    /// The backlog of a primary that has these `files` in `archive_status`.
+    pub(super) fn of(wal: &LocalWal, flushed: Lsn, files: &[String]) -> Backlog {
+        let mut backlog = Backlog {
+            first: Lsn(flushed.0 - flushed.0 % wal.segment_bytes()),
+            has_inherited: false,
+        };
+        for file in files {
+            if let Some((name, suffix @ (READY | INHERITED))) = file.split_once('.') {
+                backlog.has_inherited |= suffix == INHERITED;
+                backlog.first = wal
+                    .locate(name)
+                    .map_or(backlog.first, |(_, start)| start.min(backlog.first));
+            }
+        }
+        backlog
+    }
+}
+
 /// The backlog of a primary that has flushed its WAL up to `flushed`.
 ///
 /// # Errors
 /// The status directory cannot be read.
 pub fn backlog(wal: &LocalWal, flushed: Lsn) -> io::Result<Backlog> {
-    let mut backlog = Backlog {
-        first: Lsn(flushed.0 - flushed.0 % wal.segment_bytes()),
-        has_inherited: false,
-    };
-    for file in names(&statuses(wal.directory()))? {
-        if let Some((name, suffix @ (READY | INHERITED))) = file.split_once('.') {
-            backlog.has_inherited |= suffix == INHERITED;
-            backlog.first = wal
-                .locate(name)
-                .map_or(backlog.first, |(_, start)| start.min(backlog.first));
-        }
-    }
-    Ok(backlog)
+    let files = names(&statuses(wal.directory()))?;
+    Ok(Backlog::of(wal, flushed, &files))
 }
 
 /// The inherited segments that wait for the archive, oldest first. Marks that have become obsolete are removed.
@@ -127,7 +152,7 @@ pub fn waiting(wal: &Path) -> io::Result<Vec<String>> {
 /// # Errors
 /// The status directory cannot be read.
 pub fn held_up_by(wal: &Path, name: &str) -> io::Result<Option<String>> {
-    let ready = with_status(wal, READY)?;
+    let ready = ready(wal)?;
     let is_with_archiver = ready.iter().any(|it| it == name);
     let mut own = ready
         .into_iter()
@@ -190,7 +215,7 @@ mod tests {
             status(dir, &name(1, 2), READY),
         )
         .unwrap();
-        take_over(&wal, Timeline(1)..Timeline(2), Lsn(4 * SEGMENT)).unwrap();
+        mark(&wal, Timeline(1)..Timeline(2), Lsn(4 * SEGMENT)).unwrap();
         assert_eq!(waiting(dir).unwrap(), [name(1, 2), name(1, 4), name(1, 5)]);
 
         let flushed = Lsn(6 * SEGMENT + 500);
@@ -205,12 +230,24 @@ mod tests {
     }
 
     #[test]
+    fn copies_are_inherited_only_if_they_are_unarchived_and_of_this_history() {
+        let dir = tempfile::tempdir().unwrap();
+        let (dir, wal) = (dir.path(), promoted(dir.path()));
+        let spares = Spares::unarchived(dir);
+        for name in [name(1, 2), name(1, 3), name(1, 6)] {
+            assert!(spares.copy(&name).unwrap());
+            fs::remove_file(dir.join(&name)).unwrap();
+        }
+        spares.set_position(Some(Lsn(3 * SEGMENT))).unwrap();
+        take_over(&wal, Timeline(2), None).unwrap();
+        assert_eq!(waiting(dir).unwrap(), [name(1, 3), name(1, 4), name(1, 5)]);
+        assert!(!dir.join(name(1, 6)).exists() && !spares.directory.exists());
+    }
+
+    #[test]
     fn a_restarted_primary_inherits_nothing_from_itself() {
         let dir = tempfile::tempdir().unwrap();
         let wal = promoted(dir.path());
-        assert_eq!(
-            take_over(&wal, Timeline(2)..Timeline(2), Lsn(0)).unwrap(),
-            0
-        );
+        assert_eq!(mark(&wal, Timeline(2)..Timeline(2), Lsn(0)).unwrap(), 0);
     }
 }

@@ -7,7 +7,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
-use std::io;
 use std::path::{Path, PathBuf};
 
 use tokio::io::AsyncWriteExt as _;
@@ -138,12 +137,7 @@ pub enum WalError {
 }
 
 fn names_in(directory: &Path) -> Result<Vec<String>, FileError> {
-    let read = || -> io::Result<Vec<String>> {
-        fs::read_dir(directory)?
-            .map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()))
-            .collect()
-    };
-    read().map_err(FileError::wrap("read", directory))
+    super::names(directory).map_err(FileError::wrap("read", directory))
 }
 
 /// Whether all segments of `span` are present or already fetched.
@@ -168,14 +162,15 @@ pub async fn fetch(session: &Session, data_dir: &Path, span: Span) -> Result<(),
     let free =
         directory::free_space(&wal).map_err(FileError::wrap("check the free space of", &wal))?;
     span.check_size(&missing, free)?;
-    let list = "SELECT pg_catalog.pg_ls_dir('pg_wal', false, false)";
-    let rows = session.simple(list).await?;
-    let on_leader: Vec<String> = rows.into_iter().flatten().flatten().collect();
+    let on_leader = list(session, "pg_wal").await?;
+    let unfinished = wal.join(UNFINISHED_FILE);
     for name in span.files(&missing, &on_leader)? {
-        let mode = write::file_mode(data_dir);
-        if !fetch_one(session, &wal, name, span.segment_size, mode).await? {
+        let file = format!("pg_wal/{name}");
+        if !download(session, &file, span.segment_size, &unfinished, data_dir).await? {
             return Err(WalError::Gone { from: span.from });
         }
+        let draft = wal.join(format!("{TEMP_FILE_PREFIX}{name}"));
+        fs::rename(&unfinished, draft).map_err(FileError::wrap("rename", &unfinished))?;
     }
     tracing::info!(
         segments = missing.len(),
@@ -185,26 +180,31 @@ pub async fn fetch(session: &Session, data_dir: &Path, span: Span) -> Result<(),
     Ok(())
 }
 
-/// Fetches one segment. Returns `false` if the leader's file is shorter than a segment.
-async fn fetch_one(
+/// The names in a directory below the leader's data directory.
+pub(super) async fn list(session: &Session, directory: &str) -> Result<Vec<String>, SqlError> {
+    let list = format!("SELECT pg_catalog.pg_ls_dir('{directory}', false, false)");
+    let rows = session.simple(&list).await?;
+    Ok(rows.into_iter().flatten().flatten().collect())
+}
+
+/// Writes the leader's file `segment` to `path`. Returns `false` if it is shorter than `size`.
+pub(super) async fn download(
     session: &Session,
-    wal: &Path,
-    name: &str,
+    segment: &str,
     size: u32,
-    mode: u32,
+    path: &Path,
+    data_dir: &Path,
 ) -> Result<bool, WalError> {
-    let path = wal.join(UNFINISHED_FILE);
-    let wrap = |action| FileError::wrap(action, &path);
+    let wrap = |action| FileError::wrap(action, path);
     let mut file = tokio::fs::OpenOptions::new()
         .write(true)
         .create(true)
         .truncate(true)
-        .mode(mode)
-        .open(&path)
+        .mode(write::file_mode(data_dir))
+        .open(path)
         .await
         .map_err(wrap("create"))?;
-    let statement =
-        format!("SELECT pg_catalog.pg_read_binary_file('pg_wal/{name}', $1, $2, false)");
+    let statement = format!("SELECT pg_catalog.pg_read_binary_file('{segment}', $1, $2, false)");
     for offset in (0..size).step_by(CHUNK_BYTES as usize) {
         let length = CHUNK_BYTES.min(size - offset);
         let row = session
@@ -216,9 +216,9 @@ async fn fetch_one(
         }
         file.write_all(chunk).await.map_err(wrap("write"))?;
     }
+    // Only the flush reports a failure of the last write.
+    file.flush().await.map_err(wrap("write"))?;
     file.sync_all().await.map_err(wrap("sync"))?;
-    let draft = wal.join(format!("{TEMP_FILE_PREFIX}{name}"));
-    fs::rename(&path, &draft).map_err(wrap("rename"))?;
     Ok(true)
 }
 

@@ -187,9 +187,7 @@ impl Part {
         join(&mut ranges);
         ranges
     }
-}
 
-impl Part {
     /// The gaps that will stay, each with whether a backup has been made since.
     #[must_use]
     pub fn lost(&self) -> Vec<(&Gap, bool)> {
@@ -251,6 +249,23 @@ pub struct Inventory {
 }
 
 impl Inventory {
+    /// The repositories that could be read.
+    pub fn usable(&self) -> impl Iterator<Item = &Repository> {
+        self.repositories.iter().filter(|it| it.trouble.is_none())
+    }
+
+    /// The first repository's number and trouble, if none is usable.
+    #[must_use]
+    pub fn failure(&self) -> Option<(u32, String)> {
+        let first = self.repositories.first()?;
+        Some((first.number, first.trouble.clone()?)).filter(|_| self.usable().next().is_none())
+    }
+
+    /// [`Repository::present`] of all repositories.
+    pub fn present(&self) -> impl Iterator<Item = &Part> {
+        self.repositories.iter().filter_map(Repository::present)
+    }
+
     /// The backups of the current major version in all repositories, oldest first.
     #[must_use]
     pub fn backups(&self) -> Vec<&BackupInfo> {
@@ -273,18 +288,16 @@ impl Inventory {
     /// [`Part::lost`] of all repositories.
     #[must_use]
     pub fn lost(&self) -> Vec<(&Gap, bool)> {
-        self.repositories
-            .iter()
-            .filter_map(Repository::present)
-            .flat_map(Part::lost)
-            .collect()
+        self.present().flat_map(Part::lost).collect()
     }
 
     /// [`Part::ranges`] of all repositories together.
     #[must_use]
     pub fn ranges(&self, newest: Option<WallTime>) -> Vec<(WallTime, WallTime)> {
-        let presents = self.repositories.iter().filter_map(Repository::present);
-        let mut ranges = presents.flat_map(|part| part.ranges(newest)).collect();
+        let mut ranges = self
+            .present()
+            .flat_map(|part| part.ranges(newest))
+            .collect();
         join(&mut ranges);
         ranges
     }
@@ -413,9 +426,8 @@ pub fn read(text: &str) -> Result<Inventory, InfoError> {
             ..Repository::default()
         });
     }
-    let troubles = inventory.repositories.iter().map(|it| it.trouble.as_ref());
-    match troubles.collect::<Option<Vec<&String>>>() {
-        Some(troubles) => Err(InfoError::Repository(troubles[0].clone())),
+    match inventory.failure() {
+        Some((_, trouble)) => Err(InfoError::Repository(trouble)),
         None => Ok(inventory),
     }
 }
@@ -513,7 +525,8 @@ fn segment_bytes<'a>(backups: impl Iterator<Item = &'a Entry>) -> Option<u32> {
         .find(fits)
 }
 
-fn time(text: &str) -> Option<WallTime> {
+/// Parses a time that has a zone.
+pub(crate) fn time(text: &str) -> Option<WallTime> {
     match timestamps::parse(text)? {
         Parsed::Zoned(time) => Some(timestamps::wall(time)),
         Parsed::Local(_) => None,

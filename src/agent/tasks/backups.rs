@@ -4,8 +4,10 @@
 //! Nothing here can delay a change of leader: pgBackRest runs at low priority, and a backup is cancelled as soon as this member stops leading.
 
 mod archived;
+mod archiving;
 mod delegate;
 pub(in crate::agent) mod end_of_archive;
+mod error;
 mod extract;
 pub(in crate::agent) mod followed;
 mod gaps;
@@ -31,7 +33,6 @@ use std::time::Duration;
 
 use chrono::{Local, TimeZone as _};
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::task::spawn_blocking;
 
 use crate::backup::inventory::{
     BackupInfo, Inventory, Kind, Repository, TRIAL_FAILED_ANNOTATION, TRIAL_PASSED_ANNOTATION,
@@ -44,17 +45,17 @@ use crate::config::backup::Source;
 use crate::config::{Backup, Config};
 
 use crate::postgres::Settings;
-use crate::postgres::directory;
-use crate::postgres::sql::{SqlError, Target};
 use crate::postgres::upgrade::marks;
+use crate::postgres::wal::beside;
 use crate::types::{SystemId, WallTime};
 use crate::{causes, clock};
 
 use super::{Context, update_report};
 use crate::agent::log_dedup::LogDedup;
 use delegate::Delegate;
+use error::BackupError;
 use histories::Histories;
-use program::ProgramError;
+use program::{ProgramError, StanzaChange};
 use role::{is_responsible, is_tester, leadership_changed, responsibility_ended};
 use unmounted::MissingRepositories;
 
@@ -240,34 +241,6 @@ impl TrialResult {
     }
 }
 
-/// Why a backup could not be made.
-#[derive(Debug, thiserror::Error)]
-enum BackupError {
-    #[error(transparent)]
-    Program(#[from] ProgramError),
-    #[error("repository {number}: {reason}")]
-    Repository { number: u32, reason: String },
-    #[error("cannot ask PostgreSQL about its archive: {0}")]
-    Sql(#[from] SqlError),
-    #[error(
-        "{stanza} in {repository} belongs to another cluster (system identifier {theirs}, here it is {ours}): this cluster is not archived or backed up; give it its own name with PATRONI_BACKUP_STANZA, or use another repository"
-    )]
-    Foreign {
-        stanza: String,
-        repository: String,
-        theirs: SystemId,
-        ours: SystemId,
-    },
-    #[error(
-        "archive_mode is off, so backups are not possible: restart PostgreSQL (patronictl restart), unless the configuration itself sets it to off"
-    )]
-    NotArchiving,
-    #[error(
-        "PostgreSQL has an archive_command of its own, so the repository gets no WAL and backups are not possible: remove either the command or the repository from the configuration"
-    )]
-    OwnCommand,
-}
-
 impl BackupWorker {
     async fn run(mut self) {
         // Clean up after an agent that was killed during a restore.
@@ -334,28 +307,21 @@ impl BackupWorker {
         loop {
             tokio::select! {
                 request = self.requests.recv() => {
-                    match request {
+                    self.asked = Some(match request {
                         Some(BackupRequest::Look(reply)) => {
                             self.look(reply).await;
                             // That reading may have found a gap.
                             if was_on_duty && self.failed == 0 && self.report.borrow().next.is_some_and(|at| at <= clock::wall()) {
                                 return true;
                             }
+                            continue;
                         }
-                        Some(BackupRequest::Keep(label, is_kept, reply)) => {
-                            self.asked = Some((LeaderRequest::Keep(label, is_kept), reply));
-                            return true;
-                        }
-                        Some(BackupRequest::Make(kind, reply)) => {
-                            self.asked = Some((LeaderRequest::Backup(kind), reply));
-                            return true;
-                        }
-                        Some(BackupRequest::Restore(restore_spec, reply)) => {
-                            self.asked = Some((LeaderRequest::Restore(restore_spec), reply));
-                            return true;
-                        }
+                        Some(BackupRequest::Keep(label, is_kept, reply)) => (LeaderRequest::Keep(label, is_kept), reply),
+                        Some(BackupRequest::Make(kind, reply)) => (LeaderRequest::Backup(kind), reply),
+                        Some(BackupRequest::Restore(restore_spec, reply)) => (LeaderRequest::Restore(restore_spec), reply),
                         None => return false,
-                    }
+                    });
+                    return true;
                 }
                 changed = self.backup_config.changed() => return changed.is_ok(),
                 changed = self.context.view.changed() => {
@@ -386,11 +352,7 @@ impl BackupWorker {
     /// Whether WAL has been waiting for more than a moment, or the archive lacks some that is still to come.
     fn is_behind(&self) -> bool {
         let report = self.report.borrow();
-        let parts = report
-            .inventory
-            .iter()
-            .flat_map(|it| &it.repositories)
-            .filter_map(Repository::present);
+        let parts = report.inventory.iter().flat_map(Inventory::present);
         let mut gaps = parts
             .flat_map(|part| &part.epochs)
             .flat_map(|epoch| &epoch.gaps);
@@ -400,7 +362,7 @@ impl BackupWorker {
 
     /// Publishes the state of WAL archiving, and logs an error if the archive is behind.
     async fn check_archive(&mut self, settings: &Settings) {
-        let archive = archive(settings).await.ok();
+        let archive = archiving::state(settings).await.ok();
         let now = clock::wall();
         let is_behind = |archive: &report::Archive| archive.behind(now).is_some();
         match &archive {
@@ -572,7 +534,8 @@ impl BackupWorker {
         let mut changed = std::pin::pin!(leadership_changed(self.context.view.clone()));
         let busy = "a trial restore is running on this member; try again when it has finished";
         let busy = RequestOutcome::Trouble(busy.to_owned());
-        let trying = self.run_while_answering(try_restore(backup, settings, last), &busy);
+        let address = Address::of(backup, &settings.data_dir);
+        let trying = self.run_while_answering(trial::run(&address, settings, last), &busy);
         let done = tokio::select! {
             done = trying => done,
             () = &mut changed => {
@@ -580,7 +543,7 @@ impl BackupWorker {
                 return;
             }
         };
-        self.record(backup, settings, last, &done).await;
+        self.record(&address, last, &done).await;
         match done {
             Ok(()) => {
                 tracing::info!(
@@ -601,8 +564,7 @@ impl BackupWorker {
     /// Records the result of a trial restore in the repository, unless the trial failed for a reason unrelated to the backup.
     async fn record(
         &mut self,
-        backup: &Backup,
-        settings: &Settings,
+        address: &Address,
         made: &BackupInfo,
         done: &Result<(), trial::TrialError>,
     ) {
@@ -619,8 +581,7 @@ impl BackupWorker {
             None => (TRIAL_PASSED_ANNOTATION, now),
             Some(reason) => (TRIAL_FAILED_ANNOTATION, format!("{now} {reason}")),
         };
-        let address = Address::of(backup, &settings.data_dir);
-        if let Err(error) = program::annotate(&address, made, name, &text).await {
+        if let Err(error) = program::annotate(address, made, name, &text).await {
             tracing::warn!(
                 "backups: cannot share the result of the trial restore with the other members: {error}"
             );
@@ -653,17 +614,13 @@ impl BackupWorker {
     ) -> Result<Option<in_place::Restored>, BackupError> {
         let address = Address::of(backup, &settings.data_dir);
         // If no repository is usable, nothing can be done. Report that here, because the check of the archiver would give a less useful reason.
-        let troubles = inventory.repositories.iter();
-        let troubles = troubles.map(|there| Some((there.number, there.trouble.clone()?)));
-        if let Some(troubles) = troubles.collect::<Option<Vec<_>>>()
-            && let Some((number, reason)) = troubles.into_iter().next()
-        {
+        if let Some((number, reason)) = inventory.failure() {
             return Err(BackupError::Repository { number, reason });
         }
         let inventory = self.admit(backup, settings, inventory, &ours).await?;
         keep_wal(backup, settings, options::Archive::Kept).await;
         self.save_configuration(&address, &inventory).await;
-        let mut trouble = match check_archiving(&address, settings).await {
+        let mut trouble = match archiving::check(&address, settings).await {
             Ok(()) => None,
             // A repository that refuses WAL does not stop backups to the others. A restore is refused meanwhile, because that repository would never
             // get the WAL that is still waiting.
@@ -758,11 +715,7 @@ impl BackupWorker {
         let address = Address::of(backup, &settings.data_dir);
         let predecessor = marks::predecessor(&settings.data_dir);
         let (mut is_new, mut is_older) = (false, false);
-        for there in inventory
-            .repositories
-            .iter()
-            .filter(|it| it.trouble.is_none())
-        {
+        for there in inventory.usable() {
             match there.present().and_then(|part| part.owner.as_ref()) {
                 Some(theirs) if theirs == ours => {}
                 Some(theirs) if predecessor.as_ref() == Some(theirs) => is_older = true,
@@ -790,7 +743,7 @@ impl BackupWorker {
         }
         // `stanza-upgrade` and `stanza-create` act on all repositories at once, and change nothing in those that do not need it.
         if is_older {
-            program::upgrade(&address, settings).await?;
+            program::change_stanza(&address, settings, StanzaChange::Upgrade).await?;
             tracing::info!(
                 "backups: {} continues with another major version",
                 backup.stanza.as_str()
@@ -799,7 +752,7 @@ impl BackupWorker {
         // While a repository's directory is missing, `stanza-create` would make a new stanza in its place too.
         let is_new = is_new && !self.away.is_any();
         if is_new {
-            program::create(&address, settings).await?;
+            program::change_stanza(&address, settings, StanzaChange::Create).await?;
             tracing::info!(
                 "backups: {} has a place in {}",
                 backup.stanza.as_str(),
@@ -941,15 +894,6 @@ fn named(backup: &Backup, number: u32) -> String {
     }
 }
 
-async fn try_restore(
-    backup: &Backup,
-    settings: &Settings,
-    made: &BackupInfo,
-) -> Result<(), trial::TrialError> {
-    let address = Address::of(backup, &settings.data_dir);
-    trial::run(&address, settings, made).await
-}
-
 fn local(at: WallTime) -> chrono::DateTime<Local> {
     let time = Local.timestamp_millis_opt(at.0).single();
     time.unwrap_or_default()
@@ -957,71 +901,8 @@ fn local(at: WallTime) -> chrono::DateTime<Local> {
 
 /// Rewrites pgBackRest's configuration so that WAL that is not yet archived is kept or dropped, according to `archive`.
 async fn keep_wal(backup: &Backup, settings: &Settings, archive: options::Archive) {
-    let (backup, data_dir) = (backup.clone(), settings.data_dir.clone());
-    let writing = spawn_blocking(move || program::configure(&backup, &data_dir, archive));
-    match writing.await {
-        Ok(Ok(())) => {}
-        Ok(Err(error)) => tracing::error!("cannot write pgBackRest's configuration: {error}"),
-        Err(error) => tracing::error!("cannot write pgBackRest's configuration: {error}"),
+    let data_dir = settings.data_dir.clone();
+    if let Err(error) = beside(backup, move |it| program::configure(it, &data_dir, archive)).await {
+        tracing::error!("cannot write pgBackRest's configuration: {error}");
     }
-}
-
-/// Checks that WAL archiving works. Without WAL a backup is useless, and pgBackRest would wait for it in vain.
-async fn check_archiving(address: &Address, settings: &Settings) -> Result<(), BackupError> {
-    let session = Target::local(settings).named("Patroni").connect().await?;
-    let row = session
-        .query_one(
-            "SELECT current_setting('archive_mode'), current_setting('archive_command'),
-                CASE WHEN last_failed_time > coalesce(last_archived_time, '-infinity')
-                    AND (pg_stat_file('pg_wal/archive_status/' || last_failed_wal || '.ready', true)).size IS NOT NULL
-                    THEN last_failed_wal END
-             FROM pg_stat_archiver",
-            &[],
-        )
-        .await?;
-    let (mode, command, refused): (String, String, Option<String>) =
-        (row.get(0), row.get(1), row.get(2));
-    if mode == "off" {
-        return Err(BackupError::NotArchiving);
-    }
-    if !command.contains(options::PROGRAM) {
-        return Err(BackupError::OwnCommand);
-    }
-    match refused {
-        Some(name) => Ok(program::push(address, settings, &name).await?),
-        None => Ok(()),
-    }
-}
-
-/// Queries the state of WAL archiving and the free space for WAL.
-async fn archive(settings: &Settings) -> Result<report::Archive, SqlError> {
-    let session = Target::local(settings).named("Patroni").connect().await?;
-    let row = session
-        .query_one(
-            "WITH waiting AS (
-                SELECT count(*) AS segments, min((pg_stat_file('pg_wal/archive_status/' || name, true)).modification) AS since
-                FROM pg_ls_dir('pg_wal/archive_status') AS name WHERE name LIKE '%.ready' OR name LIKE '%.inherited'
-             )
-             SELECT segments, extract(epoch FROM since)::float8,
-                extract(epoch FROM coalesce((pg_stat_file('pg_wal/' || last_archived_wal, true)).modification, last_archived_time))::float8,
-                pg_size_bytes(current_setting('wal_segment_size'))
-             FROM waiting, pg_stat_archiver",
-            &[],
-        )
-        .await?;
-    let time = |at: usize| {
-        let seconds: Option<f64> = row.get(at);
-        seconds.map(|seconds| WallTime((seconds * 1000.0) as i64))
-    };
-    let number = |at: usize| u64::try_from(row.get::<_, i64>(at)).unwrap_or_default();
-    let wal = crate::postgres::wal::directory_of(&settings.data_dir);
-    let free = spawn_blocking(move || directory::free_space(&wal)).await;
-    Ok(report::Archive {
-        waiting: number(0),
-        since: time(1),
-        until: time(2),
-        bytes: number(0) * number(3),
-        // Unknown free space must not cause a warning.
-        free: free.ok().and_then(Result::ok).unwrap_or(u64::MAX),
-    })
 }

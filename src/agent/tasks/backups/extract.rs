@@ -6,7 +6,6 @@
 mod reshape;
 
 use std::fs;
-use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -347,10 +346,7 @@ impl<'a> Task<'a> {
         let directory = WorkDirectory::of(&self.settings.data_dir)
             .dir()
             .join("dumps");
-        fs::DirBuilder::new()
-            .recursive(true)
-            .mode(0o700)
-            .create(&directory)?;
+        super::program::create_directory(&directory)?;
         let path = directory.join(format!("{}.dump", self.name));
         fs::rename(dump, &path).with_context(|| format!("create {}", path.display()))?;
         Ok(path)

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use super::program;
 use crate::agent::tasks::Context;
-use crate::backup::inventory::Repository;
 use crate::backup::options::Address;
 use crate::config::restore::Restore;
 use crate::node::ViewSender;
@@ -29,10 +28,7 @@ pub(in crate::agent) async fn watch(followed: Restore, context: Context, view: V
             else {
                 continue;
             };
-            let mut presents = inventory
-                .repositories
-                .iter()
-                .filter_map(Repository::present);
+            let mut presents = inventory.present();
             outdated = presents.find(|part| part.owner.as_ref().is_some_and(|owner| *owner != ours)).map(|part| {
                 format!(
                     "{} continues with different data, on PostgreSQL {}, so this standby cluster gets no more changes: recreate it from the archive",

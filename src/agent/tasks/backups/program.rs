@@ -24,6 +24,7 @@ use crate::postgres::comparison::parse_history;
 use crate::postgres::process::binaries::{self, ChildKind, ToolError};
 use crate::postgres::process::output::in_message;
 use crate::postgres::process::pidfile::PidFile;
+use crate::postgres::wal::if_present;
 use crate::types::{SystemId, Timeline, WallTime};
 
 use super::histories::{self, Histories};
@@ -75,6 +76,11 @@ pub(in crate::agent) fn configure_source(restore: &Restore, data_dir: &Path) -> 
     place(&WorkDirectory::of(data_dir).source(), &text)
 }
 
+/// Creates a directory that only its owner can enter, with its parents.
+pub(super) fn create_directory(path: &Path) -> io::Result<()> {
+    (fs::DirBuilder::new().recursive(true).mode(0o700)).create(path)
+}
+
 /// Atomically writes a file that only its owner can read, unless it already has these contents.
 ///
 /// # Errors
@@ -84,7 +90,7 @@ pub(super) fn place(path: &Path, text: &str) -> io::Result<()> {
         return Ok(());
     }
     let dir = path.parent().unwrap_or(path);
-    (fs::DirBuilder::new().recursive(true).mode(0o700)).create(dir)?;
+    create_directory(dir)?;
     // Write a temporary file and rename it, because the archiver may read the file at any moment.
     let draft = path.with_extension("conf.new");
     let mut file = fs::OpenOptions::new()
@@ -103,7 +109,7 @@ pub(super) fn place(path: &Path, text: &str) -> io::Result<()> {
 /// # Errors
 /// Fails if the file exists and cannot be removed.
 pub(in crate::agent) fn forget(data_dir: &Path) -> io::Result<()> {
-    remove(&WorkDirectory::of(data_dir).configuration())
+    if_present(fs::remove_file(WorkDirectory::of(data_dir).configuration())).map(drop)
 }
 
 /// Like [`forget`], for the cluster that this one was restored from.
@@ -111,14 +117,7 @@ pub(in crate::agent) fn forget(data_dir: &Path) -> io::Result<()> {
 /// # Errors
 /// Fails if the file exists and cannot be removed.
 pub(in crate::agent) fn forget_source(data_dir: &Path) -> io::Result<()> {
-    remove(&WorkDirectory::of(data_dir).source())
-}
-
-fn remove(path: &Path) -> io::Result<()> {
-    match fs::remove_file(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        removed => removed,
-    }
+    if_present(fs::remove_file(WorkDirectory::of(data_dir).source())).map(drop)
 }
 
 /// Lists what the repositories hold for this cluster.
@@ -150,224 +149,184 @@ pub(in crate::agent) async fn survey(
         for (at, part) in repository.parts.iter_mut().enumerate() {
             let unarchived =
                 primary.filter(|(owner, _)| at == present && part.owner.as_ref() == Some(owner));
-            if let Err(error) = read_archive(
-                address,
-                repository.number,
-                part,
-                known,
-                unarchived.map(|it| it.1),
-            )
-            .await
-            {
+            let Some(id) = &part.archive.clone() else {
+                continue;
+            };
+            let archive = WalArchive::new(address, repository.number, id);
+            if let Err(error) = archive.read(part, known, unarchived.map(|it| it.1)).await {
                 repository.trouble = Some(error.to_string());
                 failure = Some(error);
             }
         }
     }
     // Another repository may still have everything.
-    let is_any_well = inventory.repositories.iter().any(|it| it.trouble.is_none());
     match failure {
-        Some(failure) if !is_any_well => Err(failure),
+        Some(failure) if inventory.failure().is_some() => Err(failure),
         _ => Ok(inventory),
     }
 }
 
-/// Fills in the epochs and the segments of a part.
-async fn read_archive(
-    address: &Address,
+/// The archive of one major version in one repository. Every method fails if the archive cannot be listed or read.
+pub(super) struct WalArchive<'a> {
+    address: &'a Address,
     repository: u32,
-    part: &mut Part,
-    known: &mut Histories,
-    unarchived: Option<&Unarchived>,
-) -> Result<(), ProgramError> {
-    let Some(archive) = part.archive.clone() else {
-        return Ok(());
-    };
-    let tree = tree(address, repository, &archive).await?;
-    let mut epochs = epochs(address, repository, &archive, &tree, known).await?;
-    let listing = match known.listing((repository, &archive), clock::now()) {
-        Some(listing) => listing,
-        None => {
-            let began = clock::now();
-            let segments = segments(address, repository, &archive, &tree).await?.into();
-            let listing = histories::Listing {
-                segments,
-                unarchived: unarchived.cloned(),
-            };
-            known.put_listing((repository, &archive), &listing, began..clock::now());
-            listing
-        }
-    };
-    let mut unarchived = listing.unarchived.as_ref();
-    for epoch in epochs.iter_mut().rev() {
-        epoch.gaps = gaps::find(part, epoch, &listing.segments, unarchived.take());
-    }
-    (part.epochs, part.segments) = (epochs, listing.segments);
-    Ok(())
+    id: &'a str,
 }
 
-/// Lists the segments of an archive. A large one is listed folder by folder, because it can have more names than a program may print.
-async fn segments(
-    address: &Address,
-    repository: u32,
-    archive: &str,
-    tree: &Tree,
-) -> Result<Segments, ProgramError> {
-    const AT_ONCE: usize = 4;
-    /// A folder has at most 4096 segments.
-    const SMALL_ARCHIVE_FOLDERS: usize = 24;
-
-    if tree.folders().count() <= SMALL_ARCHIVE_FOLDERS {
-        let mut command = info_command(address);
-        command
-            .arg(format!("--repo={repository}"))
-            .args(["--recurse", "repo-ls"]);
-        command.arg(format!("archive/{}/{archive}", address.stanza()));
-        let listed = run(command, Some(READ_COMMAND_TIMEOUT)).await?;
-        return Ok(timelines::whole_segments(&listed)
-            .map_err(unreadable)?
-            .into_iter()
-            .collect());
-    }
-
-    let folders: Vec<String> = tree
-        .folders()
-        .map(|folder| format!("{archive}/{folder}"))
-        .collect();
-    let mut segments = Segments::new();
-    for folders in folders.chunks(AT_ONCE) {
-        for listed in try_join_all(
-            folders
-                .iter()
-                .map(|folder| list(address, repository, folder)),
-        )
-        .await?
-        {
-            segments.extend(timelines::whole_segments(&listed).map_err(unreadable)?);
+impl<'a> WalArchive<'a> {
+    pub(super) fn new(address: &'a Address, repository: u32, id: &'a str) -> Self {
+        WalArchive {
+            address,
+            repository,
+            id,
         }
     }
-    Ok(segments)
-}
 
-async fn epochs(
-    address: &Address,
-    repository: u32,
-    archive: &str,
-    tree: &Tree,
-    known: &mut Histories,
-) -> Result<Vec<Epoch>, ProgramError> {
-    let mut epochs = Vec::new();
-    let mut next = tree.newest();
-    let mut until = None;
-    while let Some(timeline) = next {
-        let file = (repository, archive, timeline);
-        let epoch = epoch(address, file, tree, until, known).await?;
-        until = epoch.end_of_previous();
-        next = tree.previous(&epoch);
-        epochs.push(epoch);
-    }
-    epochs.reverse();
-    Ok(epochs)
-}
-
-/// Reads the epoch of the cluster's history that ends with this timeline.
-///
-/// # Errors
-/// Fails if the archive cannot be listed or the history file cannot be read.
-pub(in crate::agent) async fn history(
-    address: &Address,
-    repository: u32,
-    archive: &str,
-    timeline: Timeline,
-) -> Result<Epoch, ProgramError> {
-    let tree = tree(address, repository, archive).await?;
-    let file = (repository, archive, timeline);
-    epoch(address, file, &tree, None, &mut Histories::default()).await
-}
-
-async fn tree(address: &Address, repository: u32, archive: &str) -> Result<Tree, ProgramError> {
-    let top = list(address, repository, archive).await?;
-    Ok(Tree::read(&top).map_err(unreadable)?)
-}
-
-async fn epoch(
-    address: &Address,
-    file: histories::File<'_>,
-    tree: &Tree,
-    until: Option<WallTime>,
-    known: &mut Histories,
-) -> Result<Epoch, ProgramError> {
-    let (repository, archive, timeline) = file;
-    let came = tree.history_archived_at(timeline);
-    let ancestors = match (tree.history(timeline), known.get(file, came, clock::now())) {
-        (Some(_), Some(ancestors)) => ancestors,
-        (Some(name), None) => {
-            let mut command = command(address);
-            command.arg(format!("--repo={repository}")).arg("repo-get");
-            command.arg(format!("archive/{}/{archive}/{name}", address.stanza()));
-            let text = run(command, Some(READ_COMMAND_TIMEOUT)).await?;
-            let ancestors = parse_history(&text).map_err(unreadable)?;
-            known.put(file, came, clock::now(), &ancestors);
-            ancestors
+    /// Fills in the epochs and the segments of a part.
+    async fn read(
+        &self,
+        part: &mut Part,
+        known: &mut Histories,
+        unarchived: Option<&Unarchived>,
+    ) -> Result<(), ProgramError> {
+        let tree = self.tree().await?;
+        let mut epochs = self.epochs(&tree, known).await?;
+        let (key, began) = ((self.repository, self.id), clock::now());
+        let listing = match known.listing(key, began) {
+            Some(listing) => listing,
+            None => {
+                let listing = histories::Listing {
+                    segments: self.segments(&tree).await?.into(),
+                    unarchived: unarchived.cloned(),
+                };
+                known.put_listing(key, &listing, began..clock::now());
+                listing
+            }
+        };
+        let mut unarchived = listing.unarchived.as_ref();
+        for epoch in epochs.iter_mut().rev() {
+            epoch.gaps = gaps::find(part, epoch, &listing.segments, unarchived.take());
         }
-        (None, _) => Vec::new(),
-    };
-    Ok(tree.epoch(timeline, ancestors, until))
-}
+        (part.epochs, part.segments) = (epochs, listing.segments);
+        Ok(())
+    }
 
-/// The newest WAL of an epoch, or `None` if the archive has none.
-///
-/// # Errors
-/// Fails if the archive cannot be listed.
-pub(in crate::agent) async fn newest(
-    address: &Address,
-    repository: u32,
-    archive: &str,
-    epoch: &Epoch,
-) -> Result<Option<NewestSegment>, ProgramError> {
-    let Some(folder) = &epoch.newest else {
-        return Ok(None);
-    };
-    let listed = list(address, repository, &format!("{archive}/{folder}")).await?;
-    Ok(NewestSegment::read(&listed).map_err(unreadable)?)
-}
+    /// Lists the segments. A large archive is listed folder by folder, because it can have more names than a program may print.
+    async fn segments(&self, tree: &Tree) -> Result<Segments, ProgramError> {
+        const AT_ONCE: usize = 4;
+        /// A folder has at most 4096 segments.
+        const SMALL_ARCHIVE_FOLDERS: usize = 24;
 
-async fn list(address: &Address, repository: u32, folder: &str) -> Result<String, ProgramError> {
-    let mut command = info_command(address);
-    command.arg(format!("--repo={repository}")).arg("repo-ls");
-    command.arg(format!("archive/{}/{folder}", address.stanza()));
-    run(command, Some(READ_COMMAND_TIMEOUT)).await
+        let (folders, options) = match tree.folders().count() <= SMALL_ARCHIVE_FOLDERS {
+            true => (vec![None], &["--recurse"][..]),
+            false => (tree.folders().map(Some).collect(), &[][..]),
+        };
+        let mut segments = Segments::new();
+        for folders in folders.chunks(AT_ONCE) {
+            for listed in try_join_all(folders.iter().map(|it| self.list(*it, options))).await? {
+                segments.extend(timelines::whole_segments(&listed).map_err(unreadable)?);
+            }
+        }
+        Ok(segments)
+    }
+
+    async fn epochs(&self, tree: &Tree, known: &mut Histories) -> Result<Vec<Epoch>, ProgramError> {
+        let mut epochs = Vec::new();
+        let mut next = tree.newest();
+        while let Some(timeline) = next {
+            let until = epochs.last().and_then(Epoch::end_of_previous);
+            let epoch = self.epoch(timeline, tree, until, known).await?;
+            next = tree.previous(&epoch);
+            epochs.push(epoch);
+        }
+        epochs.reverse();
+        Ok(epochs)
+    }
+
+    /// Reads the epoch of the cluster's history that ends with this timeline.
+    pub(super) async fn history(&self, timeline: Timeline) -> Result<Epoch, ProgramError> {
+        let (tree, mut known) = (self.tree().await?, Histories::default());
+        self.epoch(timeline, &tree, None, &mut known).await
+    }
+
+    async fn tree(&self) -> Result<Tree, ProgramError> {
+        Ok(Tree::read(&self.list(None, &[]).await?).map_err(unreadable)?)
+    }
+
+    async fn epoch(
+        &self,
+        timeline: Timeline,
+        tree: &Tree,
+        until: Option<WallTime>,
+        known: &mut Histories,
+    ) -> Result<Epoch, ProgramError> {
+        let file = (self.repository, self.id, timeline);
+        let came = tree.history_archived_at(timeline);
+        let ancestors = match (tree.history(timeline), known.get(file, came, clock::now())) {
+            (Some(_), Some(ancestors)) => ancestors,
+            (Some(name), None) => {
+                let reading = self.ask(command(self.address), "repo-get", Some(&name));
+                let ancestors = parse_history(&reading.await?).map_err(unreadable)?;
+                known.put(file, came, clock::now(), &ancestors);
+                ancestors
+            }
+            (None, _) => Vec::new(),
+        };
+        Ok(tree.epoch(timeline, ancestors, until))
+    }
+
+    /// The newest WAL of an epoch, or `None` if the archive has none.
+    pub(super) async fn newest(&self, of: &Epoch) -> Result<Option<NewestSegment>, ProgramError> {
+        let Some(folder) = &of.newest else {
+            return Ok(None);
+        };
+        Ok(NewestSegment::read(&self.list(Some(folder), &[]).await?).map_err(unreadable)?)
+    }
+
+    async fn list(&self, folder: Option<&str>, options: &[&str]) -> Result<String, ProgramError> {
+        let mut command = info_command(self.address);
+        command.args(options);
+        self.ask(command, "repo-ls", folder).await
+    }
+
+    /// Runs `action` on an entry of the archive, or on the archive itself.
+    async fn ask(
+        &self,
+        mut command: Command,
+        action: &str,
+        entry: Option<&str>,
+    ) -> Result<String, ProgramError> {
+        let entry = entry.map(|name| format!("/{name}")).unwrap_or_default();
+        let path = format!("archive/{}/{}{entry}", self.address.stanza(), self.id);
+        command.args([&format!("--repo={}", self.repository), action, &path]);
+        run(command, Some(READ_COMMAND_TIMEOUT)).await
+    }
 }
 
 fn unreadable(error: impl std::fmt::Display) -> InfoError {
     InfoError::Unreadable(error.to_string())
 }
 
-/// Creates the stanza for a cluster that the repository does not know yet.
-///
-/// # Errors
-/// Fails if pgBackRest fails or times out.
-pub(in crate::agent) async fn create(
-    address: &Address,
-    settings: &Settings,
-) -> Result<(), ProgramError> {
-    let mut command = command(address);
-    connect(&mut command, settings);
-    command.arg("stanza-create");
-    run(command, Some(WRITE_COMMAND_TIMEOUT)).await.map(drop)
+#[derive(Debug, Clone, Copy)]
+pub(super) enum StanzaChange {
+    /// For a cluster that the repository does not know yet.
+    Create,
+    /// For a new major version. The repository keeps what it has, and stores new backups and WAL separately.
+    Upgrade,
 }
 
-/// Upgrades the stanza to the cluster's new major version. The repository keeps what it has, and stores new backups and WAL separately.
-///
-/// # Errors
-/// Fails if pgBackRest fails or times out.
-pub(in crate::agent) async fn upgrade(
+/// Makes the stanza fit the running server. Fails if pgBackRest fails or times out.
+pub(super) async fn change_stanza(
     address: &Address,
     settings: &Settings,
+    change: StanzaChange,
 ) -> Result<(), ProgramError> {
     let mut command = command(address);
     connect(&mut command, settings);
-    command.arg("stanza-upgrade");
+    command.arg(match change {
+        StanzaChange::Create => "stanza-create",
+        StanzaChange::Upgrade => "stanza-upgrade",
+    });
     run(command, Some(WRITE_COMMAND_TIMEOUT)).await.map(drop)
 }
 
@@ -386,26 +345,7 @@ pub(in crate::agent) async fn push(
     run(command, Some(WRITE_COMMAND_TIMEOUT)).await.map(drop)
 }
 
-/// Restores a backup into the empty directory `dir`, for a server that is promoted as soon as it is consistent.
-///
-/// # Errors
-/// Fails if pgBackRest cannot be run or the restore fails.
-pub(in crate::agent) async fn restore_on_trial(
-    address: &Address,
-    made: &BackupInfo,
-    dir: &Path,
-) -> Result<(), ProgramError> {
-    let mut command = command(address);
-    let spaces = dir.with_file_name("tablespaces");
-    choose(&mut command, made);
-    command
-        .arg(format!("--pg1-path={}", dir.display()))
-        .arg(format!("--tablespace-map-all={}", spaces.display()))
-        .args(["--type=immediate", "--target-action=promote", "restore"]);
-    run(command, None).await.map(drop)
-}
-
-/// Restores a backup into the empty directory `dir`. The caller sets up the recovery. Tablespaces go to `spaces`, not to their original locations.
+/// Restores a backup into the empty directory `dir`, with the options `recovery`. Tablespaces go to `spaces`, not to their original locations.
 ///
 /// # Errors
 /// Fails if pgBackRest cannot be run or the restore fails.
@@ -414,13 +354,15 @@ pub(in crate::agent) async fn restore_beside(
     made: &BackupInfo,
     dir: &Path,
     spaces: &Path,
+    recovery: &[&str],
 ) -> Result<(), ProgramError> {
     let mut command = command(address);
     choose(&mut command, made);
     command
         .arg(format!("--pg1-path={}", dir.display()))
         .arg(format!("--tablespace-map-all={}", spaces.display()))
-        .args([crate::backup::options::CURRENT_TIMELINE_OPTION, "restore"]);
+        .args(recovery)
+        .arg("restore");
     run(command, None).await.map(drop)
 }
 
@@ -451,7 +393,7 @@ pub(super) const KEEP_ALL: u32 = 9_999_999;
 /// Whether the user's own `PGBACKREST_*` variables decide which backups of this repository expire.
 pub(super) fn has_own_retention(repository: u32) -> bool {
     let retention = format!("repo{repository}-retention-full");
-    is_given(&retention) || is_given(&format!("{retention}-type"))
+    given(&retention).is_some() || given(&format!("{retention}-type")).is_some()
 }
 
 /// Removes the backups `expired`. Then removes the WAL from before the last `kept` full backups, except for what older backups need themselves.
@@ -541,24 +483,18 @@ pub(super) async fn serve(
         .arg(PROGRAM)
         .arg(configuration)
         .args(["--log-level-console=off", "--log-level-stderr=warn"])
-        .arg(format!("--tls-server-port={port}"))
-        .arg(format!(
-            "--tls-server-ca-file={}",
-            tls_files.trusted.display()
-        ))
-        .arg(format!(
-            "--tls-server-cert-file={}",
-            tls_files.certificate.display()
-        ))
-        .arg(format!("--tls-server-key-file={}", tls_files.key.display()))
-        .arg(format!(
-            "--tls-server-auth={}={}",
-            replica::COMMON_NAME,
-            address.stanza()
-        ))
         .env("LC_ALL", "C")
         .kill_on_drop(true);
-    if !is_given("tls-server-address") {
+    let client = format!("{}={}", replica::COMMON_NAME, address.stanza());
+    let options = [
+        ("port", port.to_string()),
+        ("ca-file", tls_files.trusted.display().to_string()),
+        ("cert-file", tls_files.certificate.display().to_string()),
+        ("key-file", tls_files.key.display().to_string()),
+        ("auth", client),
+    ];
+    command.args(options.map(|(name, value)| format!("--tls-server-{name}={value}")));
+    if given("tls-server-address").is_none() {
         command.arg(format!("--tls-server-address={listen}"));
     }
     identify(&mut command, settings);
@@ -615,19 +551,18 @@ fn choose(command: &mut Command, made: &BackupInfo) {
         .arg(format!("--set={}", made.label));
 }
 
-/// Whether the user has set this option through a `PGBACKREST_*` variable.
-fn is_given(option: &str) -> bool {
+/// The value that the user has given this option through a `PGBACKREST_*` variable.
+pub(super) fn given(option: &str) -> Option<std::ffi::OsString> {
     let name = format!("PGBACKREST_{}", option.replace('-', "_").to_uppercase());
-    inherited(ChildKind::Tool)
-        .iter()
-        .any(|(given, _)| *given == *name)
+    let mut variables = inherited(ChildKind::Tool).into_iter();
+    variables.find_map(|(given, value)| (given == *name).then_some(value))
 }
 
 /// Builds a command that should answer quickly, in JSON. Its I/O timeout is short because pgBackRest keeps retrying a server that refuses, and only
 /// then reports the refusal.
 fn info_command(address: &Address) -> Command {
     let mut command = command(address);
-    if !is_given("io-timeout") {
+    if given("io-timeout").is_none() {
         command.arg("--io-timeout=15");
     }
     command.arg("--output=json");
@@ -668,7 +603,7 @@ fn connect(command: &mut Command, settings: &Settings) {
         ("pg1-database", Some(settings.database.clone())),
     ];
     for (name, value) in options {
-        if let Some(value) = value.filter(|_| !is_given(name)) {
+        if let Some(value) = value.filter(|_| given(name).is_none()) {
             command.arg(format!("--{name}={value}"));
         }
     }

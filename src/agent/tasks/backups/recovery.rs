@@ -1,7 +1,5 @@
 //! Restores a backup beside the data and recovers it up to a target with a scratch server.
 
-use std::fs;
-use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
 use std::time::Duration;
 
@@ -11,7 +9,7 @@ use tokio::task::spawn_blocking;
 use super::scratch::{self, ScratchServer};
 use super::source::Found;
 use super::{end_of_archive, half_dropped, program};
-use crate::backup::options::{Address, WorkDirectory};
+use crate::backup::options::{Address, CURRENT_TIMELINE_OPTION, WorkDirectory};
 use crate::backup::restoring;
 use crate::config::restore::Target;
 use crate::postgres::Settings;
@@ -117,11 +115,9 @@ impl Recovery<'_> {
         let own = WorkDirectory::of(&self.settings.data_dir);
         let mut restore = found.restore.clone();
         loop {
-            fs::DirBuilder::new()
-                .recursive(true)
-                .mode(0o700)
-                .create(data_dir)?;
-            program::restore_beside(address, &found.backup, data_dir, &spaces).await?;
+            program::create_directory(data_dir)?;
+            let timeline = [CURRENT_TIMELINE_OPTION];
+            program::restore_beside(address, &found.backup, data_dir, &spaces, &timeline).await?;
             check()?;
             clean_auto_conf(&scratch.settings)?;
             tokio::fs::write(data_dir.join("recovery.signal"), "").await?;

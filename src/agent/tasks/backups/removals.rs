@@ -11,7 +11,6 @@ use super::gaps;
 use super::histories::Histories;
 use super::{program, recovery};
 use crate::backup::extraction::{Removal, Removals};
-use crate::backup::inventory::Repository;
 use crate::backup::options::{Address, WorkDirectory};
 use crate::backup::timelines::after;
 use crate::postgres::Settings;
@@ -43,11 +42,7 @@ pub(super) async fn search(
     }
     drop(session);
     let inventory = program::survey(address, &mut Histories::default(), None).await?;
-    let part = inventory
-        .repositories
-        .iter()
-        .filter_map(Repository::present)
-        .max_by_key(|part| part.segments.len());
+    let part = inventory.present().max_by_key(|part| part.segments.len());
     let (part, epoch) = part
         .and_then(|part| Some((part, part.epochs.last()?)))
         .context("the archive has no WAL of this cluster")?;

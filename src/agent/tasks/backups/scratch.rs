@@ -4,7 +4,6 @@
 
 use std::fs;
 use std::io;
-use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -67,7 +66,7 @@ impl ScratchServer {
         data_dir: &Path,
         settings: &Settings,
     ) -> io::Result<ScratchServer> {
-        (fs::DirBuilder::new().recursive(true).mode(0o700)).create(dir)?;
+        super::program::create_directory(dir)?;
         fs::write(access(dir), "local all all trust\n")?;
         fs::write(dir.join(CONFIG_FILE), "")?;
         Ok(ScratchServer {

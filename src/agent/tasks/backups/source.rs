@@ -8,7 +8,7 @@ use crate::config::restore::{CURRENT, Restore, Target};
 use crate::types::{PgVersion, SystemId, Timeline};
 
 use super::histories::Histories;
-use super::program::{self, ProgramError};
+use super::program::{self, ProgramError, WalArchive};
 
 /// The backup with which a restore begins.
 #[derive(Debug)]
@@ -151,11 +151,7 @@ async fn find_of(
     };
     let mut found: Option<Found> = None;
     let mut failure: Option<SourceError> = None;
-    for repository in inventory
-        .repositories
-        .iter()
-        .filter(|it| it.trouble.is_none())
-    {
+    for repository in inventory.usable() {
         let part = of_major(repository).unwrap_or_default();
         match find_in(restore, address, repository.number, &part).await {
             Ok(next) => {
@@ -194,10 +190,10 @@ async fn find_in(
     repository: u32,
     part: &Part,
 ) -> Result<Found, SourceError> {
-    let epoch = match (restore.timeline.parse(), &part.archive) {
+    let archive = (part.archive.as_ref()).map(|id| WalArchive::new(address, repository, id));
+    let epoch = match (restore.timeline.parse(), &archive) {
         (Ok(number), Some(archive)) => {
-            let mut epoch =
-                program::history(address, repository, archive, Timeline(number)).await?;
+            let mut epoch = archive.history(Timeline(number)).await?;
             epoch.gaps = super::gaps::find(part, &epoch, &part.segments, None);
             Some(epoch)
         }
@@ -208,10 +204,8 @@ async fn find_in(
         }
         _ => restoring::epoch(restore, part).cloned(),
     };
-    let newest = match (&part.archive, epoch.as_ref().or(part.epochs.last())) {
-        (Some(archive), Some(epoch)) => {
-            program::newest(address, repository, archive, epoch).await?
-        }
+    let newest = match (&archive, epoch.as_ref().or(part.epochs.last())) {
+        (Some(archive), Some(epoch)) => archive.newest(epoch).await?,
         _ => None,
     };
     // The start of the epoch is the fallback if nothing was archived since the restore that began it.

@@ -10,7 +10,7 @@ use serde_json::Value;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 
-use crate::backup::inventory::Inventory;
+use crate::backup::inventory::{self, Inventory};
 use crate::backup::report::Report;
 use crate::clock;
 use crate::config::backup::Location;
@@ -18,7 +18,6 @@ use crate::config::env::{ChildKind, inherited};
 use crate::config::{Backup, IN_CONTAINER};
 use crate::node::{NodeView, ViewReceiver};
 use crate::peers::{Client, Members};
-use crate::timestamps::{self, Parsed};
 
 use super::REFRESH_INTERVAL;
 use crate::agent::log_dedup::LogDedup;
@@ -49,13 +48,7 @@ pub(super) async fn watch(
             text if logged.is_new_line(&text) => tracing::warn!("backups: {text}"),
             _ => {}
         }
-        report.send_if_modified(|report| {
-            let has_changed = report.doubts != doubts;
-            if has_changed {
-                Arc::make_mut(report).doubts = doubts;
-            }
-            has_changed
-        });
+        super::update_report(&report, |report| report.doubts = doubts);
         let known = count(&seen);
         let others = reports.wait_for(|report| count(report) != known);
         let _waited = tokio::time::timeout(REFRESH_INTERVAL, others)
@@ -130,11 +123,9 @@ fn lists_none_of_ours(ours: &Inventory, reported: &Value) -> bool {
     let (ours, Some(theirs)) = (ours.backups(), reported["backups"].as_array()) else {
         return false;
     };
-    let read_at = reported["read_at"].as_str().and_then(timestamps::parse);
-    let Some(Parsed::Zoned(read_at)) = read_at else {
+    let Some(known) = reported["read_at"].as_str().and_then(inventory::time) else {
         return false;
     };
-    let known = timestamps::wall(read_at);
     let mut seen = ours.iter().filter(|made| made.ended < known).peekable();
     let is_there = |label: &str| theirs.iter().any(|made| made["label"] == label);
     seen.peek().is_some() && !seen.any(|made| is_there(&made.label))

@@ -150,10 +150,8 @@ pub(super) async fn write_tls_files(
 /// # Errors
 /// Fails if their directory exists and cannot be removed.
 pub(super) fn forget(data_dir: &Path) -> io::Result<()> {
-    match fs::remove_dir_all(WorkDirectory::of(data_dir).tls_identity()) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        removed => removed,
-    }
+    let directory = WorkDirectory::of(data_dir).tls_identity();
+    crate::postgres::wal::if_present(fs::remove_dir_all(directory)).map(drop)
 }
 
 #[cfg(test)]

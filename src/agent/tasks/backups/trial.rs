@@ -1,17 +1,14 @@
 //! Trial restores. The last backup is restored beside the data directory, started without any network, read in full, and removed. Only that proves
 //! that the backup is usable.
 
-use std::fs;
 use std::io;
-use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
-
-use tokio::task::spawn_blocking;
 
 use crate::backup::inventory::BackupInfo;
 use crate::backup::options::{Address, WorkDirectory};
 use crate::postgres::process::binaries::{self, ToolError};
 use crate::postgres::sql::{SqlError, Target};
+use crate::postgres::wal::beside;
 use crate::postgres::{Settings, directory};
 
 use super::program::{self, ProgramError};
@@ -68,14 +65,11 @@ fn place(settings: &Settings) -> PathBuf {
 /// Removes the trial's directory, including what a cancelled trial has left.
 pub(in crate::agent) async fn clear(settings: &Settings) -> Result<(), TrialError> {
     let path = place(settings);
-    let removed = path.clone();
-    let removing = spawn_blocking(move || {
-        directory::remove(&removed, directory::Removal::Scratch).map_err(|error| error.source)
+    let removed = beside(&path, |path| {
+        directory::remove(path, directory::Removal::Scratch).map_err(|error| error.source)
     });
-    let removed = removing.await.map_err(io::Error::other);
-    removed
-        .and_then(std::convert::identity)
-        .map_err(|source| TrialError::File { path, source })
+    let removed = removed.await;
+    removed.map_err(|source| TrialError::File { path, source })
 }
 
 /// Restores a backup and reads everything in it.
@@ -90,8 +84,8 @@ pub(in crate::agent) async fn run(
     clear(settings).await?;
     let dir = place(settings);
     let work_dir = dir.parent().unwrap_or(&dir).to_owned();
-    let free = spawn_blocking(move || directory::free_space(&work_dir)).await;
-    let free = free.ok().and_then(Result::ok).unwrap_or_default();
+    let free = beside(&work_dir, |it| directory::free_space(it)).await;
+    let free = free.unwrap_or_default();
     // Require twice the backup's size, so that half remains for the live data.
     let needed = made.size * 2 + (64 << 20);
     if free < needed {
@@ -110,14 +104,15 @@ async fn restore_and_read(
     dir: &Path,
 ) -> Result<(), TrialError> {
     let data_dir = dir.join("data");
-    let prepared = (fs::DirBuilder::new().recursive(true).mode(0o700))
-        .create(&data_dir)
+    let prepared = program::create_directory(&data_dir)
         .and_then(|()| ScratchServer::prepare(dir, &data_dir, settings));
     let scratch = prepared.map_err(|source| TrialError::File {
         path: dir.to_owned(),
         source,
     })?;
-    program::restore_on_trial(address, made, &data_dir).await?;
+    let recovery = ["--type=immediate", "--target-action=promote"];
+    let spaces = dir.join("tablespaces");
+    program::restore_beside(address, made, &data_dir, &spaces, &recovery).await?;
     let mut options = vec![
         "archive_mode=off",
         "max_prepared_transactions=100",

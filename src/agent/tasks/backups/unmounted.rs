@@ -15,7 +15,6 @@ use crate::backup::options::WorkDirectory;
 use crate::clock;
 use crate::config::Backup;
 use crate::config::backup::Location;
-use crate::config::env::{ChildKind, inherited};
 use crate::postgres::upgrade::marks;
 use crate::types::{Moment, SystemId};
 
@@ -58,9 +57,9 @@ impl MissingRepositories {
         inventory: &mut Inventory,
         ours: &SystemId,
     ) {
-        let candidates = inventory.repositories.iter().filter(|it| {
+        let candidates = inventory.usable().filter(|it| {
             let owner = it.present().and_then(|part| part.owner.as_ref());
-            it.trouble.is_none() && owner.is_none_or(|owner| owner == ours)
+            owner.is_none_or(|owner| owner == ours)
         });
         let directories: Vec<(u32, PathBuf, bool)> = candidates
             .filter_map(|it| {
@@ -112,12 +111,7 @@ impl MissingRepositories {
 
 /// The directory of a repository, or `None` if the repository is not a directory or is on another host.
 fn directory(backup: &Backup, number: u32) -> Option<PathBuf> {
-    let given = inherited(ChildKind::Tool);
-    let option = |name: &str| {
-        let name = format!("PGBACKREST_REPO{number}_{name}");
-        let found = given.iter().find(|(given, _)| *given == *name);
-        found.map(|(_, value)| value.clone())
-    };
+    let option = |name: &str| program::given(&format!("repo{number}-{name}"));
     if option("HOST").is_some() || option("TYPE").is_some_and(|it| it != "posix") {
         return None;
     }

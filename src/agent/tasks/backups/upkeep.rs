@@ -28,12 +28,7 @@ pub(super) async fn save_configuration(
 ) -> Result<(), ProgramError> {
     let text = configuration::encode(document);
     let mut saved = Ok(());
-    for last in inventory
-        .repositories
-        .iter()
-        .filter(|it| it.trouble.is_none())
-        .filter_map(|it| it.backups().last())
-    {
+    for last in inventory.usable().filter_map(|it| it.backups().last()) {
         if last.configuration.as_ref() != Some(&text) {
             saved = program::annotate(address, last, CONFIGURATION_ANNOTATION, &text)
                 .await

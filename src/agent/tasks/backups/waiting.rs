@@ -3,15 +3,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
-use std::fs;
-use std::path::Path;
 use std::time::Duration;
-
-use tokio::task::spawn_blocking;
 
 use crate::backup::options::Address;
 use crate::clock;
-use crate::postgres::Settings;
+use crate::postgres::{Settings, wal};
 
 use super::program;
 
@@ -25,8 +21,8 @@ pub(super) async fn push(address: &Address, settings: &Settings) -> Infallible {
     let mut seen = BTreeMap::new();
     let mut offered = BTreeSet::new();
     loop {
-        let status = crate::postgres::wal::directory_of(&settings.data_dir).join("archive_status");
-        let waiting = spawn_blocking(move || waiting(&status)).await;
+        let directory = wal::directory_of(&settings.data_dir);
+        let waiting = wal::beside(&directory, |it| wal::inherited::ready(it)).await;
         for name in waiting.unwrap_or_default() {
             let now = clock::now();
             let since = *seen.entry(name.clone()).or_insert(now);
@@ -40,12 +36,4 @@ pub(super) async fn push(address: &Address, settings: &Settings) -> Infallible {
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-}
-
-fn waiting(status: &Path) -> BTreeSet<String> {
-    let names = fs::read_dir(status).into_iter().flatten().flatten();
-    let names = names.filter_map(|entry| entry.file_name().into_string().ok());
-    names
-        .filter_map(|name| Some(name.strip_suffix(".ready")?.to_owned()))
-        .collect()
 }

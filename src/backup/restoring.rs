@@ -363,7 +363,7 @@ pub struct Leader {
 /// the size of the database. A backup from before the last failover is not used, because it may be outside the cluster's history.
 #[must_use]
 pub fn seed<'a>(inventory: &'a Inventory, leader: &Leader, limit: u64) -> Option<&'a BackupInfo> {
-    let presents = inventory.repositories.iter().filter_map(|it| it.present());
+    let presents = inventory.present();
     let ours = presents.filter(|part| part.owner.as_ref() == Some(&leader.system_id));
     let last = ours.filter_map(|part| part.backups.last());
     let last = last.max_by_key(|last| last.ended)?;

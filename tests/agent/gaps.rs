@@ -98,7 +98,15 @@ impl Outage {
             "{{ttl: 90, loop_wait: 1, retry_timeout: 30, maximum_lag_on_failover: 1073741824, postgresql: {{use_slots: {use_slots},
                 parameters: {{wal_keep_size: 16MB, archive_mode: 'on', archive_command: 'test -e {path}/open && test ! -e {path}/%f && cp %p {path}/%f'}}}}}}"
         );
-        let cluster = Cluster::start_with(2, &[("PATRONI_BOOTSTRAP_DCS", &settings)]);
+        let mut cluster = Cluster::prepare(2);
+        for node in &mut cluster.nodes {
+            let name = "PATRONI_BOOTSTRAP_DCS".to_owned();
+            node.environment.insert(name, settings.clone());
+            node.start();
+        }
+        wait_until("the standby streams", TIMEOUT * 3, || {
+            cluster.nodes.iter().any(Node::streams)
+        });
         let old = cluster.await_primary();
         Outage {
             cluster,

@@ -39,7 +39,7 @@ pub struct IgnoreSlot {
 }
 
 impl IgnoreSlot {
-    fn matches(&self, slot: &PresentSlot) -> bool {
+    pub(super) fn matches(&self, slot: &PresentSlot) -> bool {
         let same = |wanted: &Option<String>, value: Option<&str>| {
             wanted
                 .as_deref()

@@ -46,7 +46,8 @@ impl Standby {
         settings: &Settings,
         is_outdated: impl Fn() -> bool,
     ) -> anyhow::Result<()> {
-        let wal = beside(&(self.clone(), settings.clone()), |(it, settings)| {
+        let owned = (self.clone(), settings.clone());
+        let wal = beside(&owned, |(it, settings)| {
             Ok(LocalWal::of(settings, it.version, &it.control, it.timeline))
         });
         let wal = wal.await?;

@@ -33,12 +33,21 @@ pub enum ArchiveError {
 pub fn not_archived(settings: &Settings, version: PgVersion) -> Result<Vec<String>, FileError> {
     let wal = wal_dir(settings, version);
     let status = wal.join("archive_status");
-    let ready = super::if_present(super::inherited::ready(&wal));
-    let ready = ready.map_err(FileError::wrap("read", &status))?;
-    let mut names = ready.unwrap_or_default();
-    names.retain(|name| {
-        is_segment(name.strip_suffix(".partial").unwrap_or(name)) && wal.join(name).exists()
-    });
+    let entries = match fs::read_dir(&status) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        entries => entries.map_err(FileError::wrap("read", &status))?,
+    };
+    let mut names: Vec<String> = entries
+        .flatten()
+        .filter_map(|entry| {
+            let name = entry.file_name();
+            Some(name.to_str()?.strip_suffix(".ready")?.to_owned())
+        })
+        .filter(|name| {
+            is_segment(name.strip_suffix(".partial").unwrap_or(name)) && wal.join(name).exists()
+        })
+        .collect();
+    names.sort();
     Ok(names)
 }
 

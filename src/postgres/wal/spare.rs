@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use super::archive::is_segment;
 use super::{if_present, names};
-use crate::postgres::directory::free_space;
+use crate::postgres::directory::{self, Removal, free_space};
 use crate::postgres::files::atomic_write::sync_directory;
 use crate::types::Lsn;
 
@@ -96,7 +96,7 @@ impl Spares {
     }
 
     pub(crate) fn clear(&self) -> io::Result<()> {
-        if_present(fs::remove_dir_all(&self.directory)).map(drop)
+        directory::remove(&self.directory, Removal::Scratch).map_err(|error| error.source)
     }
 
     pub(super) fn position(&self) -> io::Result<Option<Lsn>> {

@@ -244,11 +244,7 @@ pub(in crate::postgres) fn is_segment(name: &str) -> bool {
 
 /// Where a data directory has its WAL.
 pub(in crate::postgres) fn wal_dir(settings: &Settings, version: PgVersion) -> PathBuf {
-    settings.data_dir.join(if version.at_least(10) {
-        "pg_wal"
-    } else {
-        "pg_xlog"
-    })
+    settings.data_dir.join(super::directory_name(version))
 }
 
 /// Runs a command of the configuration as PostgreSQL would: through the shell, in the data directory.

@@ -7,6 +7,7 @@ use howdah_member::agent::published_state;
 
 use crate::cluster::{Member, Status, wire};
 use crate::ha::Why;
+use crate::ha::decision::Job;
 use crate::ha::observation::{Observation, Process, Upstream};
 use crate::node::ViewSettings;
 use crate::types::{MemberName, ReplicationState};
@@ -135,7 +136,12 @@ impl Host {
             false if crate::ha::watched(obs).is_some() => None,
             false => agent.monitors.lifeline.trouble(),
         };
-        next.follows_nobody = local.follows == Some(Upstream::Nobody);
+        // A standby may answer before the loop has collected the job that started it.
+        let follows = match agent.job.running() {
+            Some(Job::StartStandby { of }) => Some(of),
+            _ => local.follows.as_ref(),
+        };
+        next.follows_nobody = follows == Some(&Upstream::Nobody);
         next.system_id = self.instance.system_id();
         next.leader_until = agent.leader_until(obs);
         next.failsafe_until = agent.failsafe_until(clock::now());

@@ -101,8 +101,8 @@ pub struct Agent {
 
     inbox: Inbox,
     stopping: bool,
-    /// See [`crate::ha::is_lease_waived`].
-    is_lease_waived: bool,
+    /// The permit of the last decision.
+    permit: ha::Permit,
     outage: Outage,
     pub timer: LoopTimer,
     pub counters: Counters,
@@ -232,7 +232,7 @@ impl Agent {
             decide: ha::decide,
             inbox: Inbox::default(),
             stopping: false,
-            is_lease_waived: false,
+            permit: ha::Permit::default(),
             outage: Outage::default(),
             timer: LoopTimer {
                 next_turn: startup.began,

@@ -221,12 +221,11 @@ impl Agent {
     }
 
     async fn renew(&mut self, server: &mut impl Server, obs: &mut Observation) {
-        let Some(held) = self.lead.held() else {
+        let Some((held, stop_by)) = self.lead.held().zip(self.serve_until()) else {
             obs.tried.renew = Some(Outcome::Refused);
             return;
         };
         let sent = clock::now();
-        let stop_by = held.before_expiry(self.settings.stop_margin);
         let reply = self.bounded(self.store.renew(&held.lease)).await;
         self.note_renewal(&reply);
         obs.tried.renew = Some(renewal(&reply));
@@ -261,13 +260,13 @@ impl Agent {
 
     /// Passes the lease's deadline on to the promotion job and to init's guard.
     pub(crate) fn confirm_lease(&mut self) {
-        self.lead.confirm(self.settings.ttl, self.is_lease_waived);
+        self.lead.confirm(self.settings.ttl, self.permit);
     }
 
     /// Keeps init's guard armed while PostgreSQL is or may become a primary, even after the lease is gone. The last deadline stays in force until
     /// PostgreSQL provably cannot accept writes, or the cluster is paused.
     pub(crate) fn update_guard(&mut self, obs: &Observation) {
-        if self.is_lease_waived || !crate::ha::may_write(obs) {
+        if !self.permit.needs_guards(obs) {
             self.disarm();
         } else if !self.lead.has_guard_deadline() {
             self.confirm_lease();

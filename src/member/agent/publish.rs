@@ -295,8 +295,7 @@ impl Agent {
     pub fn leader_until(&self, obs: &Observation) -> Option<Moment> {
         let abdicating =
             !self.is_preparing_stop(obs) && matches!(self.job.running(), Some(Job::Stop { .. }));
-        let held = self.lead.held().filter(|_| !abdicating)?;
-        Some(held.before_expiry(self.settings.stop_margin))
+        self.serve_until().filter(|_| !abdicating)
     }
 
     pub fn snapshot(&self) -> Option<Snapshot> {

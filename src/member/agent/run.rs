@@ -90,11 +90,8 @@ impl Agent {
     ) -> Wake<C> {
         let now = clock::now();
         let mut until = self.timer.next_turn;
-        if let Some(held) = self.lead.held() {
-            let act_by = held.before_expiry(self.settings.stop_margin);
-            if act_by > now {
-                until = until.min(act_by);
-            }
+        if let Some(act_by) = self.serve_until().filter(|at| *at > now) {
+            until = until.min(act_by);
         }
         tokio::select! {
             biased;
@@ -165,13 +162,18 @@ impl Agent {
         }
     }
 
+    /// When the stop of PostgreSQL must begin unless the lease is extended, or `None` without a lease.
+    pub(crate) fn serve_until(&self) -> Option<Moment> {
+        let permit = self.permit.with_lease(self.lead.view());
+        permit.serve_until(self.settings.stop_margin)
+    }
+
     /// Returns how long an await may take: `wanted`, or less if PostgreSQL must be stopped sooner.
     pub fn budget(&self, wanted: Duration) -> Duration {
-        let Some(held) = self.lead.held() else {
+        let Some(act_by) = self.serve_until() else {
             return wanted;
         };
         let now = clock::now();
-        let act_by = held.before_expiry(self.settings.stop_margin);
         if act_by > now {
             wanted.min(act_by.since(now))
         } else {
@@ -182,9 +184,8 @@ impl Agent {
     /// Like [`Agent::budget`], for one store call. A leader that may need failsafe mode reserves two thirds of its time for asking the members.
     pub(crate) fn store_budget(&self) -> Duration {
         let wanted = self.settings.retry_timeout;
-        match self.lead.held() {
-            Some(held) if self.may_need_failsafe() => {
-                let act_by = held.before_expiry(self.settings.stop_margin);
+        match self.serve_until() {
+            Some(act_by) if self.may_need_failsafe() => {
                 let third = act_by.since(clock::now()) / 3;
                 self.budget(wanted.min(third.max(Duration::from_millis(200))))
             }
@@ -338,7 +339,7 @@ impl Agent {
             self.update_monitors(&obs);
             let decision = (self.decide)(&obs, &self.memory);
             self.memory = decision.memory;
-            self.is_lease_waived = ha::is_lease_waived(&obs);
+            self.permit = decision.permit;
             server.notify(self, Notice::Decided);
             self.monitors
                 .members_lease

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use crate::agent::authority::Authority;
 use crate::dcs;
+use crate::ha::Permit;
 use crate::ha::observation::{LeaseView, WatchdogView};
 use crate::init::Init;
 use crate::lease::{Margins, margins};
@@ -75,13 +76,15 @@ impl Leadership {
     }
 
     /// Passes the lease's deadline on to the jobs and to init. In a paused cluster, init gets no deadline.
-    pub(crate) fn confirm(&mut self, ttl: Duration, pause: bool) {
+    pub(crate) fn confirm(&mut self, ttl: Duration, permit: Permit) {
         let margins = self.margins(ttl);
-        let Some(held) = &self.held else { return };
-        self.authority.grant(held.before_expiry(margins.stop));
-        if !pause {
+        let permit = permit.with_lease(self.view());
+        if let Some(until) = permit.serve_until(margins.stop) {
+            self.authority.grant(until);
+        }
+        if let Some(deadline) = permit.fence_at(margins.fence) {
             self.has_guard_deadline = true;
-            if let Err(error) = self.guard.set_deadline(held.before_expiry(margins.fence)) {
+            if let Err(error) = self.guard.set_deadline(deadline) {
                 tracing::error!("{error}");
             }
         }

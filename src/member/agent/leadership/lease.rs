@@ -30,11 +30,6 @@ impl HeldLease {
         }
     }
 
-    /// The moment `margin` before the lease expires.
-    pub(crate) fn before_expiry(&self, margin: Duration) -> Moment {
-        crate::lease::before(self.expires, margin)
-    }
-
     /// The core's view of the lease.
     pub(crate) fn view(&self) -> LeaseView {
         LeaseView {

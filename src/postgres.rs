@@ -4,7 +4,7 @@
 //! archive and slots. The other modules build on these: they connect to, start and stop the server, and create, clone and rewind a cluster. They wait
 //! for events (pidfd, inotify, changes of the control file), never for a tool that polls.
 //!
-//! This module makes no decisions, reads no settings from the environment, and does not talk to the store. It has no locks and no globals, because
+//! This module makes no decisions, reads no settings from the environment, and does not talk to the store. It needs almost no locks, because
 //! its functions are called by the agent's single job and by its observation.
 
 pub mod bootstrap;
@@ -25,6 +25,7 @@ pub mod imported_functions;
 pub mod loader;
 pub mod majors;
 pub mod observe;
+pub(crate) mod operations;
 pub mod pooler;
 pub mod process;
 pub mod production;
@@ -38,6 +39,8 @@ pub mod skipped_history;
 pub mod sql;
 pub mod stop;
 pub mod subscriptions;
+#[cfg(test)]
+mod test_hooks;
 pub mod tls;
 pub mod upgrade;
 pub mod usage;

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 use std::fs::{self, OpenOptions};
+use std::future::pending;
 use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
@@ -20,7 +21,7 @@ use super::sql::{SqlError, operating_system_user};
 use crate::config::Secret;
 use crate::config::env::inherited;
 use crate::config::value::{is_truthy, text};
-use crate::postgres::directory::{self, DirectoryError, FillMethod, IncompleteGuard, Removal};
+use crate::postgres::directory::{self, DirectoryError, FillMethod, Removal};
 use crate::postgres::files::options::{self, FORBIDDEN_INITDB, OptionProblem};
 use crate::postgres::files::write::{FileError, ManagedFiles, place_bytes, write_member_passwords};
 use crate::postgres::process::binaries::{self, ChildKind, ToolError};
@@ -44,7 +45,7 @@ pub enum BootstrapError {
     /// The custom method or the post_bootstrap command failed.
     #[error(transparent)]
     Hook(#[from] HookError),
-    /// initdb could not be started, or was cancelled.
+    /// initdb could not be started.
     #[error(transparent)]
     NotRun(#[from] ToolError),
     /// The data directory cannot be used.
@@ -80,7 +81,6 @@ pub async fn initdb(
     settings: &Settings,
     section: &Value,
     words: &[String],
-    cancelled: impl Future<Output = ()>,
 ) -> Result<(), BootstrapError> {
     let (mut arguments, problems) = options::parse("initdb", section, &FORBIDDEN_INITDB);
     let refused = words.iter().find_map(|word| options::refused_word(word));
@@ -118,8 +118,8 @@ pub async fn initdb(
         password_file = Some(file);
     }
     command.arg(&settings.data_dir);
-    let unfinished = IncompleteGuard::begin(&settings.data_dir, FillMethod::Bootstrap);
-    let output = binaries::run_until(command, cancelled).await;
+    let initdb = binaries::run(command);
+    let output = directory::fill(&settings.data_dir, FillMethod::Bootstrap, initdb).await;
     drop(password_file);
     let output = output?;
     tracing::info!(status = %output.status, stdout = in_message(&output.stdout), "initdb");
@@ -130,7 +130,6 @@ pub async fn initdb(
         });
     }
     directory::mark_incomplete(&settings.data_dir, FillMethod::Bootstrap)?;
-    unfinished.disarm();
     Ok(())
 }
 
@@ -266,7 +265,7 @@ fn add_defaults(arguments: &mut Vec<String>, inputs: &InitdbInputs<'_>) {
 /// Makes sure that the data directory is empty, as initdb and pg_basebackup require. Only our own unfinished work is removed.
 fn prepare(settings: &Settings) -> Result<(), BootstrapError> {
     match directory::contents(&settings.data_dir)? {
-        directory::Contents::Empty => Ok(()),
+        directory::Contents::Empty => Ok(directory::finish_clearing(&settings.data_dir)?),
         directory::Contents::Incomplete(_) => Ok(directory::remove(
             &settings.data_dir,
             Removal::OwnUnfinished,
@@ -357,13 +356,12 @@ pub fn custom_arguments(
 /// Runs the custom bootstrap method of this name (§7.3). It does not fall back to initdb.
 ///
 /// # Errors
-/// Fails if the data directory is not empty or not usable, or if the command fails or is cancelled.
+/// Fails if the data directory is not empty or not usable, or if the command fails.
 pub async fn custom(
     settings: &Settings,
     method: &str,
     section: &Map<String, Value>,
     scope: &str,
-    cancelled: impl Future<Output = ()>,
 ) -> Result<(), BootstrapError> {
     prepare(settings)?;
     let command = section
@@ -371,22 +369,10 @@ pub async fn custom(
         .and_then(Value::as_str)
         .unwrap_or_default();
     let arguments = custom_arguments(section, scope, settings);
-    let unfinished = IncompleteGuard::begin(&settings.data_dir, FillMethod::Bootstrap);
-    let ended = hooks::run(
-        &format!("bootstrap.{method}.command"),
-        command,
-        &arguments,
-        &[],
-        None,
-        cancelled,
-    )
-    .await;
-    if let Err(error) = ended {
-        unfinished.disarm();
-        return Err(error.into());
-    }
+    let setting = format!("bootstrap.{method}.command");
+    let program = hooks::run(&setting, command, &arguments, &[], None, pending());
+    directory::fill(&settings.data_dir, FillMethod::Bootstrap, program).await?;
     directory::mark_incomplete(&settings.data_dir, FillMethod::Bootstrap)?;
-    unfinished.disarm();
     Ok(())
 }
 
@@ -625,7 +611,6 @@ pub async fn post_bootstrap(
     settings: &Settings,
     command: &str,
     version: PgVersion,
-    cancelled: impl Future<Output = ()>,
 ) -> Result<(), BootstrapError> {
     let local = Upstream::local(&settings.local_host(), settings.port);
     let conninfo = Conninfo::new(&local, &settings.superuser, &settings.database, version);
@@ -654,7 +639,7 @@ pub async fn post_bootstrap(
         &[conninfo.for_command_line().to_string()],
         &environment,
         None,
-        cancelled,
+        pending(),
     )
     .await?;
     Ok(())
@@ -681,7 +666,6 @@ pub fn clean_up(settings: &Settings) -> Result<CleanUp, BootstrapError> {
     let data_dir = &settings.data_dir;
     match directory::contents(data_dir)? {
         directory::Contents::Empty => Ok(CleanUp::Nothing),
-        // A failed custom method leaves no marker. Its result may be worth inspecting, so it is left alone if it cannot be renamed.
         contents => match directory::move_aside(data_dir) {
             Ok(path) => Ok(CleanUp::Moved(path)),
             Err(error) if matches!(contents, directory::Contents::Incomplete(_)) => {
@@ -811,14 +795,13 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let settings = settings_in(root.path());
         fs::write(settings.data_dir.join("precious"), "").unwrap();
-        let never = std::future::pending::<()>;
-        let refused = initdb(&settings, &Value::Null, &[], never()).await;
+        let refused = initdb(&settings, &Value::Null, &[]).await;
         assert!(
             matches!(refused, Err(BootstrapError::NotEmpty { .. })),
             "{refused:?}"
         );
         for (section, word) in [(json!([{"pgdata": "/x"}]), "-k"), (Value::Null, "-D/x")] {
-            let refused = initdb(&settings, &section, &[word.to_owned()], never()).await;
+            let refused = initdb(&settings, &section, &[word.to_owned()]).await;
             assert!(
                 matches!(refused, Err(BootstrapError::Option(_))),
                 "{refused:?}"
@@ -832,14 +815,7 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let settings = settings_in(root.path());
         let section = json!({"command": "/bin/sh -c 'touch ${1#--datadir=}/part; exit 1'"});
-        let result = custom(
-            &settings,
-            "restore",
-            section.as_object().unwrap(),
-            "demo",
-            std::future::pending(),
-        )
-        .await;
+        let result = custom(&settings, "restore", section.as_object().unwrap(), "demo").await;
         assert!(matches!(result, Err(BootstrapError::Hook(_))), "{result:?}");
         let CleanUp::Moved(path) = clean_up(&settings).unwrap() else {
             panic!("not moved")
@@ -867,12 +843,11 @@ mod tests {
         settings.bin_dir = Some(root.path().to_owned());
         let section = json!({"command": program.display().to_string()});
         let section = section.as_object().unwrap();
-        let never = std::future::pending::<()>;
         for is_custom in [false, true] {
             let bootstrap = async {
                 match is_custom {
-                    false => initdb(&settings, &Value::Null, &[], never()).await,
-                    true => custom(&settings, "restore", section, "demo", never()).await,
+                    false => initdb(&settings, &Value::Null, &[]).await,
+                    true => custom(&settings, "restore", section, "demo").await,
                 }
             };
             let has_begun = async {

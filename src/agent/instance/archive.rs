@@ -1,14 +1,18 @@
 //! Keeps the WAL archive whole across changes of leader. The primary publishes where its unarchived WAL begins, standbys keep their WAL from there
 //! on, and a new primary inherits it (`postgres::wal::inherited`).
 
-use crate::agent::Agent;
+use super::Instance;
+use crate::agent::tasks::inherited::Duty;
+use crate::agent::{Agent, Host};
 use crate::cluster::{Cluster, Unarchived};
 use crate::ha::observation::{Observation, Position};
 use crate::postgres::directory;
+use crate::postgres::files::conninfo::Upstream;
 use crate::postgres::wal::content::LocalWal;
 use crate::postgres::wal::inherited;
+use crate::postgres::wal::unarchived::Standby;
 use crate::slots::DesiredSlots;
-use crate::types::{Lsn, Timeline};
+use crate::types::{Lsn, PgState, Timeline};
 
 /// A standby keeps this much WAL for the archive without looking at its free space.
 const ALWAYS_KEPT_BYTES: u64 = 64 << 20;
@@ -23,14 +27,15 @@ pub(in crate::agent) struct ArchiveState {
     is_short: bool,
 }
 
-impl Agent {
+impl Host {
     /// The value for the `status` document. The last leader's stays until this one has taken over the WAL that it names.
     pub(in crate::agent) fn unarchived(
         &self,
+        agent: &Agent,
         published: Option<&Unarchived>,
     ) -> Option<Unarchived> {
         let sample = self.instance.sample.as_ref();
-        if self.settings.standby_cluster.is_some() || sample.is_some_and(|it| !it.archives) {
+        if agent.settings.standby_cluster.is_some() || sample.is_some_and(|it| !it.archives) {
             return None;
         }
         let own = self.instance.wal.archive.unarchived.as_ref();
@@ -40,11 +45,15 @@ impl Agent {
     }
 
     /// Does this member's part for the archive, at the end of a turn.
-    pub(in crate::agent) async fn look_after_archive(&mut self, obs: &Observation) {
+    pub(in crate::agent) async fn look_after_archive(
+        &mut self,
+        agent: &mut Agent,
+        obs: &Observation,
+    ) {
         let Some(cluster) = obs.cluster() else { return };
         match obs.postgres.position {
-            Some(Position::Primary { timeline, lsn }) if self.lead.is_held() => {
-                self.find_backlog(cluster, timeline, lsn).await;
+            Some(Position::Primary { timeline, lsn }) if agent.lead.is_held() => {
+                self.find_backlog(agent, cluster, timeline, lsn).await;
                 // A leader that is lost before its next renewal must have said where its own WAL begins.
                 let own = self
                     .instance
@@ -56,23 +65,36 @@ impl Agent {
                 if own == Some(timeline)
                     && cluster.status.unarchived.as_ref().map(|it| it.timeline) != own
                 {
-                    self.publish_status(obs, None).await;
+                    agent.publish_status(self, obs, None).await;
                 }
             }
             Some(Position::Standby {
                 timeline: Some(timeline),
                 ..
-            }) if !self.lead.is_held() => {
+            }) if !agent.lead.is_held() => {
                 self.instance.wal.archive.unarchived = None;
-                self.decide_what_to_keep(cluster, timeline).await;
+                self.decide_what_to_keep(agent, cluster, timeline).await;
+                let may_inherit =
+                    agent.settings.standby_cluster.is_none() && !agent.tags.never_leads();
+                let is_proven = crate::ha::shares_history(obs, &agent.memory, cluster);
+                let duty = standby_duty(&self.instance, obs, may_inherit, is_proven);
+                self.task_settings.inherited.send_replace(duty);
             }
             Some(Position::Primary { .. } | Position::Standby { .. }) | None => {}
         }
     }
 
-    async fn find_backlog(&mut self, cluster: &Cluster, timeline: Timeline, flushed: Lsn) {
+    async fn find_backlog(
+        &mut self,
+        agent: &Agent,
+        cluster: &Cluster,
+        timeline: Timeline,
+        flushed: Lsn,
+    ) {
         if !self.instance.sample.as_ref().is_some_and(|it| it.archives) {
             self.instance.wal.archive.keeps_from = None;
+            let duty = self.instance.sample.as_ref().map(|_| Duty::KeepNothing);
+            self.task_settings.inherited.send_replace(duty);
             return;
         }
         let known = self.instance.wal.archive.unarchived.as_ref();
@@ -80,7 +102,7 @@ impl Agent {
         let last = cluster.status.unarchived.as_ref().filter(|_| is_new);
         let legacy = last.filter(|it| it.timeline < timeline).map(|last| {
             // This server's own marks are right for the WAL that it has written.
-            let first = if last.by == self.me {
+            let first = if last.by == agent.me {
                 last.timeline.0 + 1
             } else {
                 1
@@ -88,12 +110,12 @@ impl Agent {
             (Timeline(first)..timeline, last.lsn)
         });
         let looking = move |wal: LocalWal| {
-            if let Some((timelines, from)) = legacy {
-                inherited::take_over(&wal, timelines, from)?;
+            if is_new {
+                inherited::take_over(&wal, timeline, legacy)?;
             }
             inherited::backlog(&wal, flushed)
         };
-        let backlog = match self.with_wal(timeline, looking).await {
+        let backlog = match self.with_wal(agent, timeline, looking).await {
             Some(Ok(backlog)) => backlog,
             Some(Err(error)) => {
                 return tracing::warn!(
@@ -104,25 +126,15 @@ impl Agent {
         };
         self.instance.wal.archive.keeps_from = None;
         self.instance.wal.archive.unarchived = Some(Unarchived {
-            by: self.me.clone(),
+            by: agent.me.clone(),
             timeline,
             lsn: backlog.first,
         });
-        if backlog.has_inherited {
-            let major = self.instance.version().first_of_major();
-            let (recovery, _) = self
-                .instance
-                .plan()
-                .recovery(major, &crate::ha::observation::Upstream::Nobody);
-            let command = recovery
-                .parameters
-                .get("restore_command")
-                .map(str::to_owned);
-            self.task_settings.inherited.send_replace(command);
-        }
+        let duty = primary_duty(&self.instance, backlog.has_inherited);
+        self.task_settings.inherited.send_replace(Some(duty));
     }
 
-    async fn decide_what_to_keep(&mut self, cluster: &Cluster, timeline: Timeline) {
+    async fn decide_what_to_keep(&mut self, agent: &Agent, cluster: &Cluster, timeline: Timeline) {
         let (Some(unarchived), Some(control)) =
             (&cluster.status.unarchived, &self.instance.control)
         else {
@@ -139,7 +151,7 @@ impl Agent {
         let mut from = wanted;
         if end.ahead_of(wanted) > ALWAYS_KEPT_BYTES {
             let asking = |wal: LocalWal| directory::free_space(wal.directory());
-            let Some(Ok(free)) = self.with_wal(timeline, asking).await else {
+            let Some(Ok(free)) = self.with_wal(agent, timeline, asking).await else {
                 return;
             };
             from = affordable(wanted, self.instance.wal.archive.keeps_from, end, free);
@@ -157,11 +169,12 @@ impl Agent {
     /// Makes a standby's slots keep the WAL that the archive lacks. `leaders` is the leader's slot, with its position if that applies here.
     pub(in crate::agent) fn keep_unarchived(
         &self,
+        agent: &Agent,
         desired: &mut DesiredSlots,
         leaders: Option<(String, Option<Lsn>)>,
     ) {
         let keeps_from = self.instance.wal.archive.keeps_from;
-        let Some(from) = keeps_from.filter(|_| self.settings.standby_cluster.is_none()) else {
+        let Some(from) = keeps_from.filter(|_| agent.settings.standby_cluster.is_none()) else {
             return;
         };
         if let Some((slot, position)) = leaders {
@@ -172,6 +185,49 @@ impl Agent {
             slot.advance_to = slot.advance_to.map(|to| to.min(from));
         }
     }
+}
+
+fn primary_duty(instance: &Instance, has_inherited: bool) -> Duty {
+    let major = instance.version().first_of_major();
+    let nobody = crate::ha::observation::Upstream::Nobody;
+    let parameters = instance.plan().recovery(major, &nobody).0.parameters;
+    Duty::Archive {
+        has_inherited,
+        restore_command: parameters.get("restore_command").map(str::to_owned),
+    }
+}
+
+/// What a standby has to keep, or `None` if this turn does not tell. `is_proven` says that it has its leader's history.
+fn standby_duty(
+    instance: &Instance,
+    obs: &Observation,
+    may_inherit: bool,
+    is_proven: bool,
+) -> Option<Duty> {
+    let (cluster, sample) = (obs.cluster()?, instance.sample.as_ref()?);
+    if !may_inherit || !sample.archives {
+        return Some(Duty::KeepNothing);
+    }
+    let position = obs.postgres.position.as_ref()?;
+    let Position::Standby { replayed, .. } = *position else {
+        return None;
+    };
+    let leader = cluster.leader.as_ref().map(|it| &it.name);
+    let published = (cluster.status.unarchived.as_ref())
+        // On Kubernetes, the value outlives a change to a leader that publishes none.
+        .filter(|it| leader.is_none_or(|leader| *leader == it.by));
+    let running = (leader.and_then(|name| cluster.members.get(name)))
+        .filter(|it| is_proven && it.state == Some(PgState::Running));
+    let slots = sample.slots.iter().flatten();
+    Some(Duty::Keep(Box::new(Standby {
+        version: sample.version,
+        control: instance.control.clone()?,
+        timeline: position.timeline()?,
+        replayed,
+        held_from: slots.filter_map(|slot| slot.restart_lsn).min(),
+        published: published.map(|it| it.lsn..cluster.status.optime),
+        leader: running.and_then(|it| Upstream::from_url(it.conn_url.as_ref()?).ok()),
+    })))
 }
 
 /// The earliest position from `wanted` on for which the WAL up to `end` takes no more space than it leaves free. The WAL is kept from `kept` on

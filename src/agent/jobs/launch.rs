@@ -3,7 +3,7 @@
 use std::os::fd::{AsFd, OwnedFd};
 use std::time::{Duration, UNIX_EPOCH};
 
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, Error, bail};
 
 use crate::agent::instance::callbacks::CallbackState;
 use crate::agent::instance::extensions;
@@ -16,12 +16,11 @@ use crate::ha::decision::Data;
 use crate::ha::observation::{ControlState, JobEnd, Upstream};
 use crate::mutex::lock;
 use crate::postgres::directory;
-use crate::postgres::directory::exchange::contents;
-use crate::postgres::directory::own_files;
 use crate::postgres::files::conninfo;
 use crate::postgres::files::locales;
 use crate::postgres::files::params::PendingRestart;
 use crate::postgres::files::write::Recovery;
+use crate::postgres::operations;
 use crate::postgres::process::Postmaster;
 use crate::postgres::process::hooks::Event;
 use crate::postgres::process::start::{self, StartError};
@@ -80,13 +79,7 @@ impl JobContext {
         tap: Option<&OwnedFd>,
     ) -> anyhow::Result<Result<Postmaster, StartError>> {
         let standby = directory::is_standby(&self.settings().data_dir);
-        if self.leased && !standby && !self.authority.holds(clock::now()) {
-            bail!("the leader key is not ours any more; not starting PostgreSQL as a primary");
-        }
-        // The job may have been cancelled while a hanging disk blocked it.
-        if self.gate.is_shut() {
-            bail!("cancelled; not starting PostgreSQL");
-        }
+        self.clearance.check_start(standby).map_err(Error::msg)?;
         Ok(start::start_logging_to(
             self.settings(),
             &layout.arguments,
@@ -156,16 +149,12 @@ impl JobContext {
         tap: Option<OwnedFd>,
     ) -> anyhow::Result<Postmaster> {
         let settings = self.settings();
-        contents::resume(&settings.data_dir)?;
-        directory::check_startable(&settings.data_dir)?;
         // Take the lock again, because a tool may have recreated the directory.
-        self.lock.take(settings).await?;
+        let lock = self.lock.take(settings);
+        operations::prepare_start(&settings.data_dir, self.version, lock).await?;
         for problem in &layout.problems {
             tracing::warn!("{problem}");
         }
-        directory::restrict_permissions(&settings.data_dir)?;
-        own_files::put_back(&settings.data_dir)?;
-        crate::postgres::rewind::own_wal::discard(&settings.data_dir);
         directory::ensure_support(
             settings,
             layout.wanted.parameters.get("stats_temp_directory"),

@@ -8,21 +8,20 @@ use anyhow::{Context as _, anyhow, bail};
 use serde_json::{Map, Value, json};
 use tokio::task::spawn_blocking;
 
-use crate::agent::settings::DYNAMIC_CACHE_FILE;
+use crate::agent::DYNAMIC_CACHE_FILE;
 use crate::agent::tasks::backups::program;
 use crate::agent::tasks::backups::source::{self, Found};
 use crate::backup::inventory::BackupInfo;
 use crate::backup::options::{Address, WorkDirectory};
 use crate::backup::restoring;
+use crate::causes;
 use crate::config::restore::{Restore, Target};
 use crate::postgres::bootstrap;
 use crate::postgres::directory;
-use crate::postgres::directory::exchange::Replacement;
-
 use crate::postgres::files::write;
+use crate::postgres::operations;
 use crate::postgres::wal::archive;
 use crate::types::PgVersion;
-use crate::{causes, clock};
 
 use super::JobContext;
 use crate::agent::instance::effective::Effective;
@@ -66,22 +65,10 @@ impl JobContext {
     /// that starts without its store relies on it.
     pub(super) fn take_restored_files(&self) -> anyhow::Result<()> {
         // Without the lease, another leader continues with the full history, and this member must follow it with its present data.
-        if self.leased && !self.authority.holds(clock::now()) {
+        if self.clearance.has_lost_lease() {
             bail!("the leader key is not ours any more; the restored files are not used");
         }
-        let data_dir = &self.settings().data_dir;
-        let cache = data_dir.join(DYNAMIC_CACHE_FILE);
-        if cache.exists() {
-            fs::copy(
-                cache,
-                Replacement::Restore
-                    .staging_path(data_dir)
-                    .join(DYNAMIC_CACHE_FILE),
-            )
-            .context("keep the cluster's settings")?;
-        }
-        Replacement::Restore.exchange(data_dir)?;
-        Ok(())
+        operations::take_restored(&self.settings().data_dir, DYNAMIC_CACHE_FILE)
     }
 
     /// Creates the cluster from the backup that suits the target. A target that is known to be unreachable is refused before anything is copied.
@@ -137,8 +124,7 @@ impl JobContext {
             command,
             found.major,
         );
-        let never = std::future::pending::<()>();
-        let copying = bootstrap::custom(settings, "restore", &section, &self.plan.scope, never);
+        let copying = bootstrap::custom(settings, "restore", &section, &self.plan.scope);
         if let Err(error) = copying.await {
             let reason = causes::line(&error.into());
             // Replace pgBackRest's hint, because following it would overwrite existing files.

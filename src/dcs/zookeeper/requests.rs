@@ -2,7 +2,6 @@
 
 use tokio::sync::MutexGuard;
 
-use super::super::Dcs;
 use super::super::copy::Stored;
 use super::connection::Response;
 use super::proto::{ANY_VERSION, Code, Request, Stat};

@@ -8,15 +8,16 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use crate::clock;
+use crate::postgres::directory::disk::{self, entries};
 use crate::postgres::directory::lock;
-use crate::postgres::directory::outside::{self, STAGING_DIR, entries};
+use crate::postgres::directory::outside::{self, LEFTOVERS_DIR, STAGING_DIR};
 use crate::postgres::directory::{self, FillMethod, Removal, free_space, remove, size};
-use crate::postgres::files::write::{FileError, sync_directory};
+use crate::postgres::files::write::FileError;
 use crate::postgres::sql::{Session, Target};
 use crate::types::PgVersion;
 
-/// The directory, inside a WAL or tablespace location, that keeps the files left there by a lost data directory.
-const LEFTOVERS_DIR: &str = "howdah-remains";
+/// The name of [`LEFTOVERS_DIR`] until all files are in it. A second attempt would otherwise replace the first half with the rest.
+const LEFTOVERS_DRAFT: &str = "howdah-remains.new";
 
 /// The WAL and tablespace locations of one clone.
 #[derive(Debug, Default)]
@@ -120,18 +121,10 @@ impl CloneLocations {
             let Some(place) = self.places.iter().find(place) else {
                 continue;
             };
-            for entry in entries(&part.place)? {
-                let to = place.join(entry.file_name().unwrap_or_default());
-                fs::rename(&entry, to).map_err(FileError::wrap("rename", &entry))?;
-            }
-            let mut new = part.link.clone().into_os_string();
-            new.push(".new");
-            std::os::unix::fs::symlink(place, &new)
-                .and_then(|()| fs::rename(&new, &part.link))
-                .and_then(|()| fs::remove_dir(&part.place))
-                .and_then(|()| sync_directory(place))
-                .and_then(|()| part.link.parent().map_or(Ok(()), sync_directory))
-                .map_err(FileError::wrap("link", &part.link))?;
+            // The link goes first. Files that no link leads to would pass for those of a lost data directory.
+            disk::link(place, &part.link)?;
+            disk::move_into(&entries(&part.place)?, place)?;
+            disk::remove_dir(&part.place)?;
         }
         Ok(())
     }
@@ -165,9 +158,10 @@ impl Destination {
         let mut left = entries(&self.path)?;
         left.retain(|path| {
             let name = path.file_name().unwrap_or_default().to_string_lossy();
-            !matches!(&*name, "lost+found" | LEFTOVERS_DIR) && (self.in_the_way)(&name, version)
+            !matches!(&*name, "lost+found" | LEFTOVERS_DIR | LEFTOVERS_DRAFT)
+                && (self.in_the_way)(&name, version)
         });
-        if left.is_empty() {
+        if left.is_empty() && !self.path.join(LEFTOVERS_DRAFT).exists() {
             return Ok(stage);
         }
         let is_locked =
@@ -188,27 +182,27 @@ impl Destination {
             place: self.path.clone(),
             why,
         };
-        let session = source.as_ref().map_err(|why| unknown(why.clone()))?;
         let stage = self.path.join(STAGING_DIR);
         let sign = format!("{:x}", clock::now().0.as_nanos());
-        let made = stage.join(&sign);
-        fs::create_dir_all(&made).map_err(FileError::wrap("create", &made))?;
+        disk::create_all(&stage.join(&sign))?;
         let seen = format!(
             "SELECT (pg_catalog.pg_stat_file('{}/{STAGING_DIR}/{sign}', true)).isdir",
             self.on_source
         );
-        let seen = session.simple(&seen).await;
+        let seen = ask(source, &seen).await;
         remove(&stage, Removal::CloneStaging)?;
-        let rows = seen.map_err(|error| unknown(error.to_string()))?;
+        let rows = seen.map_err(unknown)?;
         Ok(rows.iter().flatten().any(Option::is_some))
     }
 
     fn clear_leftovers(&self, left: &[PathBuf], may_delete: bool) -> Result<(), LocationError> {
         let place = self.path.display();
+        let draft = self.path.join(LEFTOVERS_DRAFT);
         if may_delete {
             tracing::warn!("removing the leftovers of a removed data directory in {place}");
             return Ok(left
                 .iter()
+                .chain([&draft])
                 .try_for_each(|path| remove(path, Removal::OrphanedAndReinitialised))?);
         }
         let remains = self.path.join(LEFTOVERS_DIR);
@@ -219,11 +213,9 @@ impl Destination {
             return Err(LocationError::NoRoom(self.path.clone()));
         }
         remove(&remains, Removal::OlderRemains)?;
-        fs::create_dir(&remains).map_err(FileError::wrap("create", &remains))?;
-        for path in left {
-            let to = remains.join(path.file_name().unwrap_or_default());
-            fs::rename(path, to).map_err(FileError::wrap("rename", path))?;
-        }
+        disk::create_all(&draft)?;
+        disk::move_into(left, &draft)?;
+        disk::rename(&draft, &remains)?;
         tracing::warn!(
             "the leftovers of a removed data directory in {place} are kept in {}",
             remains.display()
@@ -232,18 +224,23 @@ impl Destination {
     }
 }
 
+async fn ask(
+    source: &Result<Session, String>,
+    statement: &str,
+) -> Result<Vec<Vec<Option<String>>>, String> {
+    #[cfg(test)]
+    if let Some(hooks) = crate::postgres::test_hooks::HOOKS.get() {
+        return Ok((hooks.ask_source)(statement));
+    }
+    let rows = source.as_ref()?.simple(statement).await;
+    rows.map_err(|error| error.to_string())
+}
+
 /// The source's tablespaces outside of its data directory: object id and location.
 async fn tablespaces(source: &Result<Session, String>) -> Vec<(String, String)> {
     let statement =
         "SELECT oid, pg_catalog.pg_tablespace_location(oid) FROM pg_catalog.pg_tablespace";
-    let asked = match source {
-        Ok(session) => session
-            .simple(statement)
-            .await
-            .map_err(|error| error.to_string()),
-        Err(error) => Err(error.clone()),
-    };
-    let rows = asked.unwrap_or_else(|error| {
+    let rows = ask(source, statement).await.unwrap_or_else(|error| {
         tracing::warn!(
             "the source did not report its tablespaces, so their locations must be empty: {error}"
         );

@@ -7,7 +7,7 @@ use howdah::ha::observation::{
 };
 use howdah::types::{Lsn, Moment};
 
-use super::{Event, TICK, World};
+use super::{TICK, World};
 use crate::invariants;
 use crate::postgres::{Pg, Server};
 use crate::synchronous::Rule;
@@ -22,35 +22,37 @@ pub(crate) struct Sender {
 
 impl World {
     pub(super) fn tick(&mut self) {
-        self.at(TICK, Event::Tick);
-        if self.store.expire(self.now) {
-            self.notify_all();
-        }
+        // Most of a run is quiet, and takes less time to simulate in longer steps.
+        let is_quiet = self.healed.is_some() && !self.changed_within(3000);
+        let ticks = if is_quiet { 8 } else { 1 };
+        self.soon(ticks * TICK, World::tick);
+        self.expire_sessions();
         for node in &mut self.nodes {
             node.superseded &= node.may_write(self.now);
         }
         for node in 0..self.nodes.len() {
             if self.writes(node) {
-                let bytes = self.rng.between(8, 200);
+                let bytes = self.rng.between(8, 200 * ticks);
                 self.nodes[node].pg.end += bytes;
                 self.archive(node);
             }
-            self.replicate(node);
+            self.replicate(node, is_quiet);
             self.replay(node);
         }
+        let are_all_listed = self.store.cluster.members.len() == self.nodes.len();
         for node in &mut self.nodes {
-            if !self.store.cluster.members.contains_key(&node.name) {
+            if !are_all_listed && !self.store.cluster.members.contains_key(&node.name) {
                 node.known_since = self.now;
             }
         }
         self.tend_remote();
-        self.tend_leader_monitors();
-        self.tend_lifelines();
-        self.ask_for_members_leases();
         invariants::track_isolation(self);
+        let sources: Vec<_> = (0..self.nodes.len())
+            .map(|node| self.source_of(node))
+            .collect();
         for node in 0..self.nodes.len() {
             if self.nodes[node].pg.server == Server::Up {
-                self.tend_senders(node);
+                self.tend_senders(node, &sources);
                 if self.writes(node) {
                     self.acknowledge(node);
                     self.decode(node);
@@ -62,14 +64,12 @@ impl World {
     /// Whether clients can write to this node now.
     pub(crate) fn writes(&self, node: usize) -> bool {
         let n = &self.nodes[node];
-        let stands = self.now < n.halted_until || n.disk_hangs(self.now).is_some();
-        n.pg.accepts_writes() && !n.pg.never_led && !stands && !self.is_server_frozen(node)
+        n.pg.accepts_writes() && !n.pg.never_led && !self.stands_still(node)
     }
 
-    fn replicate(&mut self, node: usize) {
+    fn replicate(&mut self, node: usize, is_quiet: bool) {
         let n = &self.nodes[node];
-        let stands = self.now < n.halted_until || n.disk_hangs(self.now).is_some();
-        if n.pg.server != Server::Up || !n.pg.recovery || stands {
+        if n.pg.server != Server::Up || !n.pg.recovery || self.stands_still(node) {
             return;
         }
         if let Some(Upstream::Remote { .. }) = &n.pg.follows {
@@ -96,7 +96,7 @@ impl World {
             self.nodes[node].pg.streaming = false;
             return;
         };
-        if !n.pg.is_prefix_of(&self.nodes[source].pg) {
+        if !n.pg.links_to(&self.nodes[source].pg) {
             self.nodes[node].pg.streaming = false;
             return;
         }
@@ -104,7 +104,7 @@ impl World {
         (pg.streaming, pg.was_primary) = (true, false);
         invariants::received(self, node);
         if self.now < self.nodes[node].lags_until
-            || (self.nodes[node].slow && self.rng.per_mille(900))
+            || (self.nodes[node].slow && !is_quiet && self.rng.per_mille(900))
         {
             return;
         }
@@ -166,12 +166,9 @@ impl World {
     /// distinguished.
     pub(crate) fn promote_remote(&mut self) {
         if self.remote.recovery {
-            self.order += 1;
-            let branch = self.order;
+            let branch = self.unique();
+            self.remote.reserved = self.remote.timeline() + 21;
             self.remote.open_timeline(branch);
-            if let Some(opened) = self.remote.history.last_mut() {
-                opened.timeline += 20;
-            }
         }
     }
 
@@ -205,13 +202,20 @@ impl World {
         self.nodes[source].pg.history = history;
     }
 
-    fn tend_senders(&mut self, node: usize) {
-        for other in 0..self.nodes.len() {
-            let (o, name) = (&self.nodes[other], &self.nodes[node].name);
-            let connected = other != node
-                && o.pg.streaming
-                && matches!(&o.pg.follows, Some(Upstream::Member { name: n, .. }) if n == name);
-            if connected {
+    /// The member from which `standby` streams.
+    pub(super) fn source_of(&self, standby: usize) -> Option<usize> {
+        let pg = &self.nodes[standby].pg;
+        match &pg.follows {
+            Some(Upstream::Member { name, .. }) if pg.streaming => self.index(name),
+            _ => None,
+        }
+    }
+
+    /// `sources` holds the node from which each node streams.
+    fn tend_senders(&mut self, node: usize, sources: &[Option<usize>]) {
+        for (other, source) in sources.iter().enumerate() {
+            let o = &self.nodes[other];
+            if *source == Some(node) {
                 let (flushed, noticed) = (o.pg.end, None);
                 self.nodes[node]
                     .senders

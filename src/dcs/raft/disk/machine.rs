@@ -1,7 +1,7 @@
 //! The state machine and its snapshots.
 
 use std::collections::BTreeMap;
-use std::io::{self, Cursor, Read};
+use std::io::{self, Cursor};
 use std::sync::{Arc, Mutex};
 
 use openraft::storage::RaftStateMachine;

@@ -549,3 +549,20 @@ fn a_leader_that_is_isolated_just_after_a_change_in_the_store_holds_its_commits_
         world.wait_for(3000, |world| world.did("commits wait until they do"));
     });
 }
+
+#[test]
+fn a_leader_does_not_outlast_a_lower_ttl_that_the_store_has_applied_without_an_answer() {
+    let dynamic = Dynamic {
+        ttl: 3 * TTL,
+        ..Dynamic::PLAIN
+    };
+    history_of(3, dynamic, |world, leader| {
+        world.inject(Fault::Ttl(TTL));
+        while world.nodes[leader].settings.ttl != TTL {
+            world.after(1);
+        }
+        let (node, millis) = (number(leader), 4 * ttl());
+        world.inject(Fault::Freeze { node, millis });
+        world.next_writer(leader, 4 * ttl());
+    });
+}

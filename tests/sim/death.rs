@@ -3,8 +3,9 @@
 use howdah::ha::Memory;
 use howdah::ha::decide;
 use howdah::ha::decision::{Decision, Job, Step, Why};
-use howdah::ha::observation::{LeaseView, Observation};
+use howdah::ha::observation::{JobView, LeaseView, Observation};
 
+use crate::faults::{Fault, Pick};
 use crate::store::Dynamic;
 use crate::world::{Planted, World};
 use crate::{is_found_as, is_found_outside};
@@ -13,6 +14,21 @@ fn fast(world: &mut World) {
     world.allowed.fast = true;
     world.store.dynamic = Dynamic::PLAIN;
     world.on_hosts = false;
+}
+
+/// Restarts the leader's container while the store is slow, so that the leader races with its standbys.
+fn comes_back_at_once(world: &mut World) {
+    fast(world);
+    world.ends_early = Some(16_000);
+    let (most, millis) = (world.rng.between(100, 1500), 3000);
+    world.later(8000, Fault::Delay { most, millis });
+    world.later(
+        8000,
+        Fault::KillContainer {
+            node: Pick::Leader,
+            back: 30,
+        },
+    );
 }
 
 /// Failover happens long before the lease ends. There is only one writer, even if the old leader's container restarts at once.
@@ -49,7 +65,8 @@ pub(crate) fn disregards_the_session(obs: &Observation, memory: &Memory) -> Deci
 /// Planted fault: promotes after the leader's death without having won the leader key.
 pub(crate) fn disregards_the_refusal(obs: &Observation, memory: &Memory) -> Decision {
     let decision = decide(obs, memory);
-    if let Why::LeaderDied { .. } = decision.why {
+    if let JobView::Running { job: Job::Promote, .. } = obs.job { return Decision { step: Step::Rest, ..decision }; }
+if let Why::LeaderDied { .. } = decision.why {
         return Decision {
             step: Step::Start(Job::Promote),
             ..decision
@@ -76,23 +93,20 @@ fn opens_without_taking_the_key_up(obs: &Observation, memory: &Memory) -> Decisi
 
 #[test]
 fn planted_disregard_of_the_session_is_found() {
-    is_found_as("S1", 3000, disregards_the_session, |world| {
-        fast(world);
-        among!(KillContainer { .. } | KillInit { .. })(world);
-    });
+    is_found_as("S1", 6, disregards_the_session, comes_back_at_once);
 }
 
 #[test]
 fn planted_promotion_without_the_dead_leaders_key_is_found() {
-    is_found_as("S1", 3000, disregards_the_refusal, |world| {
-        fast(world);
+    is_found_as("S1", 160, disregards_the_refusal, |world| {
+        comes_back_at_once(world);
         world.core_alone = true;
     });
 }
 
 #[test]
 fn planted_start_under_the_lease_of_the_dead_is_found() {
-    is_found_as("S1", 3000, opens_without_taking_the_key_up, |world| {
+    is_found_as("S1", 1, opens_without_taking_the_key_up, |world| {
         fast(world);
         world.core_alone = true;
     });
@@ -100,5 +114,5 @@ fn planted_start_under_the_lease_of_the_dead_is_found() {
 
 #[test]
 fn planted_belief_in_a_lost_connection_is_found() {
-    is_found_outside("S1", 0, Planted::TakesLossForDeath, fast);
+    is_found_outside("S1", 16, Planted::TakesLossForDeath, fast);
 }

@@ -104,7 +104,7 @@ fn a_promotion_that_outlives_its_agent_keeps_the_key() {
 fn planted_release_over_a_server_that_only_waits_is_found() {
     is_found_as(
         "S1 release",
-        1000,
+        1,
         planted::gives_up_without_killing,
         among!(HangDisk { .. }),
     );

@@ -54,7 +54,7 @@ fn a_leader_that_the_store_has_dropped_ends_soon() {
 
 #[test]
 fn planted_trust_in_the_store_is_found() {
-    is_found_as("S1 lease", 100, planted::trusts_the_store, |world| {
+    is_found_as("S1 lease", 4, planted::trusts_the_store, |world| {
         may_end_early(world);
         world.core_alone = true;
     });

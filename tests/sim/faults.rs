@@ -62,7 +62,9 @@ pub(crate) enum Fault {
     },
     /// A snapshot is taken, to which the machine is reverted after `millis`. It boots after another `back`.
     Snapshot { node: Pick, millis: u64, back: u64 },
-    /// `ttl` is changed.
+    /// Some requests to the store take seconds, until the faults are healed.
+Stragglers { per_mille: u64 },
+/// `ttl` is changed.
     Ttl(Duration),
     /// The node cannot reach the store.
     CutStore { node: Pick, millis: u64 },
@@ -441,7 +443,8 @@ impl Fault {
                 world.deny_access(node.of(world), what, millis)
             }
             Fault::Snapshot { node, millis, back } => world.snapshot(node.of(world), millis, back),
-            Fault::Ttl(ttl) => world.store.dynamic.ttl = ttl,
+            Fault::Stragglers { per_mille } => world.network.stragglers = per_mille,
+Fault::Ttl(ttl) => world.store.dynamic.ttl = ttl,
             Fault::Freeze { node, millis } => {
                 let node = node.of(world);
                 world.freeze(node, millis);
@@ -624,6 +627,7 @@ impl Fault {
             Fault::Heal => world.heal(),
         }
         world.nodes.iter_mut().for_each(|node| node.wake());
+        world.publish_settings();
     }
 }
 

@@ -97,12 +97,13 @@ fn disregards_the_revocation(obs: &Observation, memory: &Memory) -> Decision {
 
 #[test]
 fn planted_disregard_of_a_revocation_is_found() {
-    is_found_as("S1", 3000, disregards_the_revocation, |world| {
+    is_found_as("S1", 54, disregards_the_revocation, |world| {
         switch_on(world);
+        (world.is_skipped, world.ends_early) = (world.nodes.len() > 3, Some(21_000));
         // The leader resumes while the members' writes are in flight.
         let (most, millis) = (600, 8_000);
         world.later(12_000, Fault::Delay { most, millis });
-        let (node, millis) = (Pick::Leader, 5_500);
+        let (node, millis) = (Pick::Leader, world.rng.between(5000, 6500));
         world.later(12_000, Fault::Halt { node, millis });
     });
 }

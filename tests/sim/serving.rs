@@ -77,7 +77,7 @@ fn planted_hidden_ailment_is_found() {
 fn planted_leader_that_steps_down_again_and_again_is_found() {
     is_found_as(
         "serving",
-        1000,
+        124,
         planted::steps_down_again,
         among!(CannotServe { .. }),
     );

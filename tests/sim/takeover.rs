@@ -11,6 +11,7 @@ use howdah::types::Lsn;
 
 use crate::catalogue::history;
 use crate::faults::{Fault, Pick};
+use crate::store::Dynamic;
 use crate::world::{TTL, World};
 use crate::{is_found_as, planted};
 
@@ -99,23 +100,34 @@ fn fast(world: &mut World) {
     world.allowed.fast = true;
 }
 
-/// Stalls the leader repeatedly, so that it may resume in the middle of a take-over and change the synchronous state first.
+/// Stalls the leader of a small cluster, so that it may resume in the middle of a take-over and change the synchronous state first.
 fn stalls(world: &mut World) {
     fast(world);
-    world.later(
-        12_000,
-        Fault::Delay {
-            most: 400,
-            millis: 30_000,
-        },
-    );
-    for (number, pause) in (1250..1850).step_by(100).enumerate() {
-        let node = Pick::Leader;
-        let halt = Fault::Halt {
-            node,
-            millis: pause,
-        };
-        world.later(13_000 + 5000 * number as u64, halt);
+    world.store.dynamic = Dynamic {
+        synchronous: QUORUM,
+        ..Dynamic::PLAIN
+    };
+    (world.is_skipped, world.ends_early) = (world.nodes.len() != 3, Some(15_000));
+    (world.has_mishaps, world.interrupts_jobs) = (false, false);
+    let (most, millis) = (world.rng.between(50, 800), 5000);
+    let slow = world.rng.one_of(&[Fault::Delay { most, millis }, Fault::Stragglers { per_mille: 100 }]);
+world.later(8000, slow);
+    let (node, millis) = (Pick::Leader, world.rng.between(900, 3000));
+    let stall = world.rng.one_of(&[
+        Fault::Halt { node, millis },
+        Fault::Isolate { node, millis },
+    ]);
+    world.later(8000, stall);
+    for _ in 0..world.rng.below(4) {
+        let (node, millis) = (
+            Pick::Number(world.rng.one_of(&[0, 1, 2])),
+            world.rng.between(500, 6000),
+        );
+        let fault = world
+            .rng
+            .one_of(&[Fault::KillAgent { node }, Fault::CutStore { node, millis }]);
+        let at = world.rng.between(8000, 11_000);
+        world.later(at, fault);
     }
 }
 
@@ -193,17 +205,17 @@ fn counts_who_is_not_cut_off(obs: &Observation, memory: &Memory) -> Decision {
 
 #[test]
 fn planted_forgotten_cut_is_found() {
-    is_found_as("S2", 4000, forgets_that_it_was_cut_off, fast);
+    is_found_as("S2", 72, forgets_that_it_was_cut_off, stalls);
 }
 
 #[test]
 fn planted_cut_that_ends_by_itself_is_found() {
-    is_found_as("S2", 4000, comes_back_by_itself, fast);
+    is_found_as("S2", 47, comes_back_by_itself, stalls);
 }
 
 #[test]
 fn planted_count_of_too_few_is_found() {
-    is_found_as("S2", 4000, counts_one_too_few, fast);
+    is_found_as("S2", 48, counts_one_too_few, fast);
 }
 
 #[test]
@@ -213,15 +225,18 @@ fn planted_disregard_of_the_revision_is_found() {
 
 #[test]
 fn planted_candidate_that_has_less_is_found() {
-    is_found_as("S2", 4000, is_not_the_most_advanced, fast);
+    is_found_as("S2", 48, is_not_the_most_advanced, fast);
 }
 
 #[test]
 fn planted_count_of_who_still_receives_is_found() {
-    is_found_as("S2", 4000, counts_who_is_not_cut_off, stalls);
+    is_found_as("S2", 108, counts_who_is_not_cut_off, stalls);
 }
 
 #[test]
 fn planted_release_of_held_commits_by_a_replaced_leader_is_found() {
-    is_found_as("S2", 1000, planted::relaxes_without_the_store, fast);
+    is_found_as("S2", 131, planted::relaxes_without_the_store, |world| {
+        fast(world);
+        among!(CutStore { .. }, Isolate { .. })(world);
+    });
 }

@@ -137,6 +137,8 @@ pub(crate) struct World {
     pub(crate) faults: Vec<Fault>,
     /// A search for a planted bug leaves this run out, because it lacks what the bug needs.
     pub(crate) is_skipped: bool,
+    /// The run has none of the planned faults, and ends after so many milliseconds. Such runs are cheap enough to search for a narrow race.
+    pub(crate) ends_early: Option<u64>,
     /// Jobs, starts and messages occasionally fail or are slow, even without a fault.
     pub(crate) has_mishaps: bool,
     /// Agents and containers are killed within jobs.
@@ -256,7 +258,12 @@ impl World {
             (world.allowed.restore, world.decodes) = (false, false);
         }
         for (millis, fault) in &plan.faults {
-            world.later(*millis, fault.clone());
+            let planned = fault.clone();
+            world.soon(*millis, |world| {
+                if world.ends_early.is_none() {
+                    planned.apply(world);
+                }
+            });
             world.faults.push(fault.clone());
         }
         world
@@ -301,6 +308,7 @@ impl World {
             on_hosts: false,
             faults: Vec::new(),
             is_skipped: false,
+            ends_early: None,
             has_mishaps: false,
             interrupts_jobs: false,
             allows_twins: false,
@@ -391,10 +399,7 @@ impl World {
     }
 
     pub(crate) fn later(&mut self, millis: u64, fault: Fault) {
-        self.soon(millis, |world| {
-            fault.apply(world);
-            world.publish_settings();
-        });
+        self.soon(millis, |world| fault.apply(world));
     }
 
     /// Ends the faults, except for `Fault::CannotServe`. The cluster must recover from their effects by itself.

@@ -71,10 +71,10 @@ impl Plan {
             let millis = rng.between(10_000, HEAL);
             self.faults
                 .push((BEGIN + rng.below(3000), Fault::CutStore { node, millis }));
-            let other = if rng.per_mille(700) {
-                Fault::Isolate { node, millis }
-            } else {
-                Self::meanwhile(rng, nodes)
+            let other = match rng.below(4) {
+                0 => Fault::Isolate { node, millis },
+                1 => Self::meanwhile(rng, nodes),
+                _ => Fault::Freeze { node, millis },
             };
             self.faults.push((rng.between(2 * BEGIN, HEAL), other));
         }

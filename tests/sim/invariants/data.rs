@@ -14,6 +14,12 @@ pub(crate) fn begun(world: &mut World, node: usize, job: &Job) {
         Job::Rewind { .. } => world.allowed.rewind,
         _ => true,
     };
+    if pg.damage.is_some() && matches!(job, Job::Rewind { .. } | Job::CrashRecovery) {
+        world.fail(
+            "rows",
+            format!("n{node} begins {job:?} on files that do not belong together"),
+        );
+    }
     if !is_allowed {
         world.fail("S4", format!("n{node} may not begin {job:?}"));
     }

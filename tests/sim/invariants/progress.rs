@@ -1,9 +1,10 @@
 //! S6: once the faults are over, the cluster has a leader, every member follows it, and commits are acknowledged.
 
+use howdah::ha::Why;
 use howdah::ha::observation::{Synchronous, Upstream};
 
 use crate::postgres::Server;
-use crate::world::{Stall, World};
+use crate::world::{Node, Stall, World};
 
 /// How many bytes of recent WAL may still be in flight. A larger backlog means that something is stuck.
 const IN_FLIGHT: u64 = 50_000;
@@ -33,7 +34,11 @@ pub(super) fn at_the_end(world: &mut World) {
             return;
         }
 
-        let reasons: Vec<String> = world
+        // A disk that alone had synchronous commits has come back from a snapshot. Only an operator may give them up.
+let sync = &world.store.cluster.sync;
+let has_lost_them = |it: &Node| it.pg.is_reverted && sync.leader.as_ref() == Some(&it.name) && matches!(it.knows.why, Some(Why::LacksPublishedWal { .. }));
+if sync.standbys.is_empty() && world.nodes.iter().any(has_lost_them) { return; }
+let reasons: Vec<String> = world
             .nodes
             .iter()
             .map(|node| format!("{}: {}", node.name, node.reason()))

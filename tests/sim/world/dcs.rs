@@ -299,7 +299,7 @@ impl World {
     }
 
     /// Writes the operator's settings into the store if they have changed. The document holds only their index in `settings`.
-    pub(super) fn publish_settings(&mut self) {
+    pub(crate) fn publish_settings(&mut self) {
         let wanted = (self.store.dynamic, self.allowed);
         if self.settings.last() != Some(&wanted) {
             self.settings.push(wanted);

@@ -83,6 +83,11 @@ impl World {
         self.say(|| format!("---- n{node} is reverted to {} of {:?}", pg.end, pg.history));
         pg.kill(false);
         pg.is_reverted = true;
+        // A server that recovers before the agent sees it writes a checkpoint where the cluster has other WAL.
+        if pg.present && !pg.standby_signal && self.mishap(500) {
+            pg.fork_if_reverted(self.unique());
+            pg.end += 1;
+        }
         self.nodes[node].was_reset = true;
         self.kill_container(node, back);
         (self.nodes[node].pg, self.planned) = (pg, None);

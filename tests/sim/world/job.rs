@@ -419,7 +419,7 @@ impl Work {
         }
         self.pg(|pg| pg.damage = Some(Damage::HalfRewound));
         self.on_disk(100, 300).await?;
-        let Ok(source) = self.primary(upstream) else {
+        let Ok(source) = may_fail(50, "").and_then(|()| self.primary(upstream)) else {
             return failed(false);
         };
         self.pg(|pg| pg.rewind_to(&source, upstream.clone()));

@@ -30,7 +30,9 @@ pub(crate) struct Network {
     pub(crate) errors: u64,
     /// The maximum delay of a store message, in milliseconds. Zero means the usual delays.
     pub(crate) delay: u64,
-    /// Per mille of messages between agents lost.
+    /// Per mille of requests to the store that take seconds, while the others are fast.
+pub(crate) stragglers: u64,
+/// Per mille of messages between agents lost.
     pub(crate) peer_loss: u64,
     /// The maximum delay of a message between agents, in milliseconds. Zero means the usual delays.
     pub(crate) peer_delay: u64,
@@ -117,7 +119,8 @@ impl World {
             delay,
             ..
         } = self.network;
-        let is_current = self.has_live_watch(node) && (loss, errors, delay) == (0, 0, 0);
+        // A watch outlives the credentials with which it was opened.
+let is_current = (self.has_live_watch(node) || self.is_refused(node)) && (loss, errors, delay) == (0, 0, 0);
         let stale = self.nodes[node].copy.as_ref().map(|copy| &copy.cluster);
         stale.or(is_current.then_some(&self.store.cluster)).cloned()
     }
@@ -131,8 +134,9 @@ impl World {
         if cut || self.rng.per_mille(network.loss) || (fails && self.rng.per_mille(500)) {
             return None;
         }
-        Some(match network.delay {
-            0 if self.has_mishaps && self.rng.per_mille(3) => self.rng.between(100, 4000),
+        let stragglers = network.stragglers.max(if self.has_mishaps { 3 } else { 0 });
+Some(match network.delay {
+            0 if stragglers > 0 && self.rng.per_mille(stragglers) => self.rng.between(100, 4000),
             0 => self.rng.between(1, 4),
             most => self.rng.between(1, most),
         })

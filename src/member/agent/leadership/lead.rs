@@ -75,6 +75,12 @@ impl Leadership {
         }
     }
 
+    /// Lets the lease end by `expires`. Returns whether it would have lasted longer.
+    pub(crate) fn shorten_lease(&mut self, expires: Moment) -> bool {
+        let longer = self.held.as_mut().filter(|held| held.expires > expires);
+        longer.map(|held| held.expires = expires).is_some()
+    }
+
     /// Passes the lease's deadline on to the jobs and to init. In a paused cluster, init gets no deadline.
     pub(crate) fn confirm(&mut self, ttl: Duration, permit: Permit) {
         let margins = self.margins(ttl);

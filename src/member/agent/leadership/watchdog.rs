@@ -20,6 +20,10 @@ impl Agent {
         self.settings = settings;
         self.lead.configure_watchdog(rules);
         self.update_margins();
+        // The store applies a lower `ttl` with the next request, even if its answer is lost.
+        if self.lead.shorten_lease(clock::now() + self.settings.ttl) {
+            self.confirm_lease();
+        }
         self.store
             .set_timings(self.settings.ttl, self.settings.retry_timeout);
     }

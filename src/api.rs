@@ -62,7 +62,6 @@ use tokio::sync::{Semaphore, SemaphorePermit, watch};
 
 use crate::citus::COORDINATOR;
 use crate::cluster::{CONTRACT_VERSION, Cluster};
-use crate::config::BasicAuth;
 use crate::dcs::{Freshness, Store};
 use crate::mutex::lock;
 use crate::node::{CommandSender, NodeView, ViewReceiver};

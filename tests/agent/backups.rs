@@ -4,12 +4,11 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Duration;
 
 use serde_json::Value;
 use testkit::host::backups::BACKUP_TIMEOUT;
 
-use crate::cluster::{Cluster, Node, TIMEOUT, give, short_lease, wait_until};
+use crate::cluster::{Cluster, TIMEOUT, give, short_lease, wait_until};
 use crate::etcd::Etcd;
 use crate::small::Small;
 

@@ -3,7 +3,6 @@
 use std::fs;
 use std::net::TcpListener;
 use std::path::Path;
-use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
 use testkit::host::backups::BACKUP_TIMEOUT;

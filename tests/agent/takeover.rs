@@ -5,7 +5,7 @@ use std::time::Duration;
 use howdah::clock;
 use rustix::process::Signal;
 
-use crate::cluster::{Cluster, TIMEOUT, wait_until};
+use crate::cluster::{Cluster, TIMEOUT};
 use crate::etcd::Etcd;
 use crate::synchronous::await_sync_standbys;
 use crate::writer::{Writer, assert_one_writer, await_kept};

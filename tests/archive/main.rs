@@ -13,6 +13,7 @@
     reason = "a test may panic, and prints what it measured"
 )]
 
+#[allow(dead_code, reason = "the simulator uses the rest")]
 #[path = "../sim/rng.rs"]
 mod rng;
 

@@ -18,6 +18,7 @@
     reason = "the rounds and the table are the output"
 )]
 
+#[allow(dead_code, reason = "the simulator uses the rest")]
 #[path = "../sim/rng.rs"]
 mod rng;
 

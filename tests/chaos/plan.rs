@@ -219,11 +219,6 @@ impl Plan {
         }
     }
 
-    /// The mode in which a run begins.
-    pub(crate) fn first_mode(&self) -> Mode {
-        self.modes[0]
-    }
-
     pub(crate) fn next(&mut self) -> Round {
         let mode = self.modes[self.dealt / ROUNDS_PER_MODE % self.modes.len()];
         let is_settled = self.dealt >= FIRST.len();

@@ -12,7 +12,9 @@ use anyhow::{Context, ensure};
 use async_trait::async_trait;
 use howdah::config::DcsSection;
 use howdah::dcs::etcd::{Etcd as Handle, Settings, connect};
-use howdah::dcs::{Dcs, Document, Expect, Freshness, Identity, Refusal, Store, Write};
+use howdah::dcs::{
+    Backend as _, Dcs, Document, Expect, Freshness, Identity, Refusal, Store, Write,
+};
 use howdah::types::MemberName;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};

@@ -11,17 +11,15 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use async_trait::async_trait;
 use etcd_client::{GetOptions, Permission};
-use howdah::config::DcsSection;
 use howdah::dcs::etcd3::{Etcd3, Settings, connect};
-use howdah::dcs::{Dcs, Document, Expect, Freshness, Identity, Refusal, Store, Write};
+use howdah::dcs::{Dcs, Document, Expect, Freshness, Identity, Store, Write};
 use howdah::types::MemberName;
 use tokio::time::Instant;
 
-use crate::etcd_front::Front;
-use crate::etcd_server::{Etcd, Options, newer, newest};
+use crate::etcd_server::{Etcd, Options, newer};
 use crate::harness::{
     Backend, Case, Cut, Ensemble, Harness, acquired, document, done, eventually, latest, name,
-    one_leads, own, refused, rejects_certificate, reloaded,
+    one_leads, own, refused,
 };
 use crate::proxy::{Proxies, Proxy, each_goes_silent};
 use crate::server::Certificates;

@@ -11,9 +11,6 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use async_trait::async_trait;
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD as BASE64;
-use howdah::config::FakeEnvironment;
 use howdah::dcs::kubernetes::access::Access;
 use howdah::dcs::kubernetes::{Kubernetes as Handle, Settings, connect};
 use howdah::dcs::{Document, Expect, Freshness, Identity, Refusal, Store, Write};
@@ -24,12 +21,11 @@ use tokio::time::Instant;
 
 use crate::harness::{
     Backend, Case, Cut, Harness, acquired, document, done, eventually, latest, name, one_leads,
-    own, refused, rejects_certificate, unknown,
+    own, refused, unknown,
 };
 use crate::kubernetes_front::{Front, Injected};
-use crate::kubernetes_server::{ACCOUNT, ADMIN, Kind, Kubernetes, Options, STRANGER};
+use crate::kubernetes_server::{ADMIN, Kind, Kubernetes, Options};
 use crate::proxy::{Proxies, Proxy};
-use crate::server::Certificates;
 use crate::suite::idle_for_a_minute;
 use crate::wall_clock::{self, ClockCheck};
 use rights::{

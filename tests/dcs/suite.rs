@@ -2,23 +2,21 @@
 
 mod outages;
 
-use std::cell::RefCell;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use futures_util::future::{join_all, select_ok};
+use futures_util::future::join_all;
 use howdah::clock;
 use howdah::cluster::Initialize;
-use howdah::dcs::{Document, Expect, Freshness, Lease, Refusal, Store, Write};
+use howdah::dcs::{Document, Expect, Freshness, Refusal, Store, Write};
 use tokio::time::Instant;
 
 use crate::harness::{
-    Case, Cut, Harness, Needs, acquired, document, done, eventually, latest, load_until, name,
-    notified, refused, unknown,
+    Case, Harness, Needs, acquired, document, done, latest, load_until, name, notified, refused,
 };
 use outages::{
-    answers_lost, kept, notified_after_reconnect, server_that_is_asked_hangs_on_its_disk,
-    slow_server, unreachable_refused, unreachable_silent,
+    answers_lost, notified_after_reconnect, server_that_is_asked_hangs_on_its_disk, slow_server,
+    unreachable_refused, unreachable_silent,
 };
 
 type Outcome = anyhow::Result<()>;

@@ -19,7 +19,7 @@ pub(crate) struct Leader {
 pub(crate) struct Kubernetes {
     control: Container,
     nodes: Vec<Container>,
-    lab: Lab,
+    _lab: Lab,
 }
 
 fn on_host(script: &str) -> String {
@@ -63,7 +63,7 @@ impl Kubernetes {
         let cluster = Kubernetes {
             control,
             nodes: nodes.into(),
-            lab,
+            _lab: lab,
         };
         cluster.load_images();
         wait_until("the nodes are ready", TIMEOUT, || {

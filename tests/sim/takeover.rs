@@ -110,8 +110,11 @@ fn stalls(world: &mut World) {
     (world.is_skipped, world.ends_early) = (world.nodes.len() != 3, Some(15_000));
     (world.has_mishaps, world.interrupts_jobs) = (false, false);
     let (most, millis) = (world.rng.between(50, 800), 5000);
-    let slow = world.rng.one_of(&[Fault::Delay { most, millis }, Fault::Stragglers { per_mille: 100 }]);
-world.later(8000, slow);
+    let slow = world.rng.one_of(&[
+        Fault::Delay { most, millis },
+        Fault::Stragglers { per_mille: 100 },
+    ]);
+    world.later(8000, slow);
     let (node, millis) = (Pick::Leader, world.rng.between(900, 3000));
     let stall = world.rng.one_of(&[
         Fault::Halt { node, millis },

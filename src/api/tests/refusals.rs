@@ -1,6 +1,7 @@
 //! Requests that are refused for their caller or for their form.
 
 use super::*;
+use crate::config::BasicAuth;
 
 #[tokio::test]
 async fn guards_come_first_and_in_order() {

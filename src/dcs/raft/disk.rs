@@ -16,10 +16,10 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
 use anyhow::Context as _;
-use openraft::storage::{LogFlushed, LogState, RaftLogStorage, RaftStateMachine};
+use openraft::storage::{LogFlushed, LogState, RaftLogStorage};
 use openraft::{
-    EntryPayload, ErrorSubject, ErrorVerb, LogId, RaftLogReader, RaftSnapshotBuilder, StorageError,
-    StoredMembership, Vote,
+    EntryPayload, ErrorSubject, ErrorVerb, LogId, RaftLogReader, StorageError, StoredMembership,
+    Vote,
 };
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
@@ -27,7 +27,6 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::state::{Command, Outcome};
 use crate::mutex::lock;
-use crate::types::Moment;
 pub(crate) use machine::{Machine, Shared};
 
 openraft::declare_raft_types!(
@@ -598,6 +597,9 @@ mod tests {
 
     use super::*;
     use crate::dcs::raft::state::{Action, Change, RequestId};
+    use crate::types::Moment;
+    use openraft::RaftSnapshotBuilder as _;
+    use openraft::storage::RaftStateMachine as _;
 
     struct Fresh;
 

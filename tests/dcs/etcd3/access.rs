@@ -1,29 +1,19 @@
 //! Cases about passwords, permissions and certificates.
 
-use std::cell::Cell;
-use std::path::PathBuf;
-use std::rc::Rc;
-use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use async_trait::async_trait;
-use etcd_client::{GetOptions, Permission};
 use howdah::config::DcsSection;
-use howdah::dcs::etcd3::{Etcd3, Settings, connect};
-use howdah::dcs::{Dcs, Document, Expect, Freshness, Identity, Refusal, Store, Write};
-use howdah::types::MemberName;
+use howdah::dcs::etcd3::{Settings, connect};
+use howdah::dcs::{Backend as _, Dcs, Document, Expect, Freshness, Refusal, Store, Write};
 use tokio::time::Instant;
 
 use crate::etcd_front::Front;
-use crate::etcd_server::{Etcd, Options, newer, newest};
+use crate::etcd_server::{newer, newest};
 use crate::harness::{
-    Backend, Case, Cut, Ensemble, Harness, acquired, document, done, eventually, latest, name,
-    one_leads, own, refused, rejects_certificate, reloaded,
+    acquired, document, done, eventually, latest, name, rejects_certificate, reloaded,
 };
-use crate::proxy::{Proxies, Proxy, each_goes_silent};
 use crate::server::Certificates;
-use crate::wall_clock::{self, ClockCheck, DAY};
 
 use super::{BASE, Outcome, RETRY, TTL, identity, open, secured_server, settings};
 

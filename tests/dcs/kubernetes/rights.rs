@@ -1,37 +1,22 @@
 //! Cases about permissions, tokens and certificates.
 
-use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
-use std::rc::Rc;
-use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use async_trait::async_trait;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use howdah::config::FakeEnvironment;
 use howdah::dcs::kubernetes::access::Access;
-use howdah::dcs::kubernetes::{Kubernetes as Handle, Settings, connect};
-use howdah::dcs::{Document, Expect, Freshness, Identity, Refusal, Store, Write};
-use howdah::types::MemberName;
-use serde_json::{Value, json};
-use tokio::process::Command;
-use tokio::time::Instant;
+use howdah::dcs::kubernetes::connect;
+use howdah::dcs::{Document, Expect, Freshness, Refusal, Store, Write};
+use serde_json::json;
 
-use crate::harness::{
-    Backend, Case, Cut, Harness, acquired, document, done, eventually, latest, name, one_leads,
-    own, refused, rejects_certificate, unknown,
-};
-use crate::kubernetes_front::{Front, Injected};
-use crate::kubernetes_server::{ACCOUNT, ADMIN, Kind, Kubernetes, Options, STRANGER};
-use crate::proxy::{Proxies, Proxy};
+use crate::harness::{acquired, document, done, eventually, latest, name, rejects_certificate};
+use crate::kubernetes_front::Front;
+use crate::kubernetes_server::{ACCOUNT, ADMIN, Kind, Kubernetes, STRANGER};
 use crate::server::Certificates;
-use crate::suite::idle_for_a_minute;
-use crate::wall_clock::{self, ClockCheck};
 
-use super::{InNamespace, Outcome, RETRY, TTL, access, alone, configmaps, identity, settings};
+use super::{InNamespace, Outcome, RETRY, TTL, access, alone, identity, settings};
 
 pub(super) async fn forbidden_write_is_rejected() -> Outcome {
     let here = alone("stranger", Kind::ConfigMaps).await?;

@@ -4,15 +4,12 @@ use std::cell::RefCell;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use futures_util::future::{join_all, select_ok};
+use futures_util::future::select_ok;
 use howdah::clock;
-use howdah::cluster::Initialize;
-use howdah::dcs::{Document, Expect, Freshness, Lease, Refusal, Store, Write};
-use tokio::time::Instant;
+use howdah::dcs::{Document, Expect, Freshness, Lease, Store, Write};
 
 use crate::harness::{
-    Case, Cut, Harness, Needs, acquired, document, done, eventually, latest, load_until, name,
-    notified, refused, unknown,
+    Cut, Harness, acquired, document, done, eventually, latest, name, notified, refused, unknown,
 };
 
 use super::{Outcome, watched};

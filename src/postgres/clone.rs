@@ -218,6 +218,8 @@ pub struct CloneRequest<'a> {
     pub keep_replaced: Option<u64>,
     /// No setting or command allows deleting the directory. It is replaced only if it can be renamed to `.unrewindable`.
     pub only_if_kept: bool,
+    /// The copy comes from another cluster's archive, which its commands would write to after a promotion. It is incomplete while it has them.
+    pub forgets_archive: bool,
     /// The cluster's system identifier, which the copy must have, or `None` if it is not known.
     pub system_id: Option<&'a SystemId>,
     /// Receives the progress of pg_basebackup.
@@ -274,6 +276,9 @@ pub async fn clone(request: &CloneRequest<'_>) -> Result<String, CloneError> {
         };
         match result {
             Ok(()) => {
+                if request.forgets_archive {
+                    super::wal::archive::forget_commands(settings)?;
+                }
                 directory::mark_complete(&settings.data_dir)?;
                 directory::restrict_permissions(&settings.data_dir)?;
                 return Ok(name.to_owned());
@@ -578,6 +583,7 @@ mod tests {
                 source: Some(&self.source),
                 replace,
                 keep_replaced: None,
+                forgets_archive: false,
                 only_if_kept: false,
                 system_id: None,
                 progress: &self.progress,
@@ -705,6 +711,27 @@ mod tests {
         );
         assert!(!scene.settings.data_dir.exists());
         assert!(scene.settings.pgpass.exists());
+    }
+
+    #[tokio::test]
+    async fn a_copy_is_incomplete_until_it_has_forgotten_the_archive_of_its_source() {
+        // A directory in place of the file makes that step fail.
+        for (make, is_complete) in [("echo archive_command = x >", true), ("mkdir", false)] {
+            let scene = Scene::new();
+            let data = &scene.settings.data_dir;
+            let file = data.join("postgresql.auto.conf");
+            let command = format!(
+                "/bin/sh -c 'mkdir -p {}; {make} {}'",
+                data.display(),
+                file.display()
+            );
+            let methods = [Method::Custom(custom("restore", &command))];
+            let mut request = scene.request(&methods, None);
+            request.forgets_archive = true;
+            assert_eq!(clone(&request).await.is_ok(), is_complete);
+            assert_eq!(directory::incomplete(data).is_none(), is_complete);
+            assert_eq!(fs::read(file).ok(), is_complete.then(Vec::new));
+        }
     }
 
     /// The fake pg_basebackup reports a full disk as long as the `.diverged` or `.unrewindable` directory exists.

@@ -297,6 +297,7 @@ async fn clone_for(
         source: Some(&source),
         replace,
         keep_replaced: Some(u64::MAX),
+        forgets_archive: false,
         only_if_kept: false,
         system_id,
         progress: &progress,

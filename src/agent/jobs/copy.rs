@@ -15,7 +15,6 @@ use crate::postgres::files::conninfo::Conninfo;
 use crate::postgres::files::write;
 use crate::postgres::sql::{SqlError, Target};
 use crate::postgres::stop::Mode;
-use crate::postgres::wal::archive;
 use crate::postgres::{control, operations};
 
 use super::{ARCHIVE_COMMAND_TIMEOUT, JobContext, SessionShutdown, passwords};
@@ -93,7 +92,7 @@ impl JobContext {
         self.check_source(from, is_automatic || (replace.is_some() && begins_there))
             .await?;
         let followed = self.followed_backup(from).await?;
-        let follows_archive = followed.is_some();
+        let forgets_archive = followed.is_some();
         if let Some(backup) = followed {
             methods = vec![backup];
         }
@@ -113,6 +112,7 @@ impl JobContext {
             replace,
             keep_replaced: effective.keep_diverged,
             only_if_kept: because == Some(ReplaceReason::Irreparable),
+            forgets_archive,
             system_id: self.system_id.as_ref(),
             progress: &progress,
         };
@@ -125,10 +125,6 @@ impl JobContext {
         )
         .await?;
         tracing::info!("replica has been created using {method}");
-        if follows_archive {
-            // After a promotion, the copied commands would write into the source cluster's archive.
-            archive::forget_commands(settings)?;
-        }
         let layout = self
             .plan
             .layout(self.version, &StartAs::Standby(from), None);

@@ -214,7 +214,7 @@ pub fn forget_commands(settings: &Settings) -> Result<(), FileError> {
             let left: String = (text.split_inclusive('\n'))
                 .filter(|line| !is_command(line))
                 .collect();
-            fs::write(&path, left).map_err(FileError::wrap("write", &path))?;
+            crate::postgres::directory::disk::write(&path, &left)?;
         }
     }
     Ok(())

@@ -430,6 +430,7 @@ impl<'a> Member<'a> {
             source: Some(&source),
             replace,
             keep_replaced: Some(u64::MAX),
+            forgets_archive: false,
             only_if_kept: self.operation == Operation::Unrewindable && replace.is_some(),
             system_id: None,
             progress: &Progress::default(),

@@ -59,6 +59,8 @@ mod advise {
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::FileExt as _;
+
     use super::*;
 
     #[test]
@@ -89,6 +91,14 @@ mod tests {
             let line = line.unwrap();
             line.split_whitespace().nth(1).unwrap().parse().unwrap()
         };
+        // A process that has just started has mapped little more than it needs to go on, so all of the code is read first.
+        let memory = fs::File::open("/proc/self/mem").unwrap();
+        let maps = fs::read_to_string("/proc/self/maps").unwrap();
+        for (start, end) in maps.lines().filter_map(unwritten) {
+            memory
+                .read_exact_at(&mut vec![0; end - start], start as u64)
+                .unwrap();
+        }
         let before = resident();
         release_code_pages();
         let after = resident();

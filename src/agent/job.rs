@@ -124,7 +124,7 @@ mod tests {
         slot.ended().unwrap().1.end.clone()
     }
 
-    #[tokio::test]
+    #[tokio::test(flavor = "local")]
     async fn a_promotion_that_postgresql_was_told_of_is_not_aborted() {
         let mut slot = JobSlot::default();
         let (open, opened) = oneshot::channel::<()>();
@@ -145,7 +145,7 @@ mod tests {
         assert_eq!(end_of_the_job(&mut slot).await, JobEnd::Done);
     }
 
-    #[tokio::test]
+    #[tokio::test(flavor = "local")]
     async fn a_job_that_waits_for_a_disk_holds_nobody_up() {
         let mut slot = JobSlot::default();
         let (answer, disk) = mpsc::channel::<()>();
@@ -170,7 +170,7 @@ mod tests {
         assert_eq!(end_of_the_job(&mut slot).await, JobEnd::Cancelled);
     }
 
-    #[tokio::test]
+    #[tokio::test(flavor = "local")]
     async fn a_job_that_panics_has_failed() {
         let mut slot = JobSlot::default();
         let assignment = slot.start(Job::CrashRecovery, Clearance::default());
@@ -180,7 +180,7 @@ mod tests {
         assert!(matches!(end_of_the_job(&mut slot).await, JobEnd::Failed(_)));
     }
 
-    #[tokio::test]
+    #[tokio::test(flavor = "local")]
     async fn the_end_of_an_aborted_job_is_an_event() {
         let mut slot = JobSlot::default();
         let assignment = slot.start(Job::CrashRecovery, Clearance::default());

@@ -93,7 +93,10 @@ fn serve(name: &str, role: Role, store: &MemoryStore) -> Served {
         ..Settings::default()
     };
     let slot = Arc::new(OnceLock::new());
-    assert!(slot.set(store.open(&identity(name))).is_ok());
+    assert!(
+        slot.set(store.handle(&identity(name)) as howdah::dcs::Store)
+            .is_ok()
+    );
     let (address_sender, address) = channel();
     let (restart, restarts) = channel();
     std::thread::spawn(move || {

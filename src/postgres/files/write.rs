@@ -578,7 +578,7 @@ pub(in crate::postgres) mod tests {
             .filter(|e| {
                 e.as_ref()
                     .unwrap()
-                    .path()
+                    .file_name()
                     .to_string_lossy()
                     .contains("howdah")
             })

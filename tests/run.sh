@@ -349,7 +349,7 @@ echo "compiled ($SECONDS s)"
 if [ "$(df --output=avail -m /dev/shm 2>/dev/null | tail -n 1)" -gt 8000 ] 2>/dev/null \
     && [ "$(awk '/^MemAvailable/ { print int($2 / 1024) }' /proc/meminfo)" -gt 8000 ] \
     && ! grep -q ' /dev/shm [^ ]* [^ ]*noexec' /proc/mounts; then
-    TMPDIR=/dev/shm
+    export TMPDIR=/dev/shm
 fi
 scratch=$(mktemp -d -t howdah.XXX) && chmod 1777 "$scratch" || exit 1
 export TMPDIR=$scratch

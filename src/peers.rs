@@ -672,7 +672,16 @@ fn parse_received(value: &Value) -> Option<Received> {
 /// Returns PostgreSQL's state from a status document.
 fn parse_state(text: &str) -> Option<PgState> {
     let document: Map<String, Value> = serde_json::from_str(text).ok()?;
-    wire::parse_state(document.get("state")?.as_str()?)
+    let state = wire::parse_state(document.get("state")?.as_str()?)?;
+    // An agent says "stopped" before its first turn, although its predecessor may have left a primary running.
+    let has_not_looked = state == PgState::Stopped
+        && document.get("role").is_some_and(|it| it == "uninitialized")
+        && document.get("dcs_last_seen").and_then(Value::as_u64) == Some(0);
+    Some(if has_not_looked {
+        PgState::Starting
+    } else {
+        state
+    })
 }
 
 /// The parts of a URL that are needed to connect.
@@ -781,6 +790,8 @@ mod tests {
         let stopped = r#"{"state": "stopped"}"#;
         assert!(parse_status(stopped).is_none() && parse_status("<html>").is_none());
         assert_eq!(parse_state(stopped), Some(PgState::Stopped));
+        let new = r#"{"state": "stopped", "role": "uninitialized", "dcs_last_seen": 0}"#;
+        assert_eq!(parse_state(new), Some(PgState::Starting));
         assert!(parse_state("<html>").is_none() && parse_state("{}").is_none());
     }
 

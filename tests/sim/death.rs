@@ -65,8 +65,16 @@ pub(crate) fn disregards_the_session(obs: &Observation, memory: &Memory) -> Deci
 /// Planted fault: promotes after the leader's death without having won the leader key.
 pub(crate) fn disregards_the_refusal(obs: &Observation, memory: &Memory) -> Decision {
     let decision = decide(obs, memory);
-    if let JobView::Running { job: Job::Promote, .. } = obs.job { return Decision { step: Step::Rest, ..decision }; }
-if let Why::LeaderDied { .. } = decision.why {
+    if let JobView::Running {
+        job: Job::Promote, ..
+    } = obs.job
+    {
+        return Decision {
+            step: Step::Rest,
+            ..decision
+        };
+    }
+    if let Why::LeaderDied { .. } = decision.why {
         return Decision {
             step: Step::Start(Job::Promote),
             ..decision

@@ -6,7 +6,7 @@ use crate::catalogue::{history, number, ttl};
 use crate::faults::Fault;
 use crate::is_found_as;
 use crate::planted;
-use crate::world::World;
+use crate::world::{Unreadable, World};
 
 #[test]
 fn a_leader_whose_disk_hangs_makes_way_and_comes_back() {
@@ -108,6 +108,32 @@ fn planted_release_over_a_server_that_only_waits_is_found() {
         planted::gives_up_without_killing,
         among!(HangDisk { .. }),
     );
+}
+
+#[test]
+fn a_leader_is_not_promoted_on_its_disk_from_when_it_was_a_standby() {
+    history(2, Synchronous::Off, |world, first| {
+        let snapshot = world.nodes[1 - first].pg.clone();
+        world.inject(Fault::Switchover {
+            candidate: None,
+            leader: true,
+            scheduled: None,
+        });
+        let second = world.next_writer(first, ttl());
+        world.after(ttl());
+        world.revert(second, snapshot, 300);
+        world.next_writer(second, 2 * ttl());
+    });
+}
+
+#[test]
+fn a_paused_leader_keeps_the_key_while_its_control_file_is_unreadable() {
+    history(2, Synchronous::Off, |world, leader| {
+        world.inject(Fault::Pause(true));
+        world.deny_access(leader, Unreadable::ControlFile, 2 * ttl());
+        world.after(ttl());
+        assert_eq!(world.leader(), Some(leader));
+    });
 }
 
 #[test]

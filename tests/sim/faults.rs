@@ -63,8 +63,8 @@ pub(crate) enum Fault {
     /// A snapshot is taken, to which the machine is reverted after `millis`. It boots after another `back`.
     Snapshot { node: Pick, millis: u64, back: u64 },
     /// Some requests to the store take seconds, until the faults are healed.
-Stragglers { per_mille: u64 },
-/// `ttl` is changed.
+    Stragglers { per_mille: u64 },
+    /// `ttl` is changed.
     Ttl(Duration),
     /// The node cannot reach the store.
     CutStore { node: Pick, millis: u64 },
@@ -444,7 +444,7 @@ impl Fault {
             }
             Fault::Snapshot { node, millis, back } => world.snapshot(node.of(world), millis, back),
             Fault::Stragglers { per_mille } => world.network.stragglers = per_mille,
-Fault::Ttl(ttl) => world.store.dynamic.ttl = ttl,
+            Fault::Ttl(ttl) => world.store.dynamic.ttl = ttl,
             Fault::Freeze { node, millis } => {
                 let node = node.of(world);
                 world.freeze(node, millis);

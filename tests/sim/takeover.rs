@@ -110,8 +110,11 @@ fn stalls(world: &mut World) {
     (world.is_skipped, world.ends_early) = (world.nodes.len() != 3, Some(15_000));
     (world.has_mishaps, world.interrupts_jobs) = (false, false);
     let (most, millis) = (world.rng.between(50, 800), 5000);
-    let slow = world.rng.one_of(&[Fault::Delay { most, millis }, Fault::Stragglers { per_mille: 100 }]);
-world.later(8000, slow);
+    let slow = world.rng.one_of(&[
+        Fault::Delay { most, millis },
+        Fault::Stragglers { per_mille: 100 },
+    ]);
+    world.later(8000, slow);
     let (node, millis) = (Pick::Leader, world.rng.between(900, 3000));
     let stall = world.rng.one_of(&[
         Fault::Halt { node, millis },
@@ -205,12 +208,12 @@ fn counts_who_is_not_cut_off(obs: &Observation, memory: &Memory) -> Decision {
 
 #[test]
 fn planted_forgotten_cut_is_found() {
-    is_found_as("S2", 72, forgets_that_it_was_cut_off, stalls);
+    is_found_as("S2", 69, forgets_that_it_was_cut_off, stalls);
 }
 
 #[test]
 fn planted_cut_that_ends_by_itself_is_found() {
-    is_found_as("S2", 47, comes_back_by_itself, stalls);
+    is_found_as("S2", 69, comes_back_by_itself, stalls);
 }
 
 #[test]
@@ -220,7 +223,7 @@ fn planted_count_of_too_few_is_found() {
 
 #[test]
 fn planted_disregard_of_the_revision_is_found() {
-    is_found_as("S2", 4000, disregards_the_revision, stalls);
+    is_found_as("S2", 529, disregards_the_revision, stalls);
 }
 
 #[test]
@@ -230,7 +233,7 @@ fn planted_candidate_that_has_less_is_found() {
 
 #[test]
 fn planted_count_of_who_still_receives_is_found() {
-    is_found_as("S2", 108, counts_who_is_not_cut_off, stalls);
+    is_found_as("S2", 47, counts_who_is_not_cut_off, stalls);
 }
 
 #[test]

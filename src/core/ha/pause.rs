@@ -60,7 +60,8 @@ fn down(turn: &Turn<'_>, why: Why) -> (Step, Why) {
 fn primary(turn: &mut Turn<'_>, cluster: &Cluster, timeline: Timeline) -> (Step, Why) {
     let ours = match (&cluster.initialize, turn.system_id()) {
         (Initialize::Done(theirs), Some(mine)) => theirs == mine,
-        (Initialize::Done(_), None) => false,
+        // A control file that cannot be read is no reason to take the key, nor to give it away.
+        (Initialize::Done(_), None) => turn.leads,
         (Initialize::Absent | Initialize::InProgress | Initialize::Invalid(_), _) => true,
     };
     match &cluster.leader {

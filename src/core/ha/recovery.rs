@@ -223,7 +223,8 @@ pub(super) fn lead(turn: &mut Turn<'_>, cluster: &Cluster, crashed: bool) -> (St
             Why::RestartingInPlace { crashed },
         );
     }
-    rejoin::start_without_upstream(turn)
+    waypoint::before_standby_start(turn, cluster)
+        .unwrap_or_else(|| rejoin::start_without_upstream(turn))
 }
 
 impl Turn<'_> {

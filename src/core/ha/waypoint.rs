@@ -166,3 +166,18 @@ pub(super) fn before_start(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     turn.memory.history.sent_to_standbys = same.map(|it| it.lsn).max();
     PASS
 }
+
+/// Releases a key that this agent has found beside a stopped standby which lacks published WAL, or the timeline that this member has opened. The
+/// disk may be from before the member led, so it has to win an election.
+pub(super) fn before_standby_start(turn: &Turn<'_>, cluster: &Cluster) -> Choice {
+    if turn.memory.history.has_run || others(turn, cluster).is_empty() {
+        return PASS;
+    }
+    let last = cluster.history.as_ref().and_then(|it| it.entries.last());
+    let is_opener = last.is_some_and(|it| it.new_leader.as_ref() == Some(&turn.obs.me));
+    let is_behind = is_opener && turn.control().map(|it| it.timeline) < cluster.timeline();
+    let why = lacked(turn)
+        .map(why)
+        .or(is_behind.then_some(Why::GivingUpLock))?;
+    Some((Step::Release { publish: None }, why))
+}

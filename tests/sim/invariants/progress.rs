@@ -35,10 +35,16 @@ pub(super) fn at_the_end(world: &mut World) {
         }
 
         // A disk that alone had synchronous commits has come back from a snapshot. Only an operator may give them up.
-let sync = &world.store.cluster.sync;
-let has_lost_them = |it: &Node| it.pg.is_reverted && sync.leader.as_ref() == Some(&it.name) && matches!(it.knows.why, Some(Why::LacksPublishedWal { .. }));
-if sync.standbys.is_empty() && world.nodes.iter().any(has_lost_them) { return; }
-let reasons: Vec<String> = world
+        let sync = &world.store.cluster.sync;
+        let has_lost_them = |it: &Node| {
+            it.pg.is_reverted
+                && sync.leader.as_ref() == Some(&it.name)
+                && matches!(it.knows.why, Some(Why::LacksPublishedWal { .. }))
+        };
+        if sync.standbys.is_empty() && world.nodes.iter().any(has_lost_them) {
+            return;
+        }
+        let reasons: Vec<String> = world
             .nodes
             .iter()
             .map(|node| format!("{}: {}", node.name, node.reason()))

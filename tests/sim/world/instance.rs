@@ -285,7 +285,12 @@ impl Server for Instance {
         self.reload(agent);
         let edition = dcs::edition(cluster).unwrap_or(self.edition);
         let (dynamic, allowed) = with(|world| world.settings[edition]);
-        self.host.node(|n| n.settings = dynamic);
+        with(|world| {
+            let n = &mut world.nodes[self.host.0];
+            if std::mem::replace(&mut n.settings, dynamic) != dynamic {
+                n.configured_at = world.now;
+            }
+        });
         if std::mem::replace(&mut self.edition, edition) != edition {
             agent.configure(
                 observation::settings(dynamic, allowed),

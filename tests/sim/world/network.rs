@@ -31,8 +31,8 @@ pub(crate) struct Network {
     /// The maximum delay of a store message, in milliseconds. Zero means the usual delays.
     pub(crate) delay: u64,
     /// Per mille of requests to the store that take seconds, while the others are fast.
-pub(crate) stragglers: u64,
-/// Per mille of messages between agents lost.
+    pub(crate) stragglers: u64,
+    /// Per mille of messages between agents lost.
     pub(crate) peer_loss: u64,
     /// The maximum delay of a message between agents, in milliseconds. Zero means the usual delays.
     pub(crate) peer_delay: u64,
@@ -120,7 +120,8 @@ impl World {
             ..
         } = self.network;
         // A watch outlives the credentials with which it was opened.
-let is_current = (self.has_live_watch(node) || self.is_refused(node)) && (loss, errors, delay) == (0, 0, 0);
+        let is_current = (self.has_live_watch(node) || self.is_refused(node))
+            && (loss, errors, delay) == (0, 0, 0);
         let stale = self.nodes[node].copy.as_ref().map(|copy| &copy.cluster);
         stale.or(is_current.then_some(&self.store.cluster)).cloned()
     }
@@ -135,7 +136,7 @@ let is_current = (self.has_live_watch(node) || self.is_refused(node)) && (loss, 
             return None;
         }
         let stragglers = network.stragglers.max(if self.has_mishaps { 3 } else { 0 });
-Some(match network.delay {
+        Some(match network.delay {
             0 if stragglers > 0 && self.rng.per_mille(stragglers) => self.rng.between(100, 4000),
             0 => self.rng.between(1, 4),
             most => self.rng.between(1, most),

@@ -53,6 +53,8 @@ pub(crate) struct Node {
     pub(crate) slow: bool,
     /// The settings that an agent of this node has last read from the store.
     pub(crate) settings: Dynamic,
+    /// When those settings last changed.
+    pub(crate) configured_at: Moment,
     /// The standby stays connected but receives no WAL until then.
     pub(crate) lags_until: Moment,
     /// The server may be brought back even in a paused cluster. A switchover stopped it or an operator asked for it, and it has not run since.
@@ -121,6 +123,7 @@ impl Node {
             leads_until: None,
             slow: rng.per_mille(200),
             settings: Dynamic::default(),
+            configured_at: Moment(Duration::ZERO),
             comes_back: false,
             lags_until: Moment(Duration::ZERO),
             moved: Moment(Duration::ZERO),

@@ -173,7 +173,7 @@ impl World {
             received: view.received.clone(),
             grant: agent.ledger.grantor().report(self.local(node)),
         });
-        let state = Some(view.state.unwrap_or(PgState::Stopped))
+        let state = Some(view.state.unwrap_or(PgState::Starting))
             .filter(|it| *it != PgState::Running || answer.is_some());
         Some(Peer {
             name: n.name.clone(),

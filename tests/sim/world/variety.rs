@@ -79,7 +79,9 @@ impl World {
     pub(super) fn restore_wal(&mut self, node: usize) {
         let pg = &self.nodes[node].pg;
         let continues = |(history, end): &&(Vec<Segment>, u64)| {
-            *end >= pg.end && pg.common_end(history, *end) == pg.end
+            *end >= pg.end
+                && history.starts_with(&pg.history)
+                && pg.common_end(history, *end) == pg.end
         };
         let archive = if self.store.dynamic.standby_cluster {
             &self.elsewhere.remote_archive

@@ -25,7 +25,7 @@ pub(crate) use election::{may_have_won, won};
 pub(crate) use failsafe::agreed;
 pub(crate) use history::pointed;
 pub(crate) use isolation::track_isolation;
-pub(crate) use kept::{Promise, acknowledged};
+pub(crate) use kept::{Promise, acknowledged, reverted};
 pub(crate) use logical::{decodes, decodes_anew};
 pub(crate) use one_writer::gives_away;
 pub(crate) use pause::begun_in_pause;

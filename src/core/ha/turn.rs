@@ -178,7 +178,13 @@ impl<'a> Turn<'a> {
             && self.was_primary_by_control()
         {
             self.memory.history.was_primary_on = Some(control.timeline);
-            self.memory.history.opened_by = Some(opened(self.obs, control.timeline));
+            // Single-user recovery leaves a standby looking like a stopped primary, but a primary would have recorded its timeline.
+            let recorded = self.obs.postgres.opener.as_ref();
+            if control.state != ControlState::ShutDown
+                || recorded.is_none_or(|(it, _)| *it >= control.timeline)
+            {
+                self.memory.history.opened_by = Some(opened(self.obs, control.timeline));
+            }
         }
         self.recall();
     }

@@ -87,3 +87,11 @@ pub(super) fn at_the_end(world: &mut World) {
 pub(super) fn excused(world: &mut World) {
     world.promise = None;
 }
+
+/// Forgets the acknowledged commits if a reverted disk had their only copy, as a primary has that continues without standbys.
+pub(crate) fn reverted(world: &mut World) {
+    let nodes = &world.nodes;
+    world
+        .promise
+        .take_if(|it| !nodes.iter().any(|node| node.pg.has(&it.history, it.end)));
+}

@@ -91,5 +91,6 @@ impl World {
         self.nodes[node].was_reset = true;
         self.kill_container(node, back);
         (self.nodes[node].pg, self.planned) = (pg, None);
+        crate::invariants::reverted(self);
     }
 }

@@ -13,21 +13,9 @@
     reason = "a test may panic, and prints what it measured"
 )]
 
-#[allow(
-    dead_code,
-    reason = "shares the harness of the tier `agent`, not all of it"
-)]
-#[path = "../agent/cluster.rs"]
-mod cluster;
-#[allow(dead_code, reason = "the harness knows it")]
-#[path = "../agent/etcd.rs"]
-mod etcd;
-#[path = "../agent/port.rs"]
-mod port;
+#[allow(dead_code, reason = "the simulator uses the rest")]
 #[path = "../sim/rng.rs"]
 mod rng;
-#[path = "../agent/small.rs"]
-mod small;
 
 mod ask;
 mod copies;
@@ -51,6 +39,7 @@ use history::History;
 use rules::Extent;
 use site::Site;
 use template::Template;
+use testkit::host::{cluster, small};
 
 /// The default number of seeds.
 const SEEDS: u64 = 40;

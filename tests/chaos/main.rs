@@ -17,22 +17,14 @@
     clippy::print_stdout,
     reason = "the rounds and the table are the output"
 )]
-#![allow(dead_code, reason = "shares the harness of the stories, not all of it")]
 
-#[path = "../containers/client.rs"]
-mod client;
-#[path = "../containers/cluster.rs"]
-mod cluster;
-#[path = "../containers/docker.rs"]
-mod docker;
+#[allow(dead_code, reason = "the simulator uses the rest")]
 #[path = "../sim/rng.rs"]
 mod rng;
 
 mod field;
 mod harm;
-mod judge;
 mod plan;
-mod recorder;
 mod rounds;
 mod summary;
 
@@ -40,6 +32,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::time::Duration;
 
 use howdah::clock;
+use testkit::containers::{client, cluster, docker, judge, recorder};
 
 use field::Field;
 use rounds::Run;

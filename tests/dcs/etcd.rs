@@ -12,16 +12,18 @@ use anyhow::{Context, ensure};
 use async_trait::async_trait;
 use howdah::config::DcsSection;
 use howdah::dcs::etcd::{Etcd as Handle, Settings, connect};
-use howdah::dcs::{Dcs, Document, Expect, Freshness, Identity, Refusal, Store, Write};
+use howdah::dcs::{
+    Backend as _, Dcs, Document, Expect, Freshness, Identity, Refusal, Store, Write,
+};
 use howdah::types::MemberName;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-use crate::etcd_server::{Etcd, Options, reloaded};
+use crate::etcd_server::{Etcd, Options};
 use crate::harness::{
     Backend, Case, Cut, Ensemble, Harness, acquired, document, done, eventually, latest, name,
-    one_leads, own, refused, rejects_certificate,
+    one_leads, own, refused, rejects_certificate, reloaded,
 };
 use crate::proxy::{Proxies, Proxy, each_goes_silent};
 use crate::server::Certificates;

@@ -5,7 +5,6 @@
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -47,7 +46,7 @@ impl Backend for Raft {
         let permit = Arc::clone(&self.permits).acquire_owned().await?;
         let mut addresses = Vec::new();
         for _ in 0..self.nodes {
-            addresses.push(free_address().await);
+            addresses.push(free_address());
         }
         let mut harness = RaftHarness {
             nodes: Vec::new(),
@@ -84,17 +83,8 @@ impl Backend for Raft {
     }
 }
 
-/// A currently unused address, with a port below the range for outgoing connections.
-async fn free_address() -> String {
-    static NEXT: AtomicU32 = AtomicU32::new(0);
-    loop {
-        let number = NEXT.fetch_add(1, Ordering::Relaxed);
-        let port = 10_000 + (std::process::id() * 101 + number) % 20_000;
-        let address = format!("127.0.0.1:{port}");
-        if TcpListener::bind(&address).await.is_ok() {
-            return address;
-        }
-    }
+fn free_address() -> String {
+    format!("127.0.0.1:{}", crate::port::free_port())
 }
 
 fn identity(name: &str) -> Identity {

@@ -6,10 +6,6 @@
     clippy::print_stdout,
     reason = "a test may panic, and prints what it measured"
 )]
-#![allow(dead_code, reason = "shares the harness of the other container tests")]
-
-#[path = "../containers/docker.rs"]
-mod docker;
 
 mod machines;
 mod writer;
@@ -17,6 +13,7 @@ mod writer;
 use std::time::Duration;
 
 use howdah::clock;
+use testkit::containers::docker;
 
 use docker::{setting, wait_until};
 use machines::{Kubernetes, Leader, TIMEOUT};

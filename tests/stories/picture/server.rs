@@ -91,6 +91,10 @@ impl Picture {
     }
 
     pub(super) fn control(&mut self, rest: &[&str]) -> Change {
+        let (rest, timeline) = match rest {
+            [state @ .., "on", it] => (state, it.parse().map_err(|_| "which timeline?")?),
+            _ => (rest, 1),
+        };
         let state = match rest {
             ["production"] => ControlState::InProduction,
             ["shut", "down"] => ControlState::ShutDown,
@@ -98,7 +102,7 @@ impl Picture {
             ["in", "recovery"] => ControlState::InArchiveRecovery,
             _ => return Err("which state?".to_owned()),
         };
-        self.control_state(state, Timeline(1));
+        self.control_state(state, Timeline(timeline));
         let standby = matches!(
             state,
             ControlState::InArchiveRecovery | ControlState::ShutDownInRecovery

@@ -2,7 +2,7 @@
 # Runs the tests tier by tier, for `make test`. Prints one result line per tier, and the totals at the end.
 #
 # By default it runs what a change is most likely to break. ALL=1 runs every test except the tier `kubelet`. CI=true, which CI servers set, runs the
-# same tiers with fewer histories and without the tests in tests/only-with-all.txt, because a full run takes over 90 minutes on two slow CPUs.
+# same tiers with fewer histories and, of the slow tiers, the tests in tests/gate.txt, because a full run takes over 90 minutes on two slow CPUs.
 # Both shorter runs repeat a failed test once, and report it. RETRIES sets that number.
 #
 # As root on Debian, it installs missing packages. It removes its containers, networks and volumes, even after a failure.
@@ -16,12 +16,11 @@ cd "$(dirname "$0")/.." || exit 1
 
 if [ -z "${ALL:-}${CI:-}${TIERS:-}" ]; then
     TIERS="unit tidy stories properties postgres pid1 agent sim form"
-    export HOWDAH_SIM_SEEDS=${HOWDAH_SIM_SEEDS:-300} LEFT_OUT=tests/only-with-all.txt RETRIES=${RETRIES:-1}
-    export AGENT_ONLY="failures:: operations:: rejoining:: shutdown:: synchronous:: takeover::"
+    export HOWDAH_SIM_SEEDS=${HOWDAH_SIM_SEEDS:-300} GATE=tests/gate.txt RETRIES=${RETRIES:-1}
 elif [ -n "${ALL:-}" ]; then
-    export HOWDAH_SWITCHOVERS=${HOWDAH_SWITCHOVERS:-50}
+    export HOWDAH_SWITCHOVERS=${HOWDAH_SWITCHOVERS:-50} HOWDAH_PROPERTY_CASES=${HOWDAH_PROPERTY_CASES:-100000}
 elif [ -n "${CI:-}" ]; then
-    export HOWDAH_SIM_SEEDS=${HOWDAH_SIM_SEEDS:-500} HOWDAH_ARCHIVE_SEEDS=${HOWDAH_ARCHIVE_SEEDS:-2} LEFT_OUT=tests/only-with-all.txt
+    export HOWDAH_SIM_SEEDS=${HOWDAH_SIM_SEEDS:-500} HOWDAH_ARCHIVE_SEEDS=${HOWDAH_ARCHIVE_SEEDS:-2} GATE=tests/gate.txt
     export HOWDAH_CHAOS_MINUTES=${HOWDAH_CHAOS_MINUTES:-0.5} RETRIES=${RETRIES:-1}
 fi
 
@@ -67,17 +66,17 @@ wanted() {
 
 # with_drivers: succeeds if the tests with clients in other languages are selected.
 with_drivers() {
-    wanted agent && [ -z "${LEFT_OUT:-}" ]
+    wanted agent && [ -z "${GATE:-}" ]
 }
 
 # with_matrix: succeeds if the container tests run with every store, PostgreSQL version and client library.
 with_matrix() {
-    wanted e2e && [ -z "${LEFT_OUT:-}" ]
+    wanted e2e && [ -z "${GATE:-}" ]
 }
 
-# skips TIER: prints the options that skip the tests that only ALL=1 runs.
-skips() {
-    [ -z "${LEFT_OUT:-}" ] || awk -v tier="$1" '$1 == tier { print "--skip", $2 }' "$LEFT_OUT"
+# selected TIER: prints parts of the names of the tests to run, or nothing for all of them.
+selected() {
+    [ -z "${GATE:-}" ] || awk -v tier="$1" '$1 == tier { print $2 }' "$GATE"
 }
 
 # Jobs that run in the background, beside the tiers.
@@ -156,8 +155,7 @@ fetch() {
     local places=
     ! wanted interop e2e || places=patroni
     ! with_matrix || places="$places testcontainers"
-    ! wanted agent || [ -n "${AGENT_ONLY:-}" ] || places="$places s3"
-    ! with_drivers || places="$places drivers"
+    ! with_drivers || places="$places s3 drivers"
     # shellcheck disable=SC2086  # a list
     [ -z "$places" ] || { ended packages && tests/interop/fetch.sh $places; }
 }
@@ -243,9 +241,10 @@ tests_of() {
     local name=$1 threads=$2 filter="binary(=$1)"
     shift 2
     [ "$name" != unit ] || filter="kind(lib) or kind(bin)"
+    [ "$name" != archive ] || filter="$filter and test(planted::)"
     # shellcheck disable=SC2046  # a list
     cargo-nextest nextest run --binaries-metadata "$logs/binaries.json" --cargo-metadata "$logs/packages.json" --color never \
-        --test-threads "$threads" --retries "${RETRIES:-0}" --filterset "$filter" "$@" -- $(skips "$name")
+        --test-threads "$threads" --retries "${RETRIES:-0}" --filterset "$filter" "$@" $(selected "$name")
 }
 
 compile() {
@@ -267,12 +266,11 @@ compile() {
 dcs() {
     ended kubernetes
     # shellcheck disable=SC2046  # a list
-    "$(program_of dcs)" $(skips dcs)
+    "$(program_of dcs)" $(selected dcs)
 }
 
 agent() {
-    # shellcheck disable=SC2086  # a list
-    ended fetch && tests_of agent 4 ${AGENT_ONLY:-}
+    ended fetch && tests_of agent 5
 }
 
 # The histories run in the image, which has the shipped pgBackRest and two PostgreSQL versions.
@@ -280,7 +278,7 @@ archive() {
     ended image || return 1
     local program failed=0
     # Skip the planted bugs when a single history was requested.
-    [ -n "${HOWDAH_ARCHIVE_SEED:-}" ] || tests_of archive 5 planted:: || failed=1
+    [ -n "${HOWDAH_ARCHIVE_SEED:-}" ] || tests_of archive 5 || failed=1
     program=$(realpath "$(program_of archive)")
     # SYS_ADMIN lets a test mount a small file system to fill a repository. SYS_PTRACE lets the harness find its processes in /proc.
     docker run --rm --init --no-healthcheck --label "howdah.test=$HOWDAH_TEST_RUN" --network none --user 0 \
@@ -315,7 +313,7 @@ export HOWDAH_IMAGE=${HOWDAH_IMAGE:-howdah-test:pg17}
 export TIERS=${TIERS:-} E2E_THREADS=${E2E_THREADS:-}
 [ -n "$TIERS" ] || unset TIERS
 [ -n "$E2E_THREADS" ] || unset E2E_THREADS
-export -f wanted with_drivers with_matrix skips missing packages bases fetch majors servers form image kubernetes simulator sim ended program_of tests_of dcs agent archive interop e2e demo chaos kubelet
+export -f wanted with_drivers with_matrix selected missing packages bases fetch majors servers form image kubernetes simulator sim ended program_of tests_of dcs agent archive interop e2e demo chaos kubelet
 
 NICE=0 do_beside packages
 if wanted archive e2e chaos demo kubelet; then
@@ -363,7 +361,7 @@ tier properties 10m RETRIES=0 tests_of properties 2
 ! wanted archive e2e chaos demo kubelet || ended image >/dev/null
 tier postgres 15m tests_of postgres 4
 tier pid1 10m tests_of pid1 4
-tier agent 50m agent
+tier agent 60m agent
 # The time limit grows with the number of histories, because each takes several seconds of CPU.
 tier archive $((15 + ${HOWDAH_ARCHIVE_SEEDS:-40} / 4))m archive
 # The tier `demo` runs only if TIERS names it, because `e2e` includes it.

@@ -220,12 +220,6 @@ fn running_standby(turn: &mut Turn<'_>, cluster: &crate::cluster::Cluster) -> (S
     })
 }
 
-/// Whether the local PostgreSQL accepts writes, or may soon do so without another decision. Returns `true` if in doubt.
-#[must_use]
-pub fn may_write(observation: &Observation) -> bool {
-    lease::is_or_may_become_primary(observation)
-}
-
 /// Whether the local standby shares the leader's history, so that the positions that the leader publishes apply to its WAL.
 #[must_use]
 pub fn shares_history(

@@ -1,5 +1,5 @@
 //! One test suite for every store. Run it with `cargo test --test dcs [filter]`; the filter matches `store case` (`"etcd3 renew"`).
-//! `--skip` leaves out the cases that have its text in `store::case`. With `RETRIES=1`, a failed case is repeated alone, and reported.
+//! Arguments with `::` are parts of `store::case`, and leave out all other cases. With `RETRIES=1`, a failed case is repeated alone, and reported.
 //!
 //! To add a store, implement `Backend` in a file next to this one and list it in `backends`. Each case gets its own cluster, and cases of all stores
 //! run concurrently. The run ends with a table of results by store and case. A store whose server cannot be started is reported as "not run", which
@@ -64,7 +64,6 @@ use anyhow::Context as _;
 use futures_util::future::join_all;
 use harness::{Backend, Case, Needs};
 use howdah::clock;
-use libtest_mimic::Arguments;
 use table::{Line, Verdict};
 use testkit::port;
 use testkit::servers::{disk, etcd_server, kubernetes_server, server};
@@ -131,13 +130,15 @@ const CASE_LIMIT: Duration = Duration::from_secs(120);
 const START_LIMIT: Duration = Duration::from_secs(30 * 60);
 
 fn main() -> ExitCode {
-    let arguments = Arguments::from_args();
+    let arguments = std::env::args().skip(1).filter(|it| !it.starts_with('-'));
+    let (parts, filters): (Vec<_>, Vec<_>) = arguments.partition(|it| it.contains("::"));
+    let filter = filters.into_iter().next().unwrap_or_default();
     let all_is_well = watch::over(move || {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()
             .unwrap();
-        let lines = tokio::task::LocalSet::new().block_on(&runtime, run(&arguments));
+        let lines = tokio::task::LocalSet::new().block_on(&runtime, run(&filter, &parts));
         table::print(&lines)
     });
     if all_is_well == Some(true) {
@@ -156,8 +157,7 @@ fn may_mean(filter: &str, store: &str, stores: &[&str]) -> bool {
     }
 }
 
-async fn run(arguments: &Arguments) -> Vec<Line> {
-    let filter = arguments.filter.as_deref().unwrap_or_default();
+async fn run(filter: &str, parts: &[String]) -> Vec<Line> {
     tokio::task::spawn_local(watch::heartbeat());
     let mut running = Vec::new();
     let mut lines = Vec::new();
@@ -205,7 +205,7 @@ async fn run(arguments: &Arguments) -> Vec<Line> {
             .filter(|(_, case)| wanted(store, case.name))
         {
             let name = format!("{store}::{}", case.name);
-            let is_left_out = arguments.skip.iter().any(|part| name.contains(part));
+            let is_left_out = !parts.is_empty() && !parts.iter().any(|part| name.contains(part));
             let shared = Rc::clone(&backend);
             let (turns, all_turns) = (Rc::clone(&turns), Rc::clone(&all_turns));
             let task = tokio::task::spawn_local(async move {

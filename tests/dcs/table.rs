@@ -8,7 +8,7 @@ pub(crate) enum Verdict {
     Passed,
     /// The store lacks the feature that the case tests.
     DoesNotApply(&'static str),
-    /// `--skip` names the case.
+    /// The arguments select other cases.
     LeftOut,
     Failed(String),
     /// The case could not be run, which counts as a failure.

@@ -275,10 +275,10 @@ fn init_uses_types_the_clock_and_the_list_of_processes_only() {
     assert!(found.is_empty(), "{}", found.join("\n"));
 }
 
-/// If a line of the list matched nothing, its tests would run in CI again, which has a time limit.
+/// If a line of the list matched nothing, CI would lose a test without a word.
 #[test]
-fn the_tests_left_out_of_ci_exist() {
-    let list = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/only-with-all.txt");
+fn the_tests_of_the_gate_exist() {
+    let list = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/gate.txt");
     let list = std::fs::read_to_string(list).unwrap();
     let lines = list.lines().filter(|line| !line.starts_with('#'));
     for (tier, part) in lines.filter_map(|line| line.split_once(' ')) {
@@ -287,7 +287,7 @@ fn the_tests_left_out_of_ci_exist() {
             let module = path.trim_start_matches(&folder).trim_end_matches(".rs");
             let module = module.trim_start_matches('/').replace('/', "::");
             let lines = text.lines();
-            let mut functions = lines.filter_map(|line| line.strip_prefix("fn "));
+            let mut functions = lines.filter_map(|line| line.split_once("fn ").map(|it| it.1));
             functions.any(|function| format!("{module}::{function}").contains(part))
         });
         assert!(exists, "no test of the tier {tier} has {part} in its name");

@@ -42,12 +42,12 @@ pub(in crate::ha) fn is_lease_confirmed(turn: &Turn<'_>) -> bool {
     turn.leads && (done(turn.obs.tried.renew) || done(turn.obs.tried.acquire))
 }
 
-/// See [`crate::ha::may_write`].
+/// See [`is_or_may_become_primary`].
 pub(in crate::ha) fn may_write(turn: &Turn<'_>) -> bool {
     is_or_may_become_primary(turn.obs)
 }
 
-/// See [`crate::ha::may_write`].
+/// Whether the local PostgreSQL accepts writes, or may soon do so without another decision. Returns `true` if in doubt.
 pub(in crate::ha) fn is_or_may_become_primary(obs: &Observation) -> bool {
     // The kill has also cancelled the job. Even if the job still waits for the disk, like the server, it starts nothing more.
     if obs.tried.killed == Some(Outcome::Done) {

@@ -68,7 +68,6 @@ pub use observation::Observation;
 pub use permit::{Ground, Permit};
 pub use race::passed_over;
 pub use sync::listed_standbys;
-pub use unleased::is_lease_waived;
 pub use waypoint::{next as next_waypoint, valid as valid_waypoint};
 
 use facts::lease;

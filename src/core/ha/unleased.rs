@@ -23,7 +23,7 @@ const CLEAN_STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Whether PostgreSQL may go on when the lease ends, because the cluster is paused and the store says so to the other members.
 #[must_use]
-pub fn is_lease_waived(obs: &Observation) -> bool {
+pub(super) fn is_lease_waived(obs: &Observation) -> bool {
     let is_listed = |cluster: &Cluster| cluster.primaries.unleased.contains_key(&obs.me);
     obs.settings.pause && (obs.lease.is_none() || obs.last_known().is_some_and(is_listed))
 }

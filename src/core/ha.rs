@@ -70,7 +70,6 @@ pub use race::passed_over;
 pub use sync::listed_standbys;
 pub use waypoint::{next as next_waypoint, valid as valid_waypoint};
 
-use facts::lease;
 use observation::{Directory, Position, Process, StoreView};
 use turn::{Turn, Vacancy};
 

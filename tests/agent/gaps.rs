@@ -83,7 +83,7 @@ fn remove_old_wal(cluster: &Cluster, leader: usize) {
     }
 }
 
-/// Two members without a `restore_command`, whose archive is out of order until it is opened.
+/// Members without a `restore_command`, whose archive is out of order until it is opened.
 struct Outage {
     cluster: Cluster,
     archive: tempfile::TempDir,
@@ -92,20 +92,24 @@ struct Outage {
 
 impl Outage {
     fn begin(use_slots: bool) -> Outage {
+        Outage::among(2, use_slots)
+    }
+
+    fn among(members: usize, use_slots: bool) -> Outage {
         let archive = repository();
         let path = archive.path().display();
         let settings = format!(
             "{{ttl: 90, loop_wait: 1, retry_timeout: 30, maximum_lag_on_failover: 1073741824, postgresql: {{use_slots: {use_slots},
                 parameters: {{wal_keep_size: 16MB, archive_mode: 'on', archive_command: 'test -e {path}/open && test ! -e {path}/%f && cp %p {path}/%f'}}}}}}"
         );
-        let mut cluster = Cluster::prepare(2);
+        let mut cluster = Cluster::prepare(members);
         for node in &mut cluster.nodes {
             let name = "PATRONI_BOOTSTRAP_DCS".to_owned();
             node.environment.insert(name, settings.clone());
             node.start();
         }
-        wait_until("the standby streams", TIMEOUT * 3, || {
-            cluster.nodes.iter().any(Node::streams)
+        wait_until("the standbys stream", TIMEOUT * 3, || {
+            cluster.nodes.iter().filter(|it| it.streams()).count() == members - 1
         });
         let old = cluster.await_primary();
         Outage {
@@ -120,7 +124,7 @@ impl Outage {
     }
 
     fn heir(&self) -> &Node {
-        &self.cluster.nodes[1 - self.old]
+        &self.cluster.nodes[self.cluster.others(self.old)[0]]
     }
 
     /// Fills some segments, and returns the name and content of every one since `initdb`. The first is older than the standby.
@@ -154,7 +158,7 @@ impl Outage {
     /// The archive opens only once the former leader is a standby, so that it archives nothing itself.
     fn end_under_the_heir(&self) {
         remove_old_wal(&self.cluster, self.old);
-        self.cluster.switchover(1 - self.old);
+        self.cluster.switchover(self.cluster.others(self.old)[0]);
         self.cluster.await_healthy();
         self.open();
     }
@@ -173,6 +177,28 @@ fn a_leader_archives_wal_from_before_it_was_cloned() {
     let outage = Outage::begin(true);
     let segments = outage.backlog();
     outage.await_copies(&segments[..1]);
+    outage.end_under_the_heir();
+    outage.await_archived(&segments);
+}
+
+#[test]
+fn a_leader_fetches_unarchived_wal_that_only_another_standby_has() {
+    let outage = Outage::among(3, false);
+    let bystander = &outage.cluster.nodes[outage.cluster.others(outage.old)[1]];
+    let heir = outage.heir();
+    heir.query("ALTER SYSTEM SET max_slot_wal_keep_size = 0");
+    heir.query("SELECT pg_reload_conf()");
+    let segments = outage.backlog();
+    let first = &segments[0].0;
+    let copy = bystander
+        .data()
+        .join("pg_wal/howdah-unarchived")
+        .join(first);
+    wait_until("only the other standby has a copy", TIMEOUT, || {
+        copy.exists() && outage.copies("howdah-unarchived").is_empty()
+    });
+    // The former leader's own file cannot be fetched, as if its host were lost.
+    fs::write(outage.leader().data().join("pg_wal").join(first), "").unwrap();
     outage.end_under_the_heir();
     outage.await_archived(&segments);
 }

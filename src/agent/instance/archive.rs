@@ -4,15 +4,15 @@
 use super::Instance;
 use crate::agent::tasks::inherited::Duty;
 use crate::agent::{Agent, Host};
-use crate::cluster::{Cluster, Unarchived};
+use crate::cluster::{Cluster, Member, Unarchived};
 use crate::ha::observation::{Observation, Position};
 use crate::postgres::directory;
 use crate::postgres::files::conninfo::Upstream;
 use crate::postgres::wal::content::LocalWal;
 use crate::postgres::wal::inherited;
-use crate::postgres::wal::unarchived::Standby;
+use crate::postgres::wal::unarchived::{Standby, Standbys};
 use crate::slots::DesiredSlots;
-use crate::types::{Lsn, PgState, Timeline};
+use crate::types::{Lsn, PgState, Role, Timeline};
 
 /// A standby keeps this much WAL for the archive without looking at its free space.
 const ALWAYS_KEPT_BYTES: u64 = 64 << 20;
@@ -130,7 +130,19 @@ impl Host {
             timeline,
             lsn: backlog.first,
         });
-        let duty = primary_duty(&self.instance, backlog.has_inherited);
+        let others = cluster.members.values().filter(|it| it.name != agent.me);
+        let addresses = others
+            .filter(|it| it.state == Some(PgState::Running))
+            .map(|it| address(it).filter(|_| it.timeline == Some(timeline)));
+        let control = self.instance.control.as_ref();
+        let inherited = control
+            .filter(|_| backlog.has_inherited)
+            .map(|it| Standbys {
+                version: self.instance.version(),
+                control: it.clone(),
+                addresses: addresses.collect(),
+            });
+        let duty = primary_duty(&self.instance, inherited);
         self.task_settings.inherited.send_replace(Some(duty));
     }
 
@@ -187,12 +199,16 @@ impl Host {
     }
 }
 
-fn primary_duty(instance: &Instance, has_inherited: bool) -> Duty {
+fn address(member: &Member) -> Option<Upstream> {
+    Upstream::from_url(member.conn_url.as_ref()?).ok()
+}
+
+fn primary_duty(instance: &Instance, inherited: Option<Standbys>) -> Duty {
     let major = instance.version().first_of_major();
     let nobody = crate::ha::observation::Upstream::Nobody;
     let parameters = instance.plan().recovery(major, &nobody).0.parameters;
     Duty::Archive {
-        has_inherited,
+        inherited: inherited.map(Box::new),
         restore_command: parameters.get("restore_command").map(str::to_owned),
     }
 }
@@ -217,6 +233,8 @@ fn standby_duty(
         // On Kubernetes, the value outlives a change to a leader that publishes none.
         .filter(|it| leader.is_none_or(|leader| *leader == it.by));
     let running = (leader.and_then(|name| cluster.members.get(name)))
+        // A new leader has taken stock of its inheritance by the time of its first checkpoint.
+        .filter(|it| it.role == Some(Role::Primary) && it.checkpoint_after_promote)
         .filter(|it| is_proven && it.state == Some(PgState::Running));
     let slots = sample.slots.iter().flatten();
     Some(Duty::Keep(Box::new(Standby {
@@ -226,7 +244,7 @@ fn standby_duty(
         replayed,
         held_from: slots.filter_map(|slot| slot.restart_lsn).min(),
         published: published.map(|it| it.lsn..cluster.status.optime),
-        leader: running.and_then(|it| Upstream::from_url(it.conn_url.as_ref()?).ok()),
+        leader: running.and_then(address),
     })))
 }
 

@@ -21,13 +21,16 @@ use crate::postgres::Settings;
 use crate::postgres::process::output::in_message;
 use crate::postgres::sql::Target;
 use crate::postgres::wal::spare::Spares;
-use crate::postgres::wal::unarchived::Standby;
+use crate::postgres::wal::unarchived::{Standby, Standbys};
 use crate::postgres::wal::{self, archive, archiver, inherited};
 use crate::types::{Moment, PgState};
 use crate::{causes, clock};
 
 /// How long the former leader may go on archiving while it shuts down, before this member does the same work beside it.
 const PREDECESSOR_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// How long the search for a missing segment waits for standbys that cannot be asked.
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// How long a command may take for one segment.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(600);
@@ -51,7 +54,8 @@ pub(in crate::agent) enum Duty {
     KeepNothing,
     Keep(Box<Standby>),
     Archive {
-        has_inherited: bool,
+        /// Whom to ask for missing segments, or `None` if no inherited WAL is left.
+        inherited: Option<Box<Standbys>>,
         /// The command of this cluster's standbys.
         restore_command: Option<String>,
     },
@@ -63,6 +67,9 @@ pub(in crate::agent) async fn archive(mut duties: watch::Receiver<Option<Duty>>,
     while duties.changed().await.is_ok() {
         let duty = duties.borrow_and_update().clone();
         let (settings, mut view) = (context.settings(), context.view.clone());
+        if !matches!(duty, None | Some(Duty::Archive { .. })) {
+            heir = Heir::default();
+        }
         let (done, failure) = match duty {
             None => continue,
             Some(Duty::KeepNothing) => {
@@ -79,10 +86,10 @@ pub(in crate::agent) async fn archive(mut duties: watch::Receiver<Option<Duty>>,
                 }
             },
             Some(Duty::Archive {
-                has_inherited,
+                inherited,
                 restore_command,
             }) => tokio::select! {
-                done = heir.work(&context, has_inherited, restore_command.as_deref()) => (done, "WAL of the last leader is waiting to be archived"),
+                done = heir.work(&context, inherited.as_deref(), restore_command.as_deref()) => (done, "WAL of the last leader is waiting to be archived"),
                 _ = view.wait_for(|view| !view.takes_writes(clock::now())) => continue,
             },
         };
@@ -110,6 +117,8 @@ struct Heir {
     refusals: BTreeMap<String, u32>,
     /// When the segments that are set aside were last offered, and how long they wait after that.
     retried: Option<(Moment, Duration)>,
+    /// When the search for missing segments began.
+    searches_since: Option<Moment>,
 }
 
 /// What `restore_command` says about a segment.
@@ -183,16 +192,23 @@ impl Heir {
     async fn work(
         &mut self,
         context: &Context,
-        has_inherited: bool,
+        inherited: Option<&Standbys>,
         restore_command: Option<&str>,
     ) -> anyhow::Result<()> {
         let (settings, now) = (context.settings(), clock::now());
-        if has_inherited {
+        if let Some(standbys) = inherited {
             let mut view = context.view.clone();
             let alone = view.wait_for(|view| !is_anybody_stopping(view));
             let _late = timeout(PREDECESSOR_TIMEOUT, alone).await.is_err();
+            let is_last_try = now.since(*self.searches_since.get_or_insert(now)) > SEARCH_TIMEOUT;
+            if standbys.collect(&settings, is_last_try).await? {
+                self.searches_since = None;
+            }
             self.round(&settings, restore_command).await?;
-            *self = Heir::default();
+            *self = Heir {
+                searches_since: self.searches_since,
+                ..Heir::default()
+            };
             // The archiver may have given up on a segment that is out of its way since.
             spawn_blocking(move || archiver::wake(&settings)).await?;
         } else if self.retried.is_none_or(|(at, delay)| now >= at + delay) {

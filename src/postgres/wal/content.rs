@@ -54,6 +54,12 @@ impl Lineage {
         found.or(self.0.first()).map_or(Timeline(1), |it| it.0)
     }
 
+    /// Where the newest timeline begins.
+    #[must_use]
+    pub fn last_begin(&self) -> Lsn {
+        self.0.last().map_or(Lsn::ZERO, |(_, begin)| *begin)
+    }
+
     #[must_use]
     pub fn parting(&self, other: &Lineage) -> Parting {
         let pairs = self.0.iter().zip(&other.0);

@@ -20,6 +20,11 @@ use crate::types::{Lsn, Timeline};
 const INHERITED: &str = "inherited";
 const READY: &str = "ready";
 const DONE: &str = "done";
+/// An inherited segment that this server lacks, and another member may have ([`super::unarchived::Standbys`]).
+const MISSING: &str = "missing";
+
+/// Limits the marks for a published position that is long out of date.
+const MAX_MISSING: usize = 4096;
 
 fn statuses(wal: &Path) -> PathBuf {
     wal.join("archive_status")
@@ -67,9 +72,39 @@ pub fn take_over(
                 fs::rename(spares.directory.join(&name), directory.join(&name))?;
             }
         }
+        mark_missing(wal, &timelines, from)?;
         mark(wal, timelines, from)?;
     }
     spares.clear()
+}
+
+fn mark_missing(wal: &LocalWal, timelines: &Range<Timeline>, from: Lsn) -> io::Result<()> {
+    let (directory, size) = (wal.directory(), wal.segment_bytes());
+    let starts = (from.0 / size..wal.lineage().last_begin().0 / size).map(|it| Lsn(it * size));
+    let missing = starts.map(|start| wal.name(start)).filter(|name| {
+        let is_inherited = wal.locate(name).is_some_and(|it| timelines.contains(&it.0));
+        is_inherited && !directory.join(name).exists()
+    });
+    for name in missing.take(MAX_MISSING) {
+        File::create(status(directory, &name, MISSING))?;
+    }
+    sync_directory(&statuses(directory))
+}
+
+/// The inherited segments that this server lacks, oldest first.
+pub(super) fn missing(wal: &Path) -> io::Result<Vec<String>> {
+    with_status(wal, MISSING)
+}
+
+/// Ends the search for a missing segment, and puts its `copy` in place if one was found.
+pub(super) fn settle_missing(wal: &Path, name: &str, copy: Option<&Path>) -> io::Result<()> {
+    let Some(copy) = copy else {
+        return remove(&status(wal, name, MISSING));
+    };
+    remove(&status(wal, name, DONE))?;
+    fs::rename(copy, wal.join(name))?;
+    sync_directory(wal)?;
+    fs::rename(status(wal, name, MISSING), status(wal, name, INHERITED))
 }
 
 /// Marks the segments of the `timelines` as inherited, from the position `from` on. An earlier one that PostgreSQL does not count as archived is
@@ -112,8 +147,8 @@ impl Backlog {
             has_inherited: false,
         };
         for file in files {
-            if let Some((name, suffix @ (READY | INHERITED))) = file.split_once('.') {
-                backlog.has_inherited |= suffix == INHERITED;
+            if let Some((name, suffix @ (READY | INHERITED | MISSING))) = file.split_once('.') {
+                backlog.has_inherited |= suffix != READY;
                 backlog.first = wal
                     .locate(name)
                     .map_or(backlog.first, |(_, start)| start.min(backlog.first));
@@ -242,6 +277,19 @@ mod tests {
         take_over(&wal, Timeline(2), None).unwrap();
         assert_eq!(waiting(dir).unwrap(), [name(1, 3), name(1, 4), name(1, 5)]);
         assert!(!dir.join(name(1, 6)).exists() && !spares.directory.exists());
+    }
+
+    #[test]
+    fn a_missing_segment_counts_as_unarchived_until_the_search_ends() {
+        let dir = tempfile::tempdir().unwrap();
+        let (dir, wal) = (dir.path(), promoted(dir.path()));
+        let published = (Timeline(1)..Timeline(2), Lsn(SEGMENT));
+        take_over(&wal, Timeline(2), Some(published)).unwrap();
+        assert_eq!(missing(dir).unwrap(), [name(1, 1)]);
+        let first = || backlog(&wal, Lsn(6 * SEGMENT)).unwrap().first;
+        assert_eq!(first(), Lsn(SEGMENT));
+        settle_missing(dir, &name(1, 1), None).unwrap();
+        assert_eq!(first(), Lsn(2 * SEGMENT));
     }
 
     #[test]

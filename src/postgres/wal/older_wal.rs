@@ -182,7 +182,7 @@ pub async fn fetch(session: &Session, data_dir: &Path, span: Span) -> Result<(),
 
 /// The names in a directory below the leader's data directory.
 pub(super) async fn list(session: &Session, directory: &str) -> Result<Vec<String>, SqlError> {
-    let list = format!("SELECT pg_catalog.pg_ls_dir('{directory}', false, false)");
+    let list = format!("SELECT pg_catalog.pg_ls_dir('{directory}', true, false)");
     let rows = session.simple(&list).await?;
     Ok(rows.into_iter().flatten().flatten().collect())
 }

@@ -1,7 +1,10 @@
 //! Makes sure that a standby has the WAL that its leader has not archived. What no slot holds is copied (`spare`): from the local server, or from
 //! the leader if it is older than this standby. A leader that publishes no position is asked for it.
+//!
+//! A standby that is promoted before it has all of that WAL collects the rest from the others.
 
 use std::ops::Range;
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::Context as _;
@@ -11,12 +14,19 @@ use super::spare::Spares;
 use super::{beside, inherited, older_wal};
 use crate::postgres::Settings;
 use crate::postgres::control::ControlData;
+use crate::postgres::directory::free_space;
 use crate::postgres::files::conninfo::Upstream;
 use crate::postgres::sql::{Session, Target};
 use crate::types::{Lsn, PgVersion, Timeline};
 
 /// How long the leader may take to send a part of a segment.
 const READ_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// A primary collects no WAL into the last of its free space, because it stops when it cannot write its own.
+const RESERVE_BYTES: u64 = 1 << 30;
+
+/// The name of a segment while it is being collected. PostgreSQL removes files with this prefix after a crash.
+const COLLECTED: &str = "xlogtemp.howdah-collected";
 
 const LIMIT_QUERY: &str = "SELECT max(setting::bigint) * 1048576 FROM pg_catalog.pg_settings WHERE name = 'max_slot_wal_keep_size'";
 
@@ -106,7 +116,7 @@ impl Standby {
         let (None, Some(leader)) = (&self.published, &self.leader) else {
             return Ok(self.published.clone());
         };
-        let session = self.connect(settings, leader).await?;
+        let session = connect(settings, self.version, &self.control, leader).await?;
         if session.is_in_recovery().await? {
             return Ok(None);
         }
@@ -126,7 +136,7 @@ impl Standby {
         let Some(leader) = self.leader.as_ref().filter(|_| !missing.is_empty()) else {
             return Ok(());
         };
-        let session = self.connect(settings, leader).await?;
+        let session = connect(settings, self.version, &self.control, leader).await?;
         let directory = super::directory_name(self.version);
         // The leader removes only what it has archived.
         let there = older_wal::list(&session, directory).await?;
@@ -142,14 +152,102 @@ impl Standby {
         }
         Ok(())
     }
+}
 
-    async fn connect(&self, settings: &Settings, leader: &Upstream) -> anyhow::Result<Session> {
-        let credentials = settings.rewind_credentials(self.version);
-        let target = Target::remote(leader, &settings.database, credentials)
-            .of_system(Some(self.control.system_id.clone()))
-            .statement_limit(Some(READ_TIMEOUT));
-        target.connect().await.context("cannot ask the leader")
+/// The other running members, as a primary sees them.
+#[derive(Debug, Clone)]
+pub struct Standbys {
+    pub version: PgVersion,
+    pub control: ControlData,
+    /// The address of each, once it has reached the primary's timeline. Until then its segments may be incomplete, or of another history.
+    pub addresses: Vec<Option<Upstream>>,
+}
+
+impl Standbys {
+    /// Fetches the inherited segments that this primary lacks. The search ends when every standby has answered, or if it `is_last_try`. Returns
+    /// whether it has ended.
+    ///
+    /// # Errors
+    /// The status directory cannot be read or changed.
+    pub async fn collect(&self, settings: &Settings, is_last_try: bool) -> anyhow::Result<bool> {
+        let wal = super::directory_of(&settings.data_dir);
+        let mut missing = beside(&wal, |wal| inherited::missing(wal)).await?;
+        let mut is_everybody_asked = self.addresses.iter().all(Option::is_some);
+        for standby in self.addresses.iter().flatten() {
+            if !missing.is_empty()
+                && let Err(error) = self.fetch(settings, standby, &mut missing).await
+            {
+                tracing::warn!("cannot fetch unarchived WAL from a standby: {error:#}");
+                is_everybody_asked = false;
+            }
+        }
+        if !(missing.is_empty() || is_everybody_asked || is_last_try) {
+            return Ok(false);
+        }
+        if let Some(first) = missing.first() {
+            tracing::warn!(
+                "no member has {} WAL segments from {first} on: take a new backup unless the archive has them",
+                missing.len()
+            );
+        }
+        for name in missing {
+            beside(&wal, move |it| inherited::settle_missing(it, &name, None)).await?;
+        }
+        Ok(true)
     }
+
+    /// Fetches what one standby has of the `missing` segments, and takes them off that list.
+    async fn fetch(
+        &self,
+        settings: &Settings,
+        standby: &Upstream,
+        missing: &mut Vec<String>,
+    ) -> anyhow::Result<()> {
+        let session = connect(settings, self.version, &self.control, standby).await?;
+        let (wal, size) = (
+            super::directory_of(&settings.data_dir),
+            self.control.wal_segment_size,
+        );
+        let theirs = Path::new(super::directory_name(self.version));
+        for directory in [theirs, &Spares::unarchived(theirs).directory] {
+            let directory = directory.to_string_lossy();
+            for name in older_wal::list(&session, &directory).await? {
+                let Ok(at) = missing.binary_search(&name) else {
+                    continue;
+                };
+                let free = beside(&wal, |wal| free_space(wal)).await?;
+                anyhow::ensure!(free > RESERVE_BYTES, "the WAL volume has no room for it");
+                let (file, copy) = (format!("{directory}/{name}"), wal.join(COLLECTED));
+                if older_wal::download(&session, &file, size, &copy, &settings.data_dir).await? {
+                    beside(&wal, move |it| {
+                        inherited::settle_missing(it, &name, Some(&copy))
+                    })
+                    .await?;
+                    missing.remove(at);
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+async fn connect(
+    settings: &Settings,
+    version: PgVersion,
+    control: &ControlData,
+    server: &Upstream,
+) -> anyhow::Result<Session> {
+    let target = Target::remote(
+        server,
+        &settings.database,
+        settings.rewind_credentials(version),
+    )
+    .of_system(Some(control.system_id.clone()))
+    .statement_limit(Some(READ_TIMEOUT));
+    target
+        .connect()
+        .await
+        .context("cannot ask the other member")
 }
 
 /// The most WAL that the user lets this server keep for others, in bytes.

@@ -1,18 +1,15 @@
 //! The stores, one submodule each. `howdah_member::dcs` has the interface that they implement.
 
+#![cfg_attr(
+    not(feature = "all-stores"),
+    allow(
+        dead_code,
+        reason = "one store alone does not need all of the shared code"
+    )
+)]
+
 #[cfg(feature = "consul")]
 pub mod consul;
-#[cfg(any(
-    feature = "consul",
-    feature = "etcd",
-    feature = "etcd3",
-    feature = "kubernetes",
-    feature = "zookeeper"
-))]
-#[cfg_attr(
-    not(feature = "all-stores"),
-    allow(dead_code, reason = "one store alone does not need all of it")
-)]
 mod copy;
 #[cfg(feature = "etcd")]
 pub mod etcd;
@@ -20,36 +17,15 @@ pub mod etcd;
 pub mod etcd3;
 #[cfg(any(feature = "etcd", feature = "etcd3"))]
 mod etcd_hosts;
-#[cfg(any(
-    feature = "consul",
-    feature = "etcd",
-    feature = "etcd3",
-    feature = "kubernetes",
-    feature = "zookeeper"
-))]
 mod http;
 #[cfg(feature = "kubernetes")]
 pub mod kubernetes;
-#[cfg(any(feature = "consul", feature = "etcd3", feature = "zookeeper"))]
 mod limit;
 mod open;
 #[cfg(feature = "raft")]
 pub mod raft;
-#[cfg(any(
-    feature = "consul",
-    feature = "etcd",
-    feature = "etcd3",
-    feature = "kubernetes",
-    feature = "zookeeper"
-))]
 mod tunnel;
 pub mod voters;
-#[cfg(any(
-    feature = "consul",
-    feature = "etcd",
-    feature = "etcd3",
-    feature = "kubernetes"
-))]
 mod watching;
 #[cfg(feature = "zookeeper")]
 pub mod zookeeper;

@@ -35,14 +35,6 @@ pub(crate) enum Unresolved {
 ///
 /// # Errors
 /// Returns the error of the last address tried, or the reason why the name has no address.
-#[cfg(any(
-    feature = "consul",
-    feature = "etcd",
-    feature = "etcd3",
-    feature = "kubernetes",
-    feature = "raft",
-    feature = "zookeeper"
-))]
 pub(crate) async fn dial(host: &str, port: u16, time_limit: Duration) -> io::Result<TcpStream> {
     connect(host, port, time_limit, Unresolved::TryKnown).await
 }

@@ -2,10 +2,6 @@
 //!
 //! The TLS settings of a store, of the members' API and of PostgreSQL are mapped to these types where they are read.
 
-#[cfg_attr(
-    not(feature = "all-stores"),
-    allow(dead_code, reason = "one store alone does not need all of it")
-)]
 pub(crate) mod alert;
 pub(crate) mod check;
 pub(crate) mod client;

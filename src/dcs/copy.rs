@@ -134,7 +134,6 @@ impl KeyCache {
     }
 
     /// Whether a watch is reporting changes.
-    #[cfg(feature = "etcd3")]
     pub(super) fn is_watched(&self) -> bool {
         self.state().watched
     }

@@ -41,7 +41,6 @@ pub(super) enum NoAnswer {
 
 impl NoAnswer {
     /// Whether the server rejected this client's certificate, in which case it has not processed the request.
-    #[cfg(any(feature = "consul", feature = "etcd"))]
     pub(super) fn is_certificate_rejected(&self) -> bool {
         let (NoAnswer::NotSent(text) | NoAnswer::Unanswered(text)) = self;
         crate::tls::alert::is_certificate_rejected(text)

@@ -131,10 +131,6 @@ pub(crate) struct Tls {
     files: Vec<PathBuf>,
     /// The files' fingerprint at the last attempt to load them, and the last configuration that loaded.
     loaded: Mutex<(Fingerprint, Arc<ClientConfig>)>,
-    #[cfg_attr(
-        not(feature = "all-stores"),
-        allow(dead_code, reason = "the embedded store alone does not ask")
-    )]
     alert: Arc<Alert>,
 }
 
@@ -175,24 +171,12 @@ impl Tls {
     }
 
     /// Wraps a connection so that an alert about this client's certificate is recorded, even after the handshake.
-    #[cfg(any(
-        feature = "consul",
-        feature = "etcd",
-        feature = "etcd3",
-        feature = "kubernetes"
-    ))]
     pub(crate) fn record_alerts<S>(&self, stream: S) -> super::alert::AlertRecorder<S> {
         let alert = Arc::clone(&self.alert);
         super::alert::AlertRecorder { stream, alert }
     }
 
     /// Takes the latest certificate alert that a server has sent since the last call.
-    #[cfg(any(
-        feature = "consul",
-        feature = "etcd",
-        feature = "etcd3",
-        feature = "kubernetes"
-    ))]
     pub(crate) fn take_alert(&self) -> Option<String> {
         self.alert.take()
     }

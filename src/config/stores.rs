@@ -77,14 +77,14 @@ impl DcsSection {
 pub struct TlsFiles {
     /// The file of trusted CA certificates.
     pub cacert: Option<PathBuf>,
-    /// Client certificate.
+    /// The client certificate. Without `key`, this PEM file must also hold the key.
     pub cert: Option<PathBuf>,
     /// Client key.
     pub key: Option<PathBuf>,
 }
 
 /// Sections `etcd` and `etcd3`.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Etcd {
     /// Base URLs in the order in which they are tried: `http://host:port`. From `proxy`, `url`, `hosts` or `host`.
     pub endpoints: Vec<String>,
@@ -119,9 +119,9 @@ pub struct Consul {
     /// Verify the certificate.
     pub verify: bool,
     pub tls: TlsFiles,
-    /// Data centre.
+    /// The data centre, or `None` for the agent's own.
     pub dc: Option<String>,
-    /// `default`, `consistent` or `stale`.
+    /// The consistency mode of the watch: `default`, `consistent` or `stale`. Reads that must be current are always consistent.
     pub consistency: String,
     /// The health checks that are tied to the session.
     pub checks: Vec<String>,
@@ -136,26 +136,28 @@ pub struct Consul {
 }
 
 /// Section `zookeeper`.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Zookeeper {
+    /// The servers, each as `host:port`. The last one may end in a path (the chroot) that prefixes all keys.
     pub hosts: Vec<String>,
     pub use_ssl: bool,
     /// Verify the certificate.
     pub verify: bool,
-    /// Whether to also verify the host name in the certificate.
+    /// Whether to also verify the host name in the certificate. Patroni's client does not check that.
     pub check_hostname: bool,
     pub tls: TlsFiles,
     /// Password of the key.
     pub key_password: Option<Secret>,
-    /// Principal → permissions.
+    /// The ACL of every node that this member creates: principal → permissions.
     pub set_acls: BTreeMap<String, Vec<String>>,
-    /// Scheme → credential.
+    /// Scheme → credential, sent when a connection is made.
     pub auth_data: BTreeMap<String, Secret>,
 }
 
 /// Section `exhibitor`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Exhibitor {
+    /// The Exhibitor hosts to ask at the start, and whenever none of the discovered ones answers.
     pub hosts: Vec<String>,
     pub port: u16,
     /// The time between polls.
@@ -167,23 +169,34 @@ pub struct Exhibitor {
 /// Section `kubernetes`.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Kubernetes {
+    /// The labels on all of the cluster's objects.
     pub labels: BTreeMap<String, String>,
+    /// The label that has the cluster's name.
     pub scope_label: String,
+    /// The label that has a pod's role.
     pub role_label: String,
+    /// The role label's value on the leader.
     pub leader_label_value: String,
+    /// The role label's value on a replica.
     pub follower_label_value: String,
+    /// The role label's value on the leader of a standby cluster.
     pub standby_leader_label_value: String,
+    /// A second label that has the role.
     pub tmp_role_label: Option<String>,
+    /// The labels that a pod has while its data directory is being created.
     pub bootstrap_labels: BTreeMap<String, String>,
     pub namespace: String,
     pub context: String,
+    /// Whether to use Endpoints instead of ConfigMaps.
     pub use_endpoints: bool,
+    /// The pod's address, or `None` for the one that Kubernetes reports.
     pub pod_ip: Option<String>,
-    /// The ports of the leader's Endpoints, each as `{name, port, protocol}`.
+    /// The ports of the leader's Endpoints, each as `{name, port, protocol}`. An empty list means port 5432.
     pub ports: Vec<Map<String, Value>>,
+    /// Whether to connect to the API servers directly instead of through their Service.
     pub bypass_api_service: bool,
     pub cacert: Option<PathBuf>,
-    /// The status codes that are retried in addition to 500, 503 and 504.
+    /// The status codes that are retried in addition to 408, 429 and all 5xx.
     pub retriable_http_codes: Vec<u16>,
 }
 

@@ -10,7 +10,6 @@ mod service;
 mod watcher;
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex as Blocking};
 use std::time::Duration;
@@ -29,84 +28,50 @@ use super::{
 };
 use crate::clock;
 use crate::cluster::{Cluster, Leader, Member, wire};
-use crate::config::{DcsSection, Secret};
+use crate::config::{self, DcsSection};
 use crate::mutex::lock;
 use crate::tls::client::{Identity as TlsIdentity, Tls, Trust};
 use crate::types::{MemberName, Moment, Revision};
 
-/// The `consul` section of the configuration, with Patroni's names and meanings.
-#[derive(Debug, Clone)]
-pub struct Settings {
-    /// The Consul agent's URL: `http(s)://host[:port]`.
-    pub url: String,
-    /// ACL token.
-    pub token: Option<Secret>,
-    /// Whether the agent's certificate is verified.
-    pub verify: bool,
-    /// The CA file for verifying the agent's certificate, or `None` for the system's authorities.
-    pub cacert: Option<PathBuf>,
-    /// The client certificate. Without `key`, this PEM file must also hold the key.
-    pub cert: Option<PathBuf>,
-    pub key: Option<PathBuf>,
-    /// The data centre, or `None` for the agent's own.
-    pub dc: Option<String>,
-    /// The consistency mode of the watch: `default`, `consistent` or `stale`. Reads that must be current are always consistent.
-    pub consistency: String,
-    /// The health checks that the session depends on, in addition to its time to live.
-    pub checks: Vec<String>,
-    /// The cluster's name, for the session and the service.
-    pub scope: String,
-    /// How to register the member as a service, or `None` to register nothing.
-    pub service: Option<ServiceSettings>,
-}
-
-impl Settings {
-    /// Builds the settings for the cluster `scope` from the configuration section.
-    pub(super) fn of(section: &crate::config::Consul, scope: &str) -> Self {
-        Settings {
-            url: section.url.clone(),
-            token: section.token.clone(),
-            verify: section.verify,
-            cacert: section.tls.cacert.clone(),
-            cert: section.tls.cert.clone(),
-            key: section.tls.key.clone(),
-            dc: section.dc.clone(),
-            consistency: section.consistency.clone(),
-            checks: section.checks.clone(),
-            scope: scope.to_owned(),
-            service: section.register_service.then(|| ServiceSettings {
-                tags: section.service_tags.clone(),
-                check_interval: section.service_check_interval.clone(),
-                check_tls_server_name: section.service_check_tls_server_name.clone(),
-            }),
-        }
-    }
-}
-
 /// How members are registered as a service.
-#[derive(Debug, Clone, Default)]
-pub struct ServiceSettings {
+#[derive(Debug, Clone)]
+struct ServiceSettings {
     /// Tags besides the role.
-    pub tags: Vec<String>,
+    tags: Vec<String>,
     /// Interval of the health check (`5s`).
-    pub check_interval: String,
+    check_interval: String,
     /// Server name the check expects in the API's certificate.
-    pub check_tls_server_name: Option<String>,
+    check_tls_server_name: Option<String>,
+}
+
+impl ServiceSettings {
+    /// Returns `None` if no service is wanted.
+    fn of(section: &config::Consul) -> Option<Self> {
+        section.register_service.then(|| ServiceSettings {
+            tags: section.service_tags.clone(),
+            check_interval: section.service_check_interval.clone(),
+            check_tls_server_name: section.service_check_tls_server_name.clone(),
+        })
+    }
 }
 
 /// Opens the store without sending anything, so an unreachable agent is noticed only at the first call. Needs a running tokio runtime.
 ///
 /// # Errors
 /// Fails if the settings can never work: an invalid URL or an unreadable certificate.
-pub fn connect(identity: &Identity, settings: &Settings) -> anyhow::Result<Arc<Consul>> {
-    let trust = match &settings.cacert {
+pub fn connect(
+    identity: &Identity,
+    settings: &config::Consul,
+    scope: &str,
+) -> anyhow::Result<Arc<Consul>> {
+    let trust = match &settings.tls.cacert {
         _ if !settings.verify => Trust::Anybody,
         Some(path) => Trust::Authorities(path.into()),
         None => Trust::System,
     };
     let tls = Tls::new(
         trust,
-        TlsIdentity::of_files(settings.cert.as_ref(), settings.key.as_ref(), None),
+        TlsIdentity::of_files(settings.tls.cert.as_ref(), settings.tls.key.as_ref(), None),
     )?;
     let agent = Arc::new(Agent::new(settings, &tls, identity)?);
     let keys = Keys::of(identity);
@@ -114,17 +79,17 @@ pub fn connect(identity: &Identity, settings: &Settings) -> anyhow::Result<Arc<C
     let work = watcher::run(Arc::clone(&agent), Arc::clone(&copy), keys.clone());
     let watching = WatchTask::new(identity.name.is_some(), work);
     let member = identity.name.as_ref();
-    let registration = member.map(|name| Registration::new(&settings.scope, name));
+    let registration = member.map(|name| Registration::new(scope, name));
     Ok(Arc::new(Consul {
         keys,
         name: identity.name.clone(),
-        scope: settings.scope.clone(),
+        scope: scope.to_owned(),
         checks: settings.checks.clone(),
         agent,
         copy,
         session: Mutex::new(Session::default()),
         guarantees_full_ttl: AtomicBool::new(false),
-        service: Blocking::new(settings.service.clone()),
+        service: Blocking::new(ServiceSettings::of(settings)),
         registration: Mutex::new(registration),
         watching,
     }))
@@ -816,9 +781,8 @@ impl Dcs for Consul {
 impl super::Backend for Consul {
     fn reconfigure(&self, section: &DcsSection) {
         if let DcsSection::Consul(section) = section {
-            let settings = Settings::of(section, &self.scope);
-            self.agent.set_access(&settings);
-            *lock(&self.service) = settings.service;
+            self.agent.set_access(section);
+            *lock(&self.service) = ServiceSettings::of(section);
         }
     }
 }

@@ -35,27 +35,15 @@ use super::{
 };
 use crate::clock;
 use crate::cluster::{Cluster, Leader, Member, wire};
-use crate::config::DcsSection;
+use crate::config::{self, DcsSection};
 use crate::types::{MemberName, Moment, Revision};
-
-pub use super::etcd_hosts::settings::Settings;
 
 /// Opens the store without sending anything, so an unreachable store is noticed only at the first call. Needs a running tokio runtime.
 ///
 /// # Errors
 /// Fails if the settings can never work: no host, an invalid address, or an unreadable certificate.
-pub fn connect(identity: &Identity, settings: &Settings) -> anyhow::Result<Arc<Etcd3>> {
-    let (srv, urls, tls) = (settings.srv(), settings.urls()?, settings.tls()?);
-    let credentials = settings.username.clone().zip(settings.password.clone());
-    let pool = Arc::new(Pool::new(
-        identity.name.clone(),
-        urls,
-        srv,
-        !settings.use_proxies,
-        tls,
-        credentials,
-        identity.timings(),
-    ));
+pub fn connect(identity: &Identity, settings: &config::Etcd) -> anyhow::Result<Arc<Etcd3>> {
+    let pool = Arc::new(Pool::new(identity, settings)?);
     let keys = Keys::of(identity);
     let copy = Arc::new(KeyCache::new(identity.name.clone()));
     let work = watcher::run(Arc::clone(&pool), Arc::clone(&copy), keys.clone());

@@ -32,60 +32,29 @@ use super::{
 };
 use crate::clock;
 use crate::cluster::{Cluster, Leader, Member, wire};
+use crate::config;
 use crate::mutex::lock;
 use crate::types::{MemberName, Moment, Revision};
-
-/// The `kubernetes` section of the configuration, with Patroni's names and meanings.
-#[derive(Debug, Clone)]
-pub struct Settings {
-    /// The API server and the credentials.
-    pub access: Access,
-    /// The namespace of all objects.
-    pub namespace: String,
-    /// The cluster's name.
-    pub scope: String,
-    /// Whether to use Endpoints instead of ConfigMaps.
-    pub use_endpoints: bool,
-    /// The labels on all of the cluster's objects.
-    pub labels: BTreeMap<String, String>,
-    /// The label that has the cluster's name.
-    pub scope_label: String,
-    /// The label that has a pod's role.
-    pub role_label: String,
-    /// The role label's value on the leader.
-    pub leader_label_value: String,
-    /// The role label's value on a replica.
-    pub follower_label_value: String,
-    /// The role label's value on the leader of a standby cluster.
-    pub standby_leader_label_value: String,
-    /// A second label that has the role.
-    pub tmp_role_label: Option<String>,
-    /// The labels that a pod has while its data directory is being created.
-    pub bootstrap_labels: BTreeMap<String, String>,
-    /// The pod's address, or `None` for the one that Kubernetes reports.
-    pub pod_ip: Option<String>,
-    /// The ports of the leader's Endpoints, each as `{name, port, protocol}`. An empty list means port 5432.
-    pub ports: Vec<Value>,
-    /// Whether to connect to the API servers directly instead of through their Service.
-    pub bypass_api_service: bool,
-    /// The HTTP statuses to retry, in addition to 408, 429 and all 5xx.
-    pub retriable_http_codes: Vec<u16>,
-}
 
 /// Opens the store without sending anything, so unreachable API servers are noticed only at the first call. Needs a running tokio runtime.
 ///
 /// # Errors
 /// Fails if the API server's URL is invalid.
-pub fn connect(identity: &Identity, settings: &Settings) -> anyhow::Result<Arc<Kubernetes>> {
+pub fn connect(
+    identity: &Identity,
+    settings: &config::Kubernetes,
+    scope: &str,
+    access: Access,
+) -> anyhow::Result<Arc<Kubernetes>> {
     let api = Arc::new(Api::new(
-        settings.access.clone(),
+        access,
         &settings.retriable_http_codes,
         identity.timings(),
     )?);
     let mut labels = settings.labels.clone();
-    labels.insert(settings.scope_label.clone(), settings.scope.clone());
+    labels.insert(settings.scope_label.clone(), scope.to_owned());
     let names = Names {
-        scope: settings.scope.clone(),
+        scope: scope.to_owned(),
         group: identity.group,
         use_endpoints: settings.use_endpoints,
         labels,
@@ -124,7 +93,7 @@ pub fn connect(identity: &Identity, settings: &Settings) -> anyhow::Result<Arc<K
     let ports = if settings.ports.is_empty() {
         vec![json!({ "port": 5432 })]
     } else {
-        settings.ports.clone()
+        settings.ports.iter().cloned().map(Value::Object).collect()
     };
     let [state, pods] = sources;
     Ok(Arc::new(Kubernetes {

@@ -36,29 +36,26 @@ pub async fn open(config: &Config, identity: Identity) -> anyhow::Result<Store> 
 pub fn open_client(config: &Config, identity: &Identity) -> anyhow::Result<Store> {
     match &config.dcs {
         #[cfg(feature = "consul")]
-        DcsSection::Consul(section) => Ok(super::consul::connect(
-            identity,
-            &super::consul::Settings::of(section, &config.scope),
-        )?),
+        DcsSection::Consul(section) => {
+            Ok(super::consul::connect(identity, section, &config.scope)?)
+        }
         #[cfg(feature = "etcd")]
-        DcsSection::Etcd(section) => Ok(super::etcd::connect(identity, &etcd_settings(section))?),
+        DcsSection::Etcd(section) => Ok(super::etcd::connect(identity, section)?),
         #[cfg(feature = "etcd3")]
-        DcsSection::Etcd3(section) => Ok(super::etcd3::connect(identity, &etcd_settings(section))?),
+        DcsSection::Etcd3(section) => Ok(super::etcd3::connect(identity, section)?),
         #[cfg(feature = "kubernetes")]
-        DcsSection::Kubernetes(section) => Ok(super::kubernetes::connect(
-            identity,
-            &kubernetes_settings(section, &config.scope)?,
-        )?),
+        DcsSection::Kubernetes(section) => {
+            use super::kubernetes::{access::Access, connect};
+            let environment = &crate::config::ProcessEnvironment;
+            let access = Access::find(environment, section.cacert.as_deref(), &section.context)?;
+            Ok(connect(identity, section, &config.scope, access)?)
+        }
         #[cfg(feature = "zookeeper")]
-        DcsSection::Zookeeper(section) => Ok(super::zookeeper::connect(
-            identity,
-            &zookeeper_settings(section),
-        )?),
+        DcsSection::Zookeeper(section) => Ok(super::zookeeper::connect(identity, section)?),
         #[cfg(feature = "zookeeper")]
-        DcsSection::Exhibitor(section) => Ok(super::zookeeper::exhibitor::connect(
-            identity,
-            &exhibitor_settings(section),
-        )?),
+        DcsSection::Exhibitor(section) => {
+            Ok(super::zookeeper::exhibitor::connect(identity, section)?)
+        }
         #[cfg(feature = "raft")]
         DcsSection::Raft(section) => {
             if section.partner_addrs.is_empty()
@@ -87,81 +84,5 @@ pub fn open_client(config: &Config, identity: &Identity) -> anyhow::Result<Store
                 built.join(", ")
             )
         }
-    }
-}
-
-#[cfg(any(feature = "etcd", feature = "etcd3"))]
-fn etcd_settings(section: &crate::config::Etcd) -> super::etcd_hosts::settings::Settings {
-    super::etcd_hosts::settings::Settings {
-        hosts: section.endpoints.clone(),
-        srv: section.srv.clone(),
-        srv_suffix: section.srv_suffix.clone(),
-        protocol: if section.https { "https" } else { "http" }.to_owned(),
-        username: section.username.clone(),
-        password: section.password.clone(),
-        cacert: section.tls.cacert.clone(),
-        cert: section.tls.cert.clone(),
-        key: section.tls.key.clone(),
-        use_proxies: section.use_proxies,
-    }
-}
-
-#[cfg(feature = "kubernetes")]
-fn kubernetes_settings(
-    section: &crate::config::Kubernetes,
-    scope: &str,
-) -> anyhow::Result<super::kubernetes::Settings> {
-    let access = super::kubernetes::access::Access::find(
-        &crate::config::ProcessEnvironment,
-        section.cacert.as_deref(),
-        &section.context,
-    )?;
-    Ok(super::kubernetes::Settings {
-        access,
-        namespace: section.namespace.clone(),
-        scope: scope.to_owned(),
-        use_endpoints: section.use_endpoints,
-        labels: section.labels.clone(),
-        scope_label: section.scope_label.clone(),
-        role_label: section.role_label.clone(),
-        leader_label_value: section.leader_label_value.clone(),
-        follower_label_value: section.follower_label_value.clone(),
-        standby_leader_label_value: section.standby_leader_label_value.clone(),
-        tmp_role_label: section.tmp_role_label.clone(),
-        bootstrap_labels: section.bootstrap_labels.clone(),
-        pod_ip: section.pod_ip.clone(),
-        ports: section
-            .ports
-            .iter()
-            .map(|port| serde_json::Value::Object(port.clone()))
-            .collect(),
-        bypass_api_service: section.bypass_api_service,
-        retriable_http_codes: section.retriable_http_codes.clone(),
-    })
-}
-
-#[cfg(feature = "zookeeper")]
-fn zookeeper_settings(section: &crate::config::Zookeeper) -> super::zookeeper::Settings {
-    super::zookeeper::Settings {
-        hosts: section.hosts.clone(),
-        use_ssl: section.use_ssl,
-        verify: section.verify,
-        check_hostname: section.check_hostname,
-        cacert: section.tls.cacert.clone(),
-        cert: section.tls.cert.clone(),
-        key: section.tls.key.clone(),
-        key_password: section.key_password.clone(),
-        set_acls: section.set_acls.clone().into_iter().collect(),
-        auth_data: section.auth_data.clone(),
-    }
-}
-
-#[cfg(feature = "zookeeper")]
-fn exhibitor_settings(section: &crate::config::Exhibitor) -> super::zookeeper::exhibitor::Settings {
-    super::zookeeper::exhibitor::Settings {
-        hosts: section.hosts.clone(),
-        port: section.port,
-        poll_interval: section.poll_interval,
-        zookeeper: zookeeper_settings(&section.zookeeper),
     }
 }

@@ -16,7 +16,6 @@ mod reader;
 mod requests;
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
 use std::sync::{Arc, Mutex as Blocking};
 use std::time::Duration;
 
@@ -37,52 +36,31 @@ use super::{
 };
 use crate::clock;
 use crate::cluster::{Cluster, Leader, Member, wire};
-use crate::config::Secret;
+use crate::config;
 use crate::mutex::lock;
 use crate::tls::client::{Identity as TlsIdentity, Tls, Trust};
 use crate::types::{MemberName, Moment, Revision};
-
-/// The `zookeeper` section of the configuration, with Patroni's names and meanings.
-#[derive(Debug, Clone, Default)]
-pub struct Settings {
-    /// The servers, each as `host:port`. The last one may end in a path (the chroot) that prefixes all keys.
-    pub hosts: Vec<String>,
-    /// Whether to use TLS.
-    pub use_ssl: bool,
-    /// Whether the servers' certificates are verified.
-    pub verify: bool,
-    /// Whether the servers' certificates must match the names in `hosts`. Patroni's client does not check that.
-    pub check_hostname: bool,
-    /// The CA file for verifying the servers' certificates, or `None` for the system's authorities.
-    pub cacert: Option<PathBuf>,
-    /// The client certificate. Without `key`, this PEM file must also hold the key.
-    pub cert: Option<PathBuf>,
-    pub key: Option<PathBuf>,
-    /// Password of an encrypted key.
-    pub key_password: Option<Secret>,
-    /// The ACL of every node that this member creates, as pairs of principal and permissions.
-    pub set_acls: Vec<(String, Vec<String>)>,
-    /// Scheme → credential, sent when a connection is made.
-    pub auth_data: BTreeMap<String, Secret>,
-}
 
 /// Opens the store without contacting the servers, so unreachable ones are noticed only at the first call. Needs a running tokio runtime.
 ///
 /// # Errors
 /// Fails if the settings can never work: no host, an unreadable certificate, or an unknown permission.
-pub fn connect(identity: &Identity, settings: &Settings) -> anyhow::Result<Arc<Zookeeper>> {
+pub fn connect(
+    identity: &Identity,
+    settings: &config::Zookeeper,
+) -> anyhow::Result<Arc<Zookeeper>> {
     connect_with(identity, settings, |_| None)
 }
 
 /// Like [`connect`], but `discover` may start a task that keeps the list of servers up to date.
 fn connect_with(
     identity: &Identity,
-    settings: &Settings,
+    settings: &config::Zookeeper,
     discover: impl FnOnce(&Arc<Servers>) -> Option<JoinHandle<()>>,
 ) -> anyhow::Result<Arc<Zookeeper>> {
     let (hosts, chroot) = addresses(&settings.hosts)?;
     let tls = if settings.use_ssl {
-        let trust = match &settings.cacert {
+        let trust = match &settings.tls.cacert {
             _ if !settings.verify => Trust::Anybody,
             Some(path) => Trust::Authorities(path.into()),
             None => Trust::System,
@@ -93,8 +71,8 @@ fn connect_with(
             Trust::AnyName(Box::new(trust))
         };
         let tls_identity = TlsIdentity::of_files(
-            settings.cert.as_ref(),
-            settings.key.as_ref(),
+            settings.tls.cert.as_ref(),
+            settings.tls.key.as_ref(),
             settings.key_password.clone(),
         );
         Some(Tls::new(trust, tls_identity)?)
@@ -147,7 +125,7 @@ fn addresses(hosts: &[String]) -> anyhow::Result<(Vec<String>, String)> {
             .find('/')
             .map_or((host.as_str(), ""), |at| host.split_at(at));
         path.trim_end_matches('/').clone_into(&mut chroot);
-        let address: crate::config::HostPort = host
+        let address: config::HostPort = host
             .trim()
             .parse()
             .map_err(|_| anyhow::anyhow!("{host:?} is not a ZooKeeper server (host:port)"))?;
@@ -160,7 +138,7 @@ fn addresses(hosts: &[String]) -> anyhow::Result<(Vec<String>, String)> {
 }
 
 /// Builds the ACL from `set_acls`. As in Patroni, a principal is `scheme:credential` or the name in a certificate.
-fn acls(settings: &[(String, Vec<String>)]) -> anyhow::Result<Vec<Acl>> {
+fn acls(settings: &BTreeMap<String, Vec<String>>) -> anyhow::Result<Vec<Acl>> {
     if settings.is_empty() {
         return Ok(Acl::open());
     }
@@ -935,7 +913,7 @@ mod tests {
                 vec!["read".to_owned(), "WRITE".to_owned()],
             ),
         ];
-        let acls = acls(&settings).unwrap();
+        let acls = acls(&settings.into()).unwrap();
         assert_eq!((acls[0].scheme.as_str(), acls[0].permissions), ("x509", 31));
         assert_eq!(
             (acls[1].scheme.as_str(), acls[1].id.as_str()),
@@ -943,6 +921,6 @@ mod tests {
         );
         assert_eq!(acls[1].permissions, 3);
         let unknown = [("x".to_owned(), vec!["FLY".to_owned()])];
-        assert!(super::acls(&unknown).is_err());
+        assert!(super::acls(&unknown.into()).is_err());
     }
 }

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use async_trait::async_trait;
-use howdah::config::{self, DcsSection};
-use howdah::dcs::consul::{Consul as Handle, ServiceSettings, Settings, connect};
+use howdah::config::{self, Consul as Settings, DcsSection, TlsFiles};
+use howdah::dcs::consul::{Consul as Handle, connect};
 use howdah::dcs::{Dcs, Document, Expect, Freshness, Identity, Refusal, Store, Write};
 use howdah::types::MemberName;
 use serde_json::{Value, json};
@@ -110,14 +110,18 @@ fn settings(consul: &Consul) -> Settings {
         url: consul.url(),
         token: secured.then(|| MASTER.into()),
         verify: true,
-        cacert: consul.certificate("ca.pem"),
-        cert: consul.certificate("client.pem"),
-        key: consul.certificate("client.key"),
+        tls: TlsFiles {
+            cacert: consul.certificate("ca.pem"),
+            cert: consul.certificate("client.pem"),
+            key: consul.certificate("client.key"),
+        },
         dc: None,
         consistency: "default".to_owned(),
         checks: Vec::new(),
-        scope: "demo".to_owned(),
-        service: None,
+        register_service: false,
+        service_tags: Vec::new(),
+        service_check_interval: String::new(),
+        service_check_tls_server_name: None,
     }
 }
 
@@ -132,7 +136,7 @@ fn identity(name: &str, base: &str) -> Identity {
 }
 
 fn open(name: &str, settings: &Settings) -> Arc<Handle> {
-    connect(&identity(name, "/service/demo"), settings).unwrap()
+    connect(&identity(name, "/service/demo"), settings, "demo").unwrap()
 }
 
 struct ConsulHarness {
@@ -178,7 +182,7 @@ impl Harness for ConsulHarness {
             url: format!("{scheme}://{}", proxy.address),
             ..whole
         };
-        connect(&identity(name, &self.base), &settings).unwrap()
+        connect(&identity(name, &self.base), &settings, "demo").unwrap()
     }
 
     async fn cut(&self, name: &str, how: Cut) {
@@ -244,7 +248,7 @@ impl Ensemble for ThreeServers {
             ttl: self.ttl(),
             ..identity(name, "/service/demo")
         };
-        connect(&identity, &settings).unwrap()
+        connect(&identity, &settings, "demo").unwrap()
     }
 
     /// Consul's leader sends heartbeats without its disk. While that disk hangs, Consul accepts no writes and elects no other leader.
@@ -515,15 +519,12 @@ async fn history_begins_anew() -> Outcome {
 async fn services_follow_the_member() -> Outcome {
     let consul = server().await?;
     let settings = Settings {
-        scope: "My_demo".to_owned(),
-        service: Some(ServiceSettings {
-            tags: vec!["blue".to_owned()],
-            check_interval: "5s".to_owned(),
-            check_tls_server_name: None,
-        }),
+        register_service: true,
+        service_tags: vec!["blue".to_owned()],
+        service_check_interval: "5s".to_owned(),
         ..settings(&consul)
     };
-    let store = open("pg1", &settings);
+    let store = connect(&identity("pg1", "/service/demo"), &settings, "My_demo")?;
     let document = |state: &str, role: &str| {
         json!({
             "conn_url": "postgres://10.0.0.1:5433/postgres",
@@ -594,7 +595,7 @@ async fn a_service_that_fails_does_not_hold_up_the_member() -> Outcome {
     });
     let settings = Settings {
         url,
-        service: Some(ServiceSettings::default()),
+        register_service: true,
         ..settings(&consul)
     };
     let store: Store = open("pg1", &settings);
@@ -830,7 +831,10 @@ async fn unknown_authority_is_an_error() -> Outcome {
     let consul = secured_server().await?;
     let others = Certificates::make()?;
     let stranger = Settings {
-        cacert: Some(others.path("ca.pem")),
+        tls: TlsFiles {
+            cacert: Some(others.path("ca.pem")),
+            ..settings(&consul).tls
+        },
         ..settings(&consul)
     };
     let store: Store = open("a", &stranger);

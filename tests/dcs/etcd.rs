@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use async_trait::async_trait;
-use howdah::config::DcsSection;
-use howdah::dcs::etcd::{Etcd as Handle, Settings, connect};
+use howdah::config::{DcsSection, Etcd as Settings, TlsFiles};
+use howdah::dcs::etcd::{Etcd as Handle, connect};
 use howdah::dcs::{
     Backend as _, Dcs, Document, Expect, Freshness, Identity, Refusal, Store, Write,
 };
@@ -163,11 +163,13 @@ impl Backend for OneNode {
 fn settings(etcd: &Etcd) -> Settings {
     let secured = etcd.certificate("ca.pem").is_some();
     Settings {
-        hosts: etcd.addresses(),
-        protocol: if secured { "https" } else { "http" }.to_owned(),
-        cacert: etcd.certificate("ca.pem"),
-        cert: etcd.certificate("client.pem"),
-        key: etcd.certificate("client.key"),
+        endpoints: etcd.addresses(),
+        https: secured,
+        tls: TlsFiles {
+            cacert: etcd.certificate("ca.pem"),
+            cert: etcd.certificate("client.pem"),
+            key: etcd.certificate("client.key"),
+        },
         ..Settings::default()
     }
 }
@@ -223,7 +225,7 @@ impl Harness for EtcdHarness {
 
     async fn open(&self, name: &str) -> Store {
         let settings = Settings {
-            hosts: vec![self.proxy(name).await.address.to_string()],
+            endpoints: vec![self.proxy(name).await.address.to_string()],
             use_proxies: true,
             ..settings(&self.etcd)
         };
@@ -422,7 +424,7 @@ async fn black_holed_server() -> Outcome {
     ];
     let direct = settings(&server);
     let settings = Settings {
-        hosts: proxies
+        endpoints: proxies
             .iter()
             .map(|proxy| proxy.address.to_string())
             .collect(),
@@ -474,14 +476,14 @@ async fn server_after_server_fails() -> Outcome {
 async fn servers_are_discovered() -> Outcome {
     let etcd = nodes(3).await?;
     let one = Settings {
-        hosts: vec![etcd.address(0)],
+        endpoints: vec![etcd.address(0)],
         ..settings(&etcd)
     };
     // The first host in the list is unreachable.
     let knowing = open(
         "a",
         &Settings {
-            hosts: vec!["127.0.0.1:1".to_owned(), etcd.address(0)],
+            endpoints: vec!["127.0.0.1:1".to_owned(), etcd.address(0)],
             ..one.clone()
         },
     );
@@ -513,7 +515,7 @@ async fn an_unseen_renewal_counts_after_an_early_end() -> Outcome {
     let etcd = nodes(1).await?;
     let proxy = Proxy::start(&etcd.address(0)).await;
     let through = Settings {
-        hosts: vec![proxy.address.to_string()],
+        endpoints: vec![proxy.address.to_string()],
         use_proxies: true,
         ..settings(&etcd)
     };
@@ -555,7 +557,7 @@ async fn forgotten_history() -> Outcome {
     let etcd = nodes(1).await?;
     let proxy = Proxy::start(&etcd.address(0)).await;
     let settings = Settings {
-        hosts: vec![proxy.address.to_string()],
+        endpoints: vec![proxy.address.to_string()],
         use_proxies: true,
         ..settings(&etcd)
     };
@@ -609,7 +611,7 @@ async fn lost_answer_is_read_back() -> Outcome {
     let first = Proxy::start(&etcd.address(0)).await;
     let second = Proxy::start(&etcd.address(0)).await;
     let settings = Settings {
-        hosts: vec![first.address.to_string(), second.address.to_string()],
+        endpoints: vec![first.address.to_string(), second.address.to_string()],
         use_proxies: true,
         ..settings(&etcd)
     };
@@ -681,7 +683,10 @@ async fn unknown_authority_is_an_error() -> Outcome {
     let etcd = secured_server().await?;
     let others = Certificates::make()?;
     let stranger = Settings {
-        cacert: Some(others.path("ca.pem")),
+        tls: TlsFiles {
+            cacert: Some(others.path("ca.pem")),
+            ..settings(&etcd).tls
+        },
         ..settings(&etcd)
     };
     let store: Store = open("a", &stranger);

@@ -11,7 +11,8 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use async_trait::async_trait;
 use etcd_client::{GetOptions, Permission};
-use howdah::dcs::etcd3::{Etcd3, Settings, connect};
+use howdah::config::{Etcd as Settings, TlsFiles};
+use howdah::dcs::etcd3::{Etcd3, connect};
 use howdah::dcs::{Dcs, Document, Expect, Freshness, Identity, Store, Write};
 use howdah::types::MemberName;
 use tokio::time::Instant;
@@ -145,15 +146,17 @@ impl Backend for OneNode {
 fn settings(etcd: &Etcd, user: Option<(&str, &str)>) -> Settings {
     let secured = etcd.certificate("ca.pem").is_some();
     Settings {
-        hosts: etcd.addresses(),
+        endpoints: etcd.addresses(),
         srv: None,
         srv_suffix: None,
-        protocol: if secured { "https" } else { "http" }.to_owned(),
+        https: secured,
         username: user.map(|(name, _)| name.to_owned()),
         password: user.map(|(_, password)| password.into()),
-        cacert: etcd.certificate("ca.pem"),
-        cert: etcd.certificate("client.pem"),
-        key: etcd.certificate("client.key"),
+        tls: TlsFiles {
+            cacert: etcd.certificate("ca.pem"),
+            cert: etcd.certificate("client.pem"),
+            key: etcd.certificate("client.key"),
+        },
         use_proxies: false,
     }
 }
@@ -212,7 +215,7 @@ impl Harness for EtcdHarness {
     async fn open(&self, name: &str) -> Store {
         let proxy = self.proxy(name).await;
         let settings = Settings {
-            hosts: vec![proxy.address.to_string()],
+            endpoints: vec![proxy.address.to_string()],
             use_proxies: true,
             ..self.settings.clone()
         };
@@ -320,7 +323,7 @@ async fn sixty_members() -> Outcome {
     for member in 0..MEMBERS {
         let name = format!("pg{member}");
         let settings = Settings {
-            hosts: vec![
+            endpoints: vec![
                 proxies
                     .of(&name, &etcd.address(0))
                     .await
@@ -581,7 +584,7 @@ async fn black_holed_server() -> Outcome {
     ];
     let direct = settings(&server, None);
     let settings = Settings {
-        hosts: proxies
+        endpoints: proxies
             .iter()
             .map(|proxy| proxy.address.to_string())
             .collect(),
@@ -632,7 +635,7 @@ async fn server_after_server_fails() -> Outcome {
 async fn servers_are_discovered() -> Outcome {
     let etcd = nodes(3).await?;
     let one = Settings {
-        hosts: vec![etcd.address(0)],
+        endpoints: vec![etcd.address(0)],
         ..settings(&etcd, None)
     };
     let (knowing, unknowing) = (open("a", &one), {
@@ -707,7 +710,7 @@ async fn forgotten_history() -> Outcome {
     let etcd = nodes(1).await?;
     let proxy = Proxy::start(&etcd.address(0)).await;
     let settings = Settings {
-        hosts: vec![proxy.address.to_string()],
+        endpoints: vec![proxy.address.to_string()],
         use_proxies: true,
         ..settings(&etcd, None)
     };
@@ -794,7 +797,7 @@ async fn lost_answer_is_read_back() -> Outcome {
         let first = Proxy::start(&etcd.address(0)).await;
         let second = Proxy::start(&etcd.address(0)).await;
         let settings = Settings {
-            hosts: vec![first.address.to_string(), second.address.to_string()],
+            endpoints: vec![first.address.to_string(), second.address.to_string()],
             use_proxies: true,
             ..settings(&etcd, None)
         };

@@ -11,8 +11,9 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use async_trait::async_trait;
+use howdah::config::Kubernetes as Section;
+use howdah::dcs::kubernetes::Kubernetes as Handle;
 use howdah::dcs::kubernetes::access::Access;
-use howdah::dcs::kubernetes::{Kubernetes as Handle, Settings, connect};
 use howdah::dcs::{Document, Expect, Freshness, Identity, Refusal, Store, Write};
 use howdah::types::MemberName;
 use serde_json::{Value, json};
@@ -127,10 +128,10 @@ fn all_labels(group: Option<&str>) -> Value {
 }
 
 fn settings(access: Access, kind: Kind, namespace: &str) -> Settings {
-    Settings {
-        access,
+    let section = Section {
         namespace: namespace.to_owned(),
-        scope: "demo".to_owned(),
+        context: String::new(),
+        cacert: None,
         use_endpoints: kind == Kind::Endpoints,
         labels: labels(),
         scope_label: "cluster-name".to_owned(),
@@ -141,10 +142,20 @@ fn settings(access: Access, kind: Kind, namespace: &str) -> Settings {
         tmp_role_label: None,
         bootstrap_labels: BTreeMap::new(),
         pod_ip: None,
-        ports: vec![json!({ "name": "postgresql", "port": 5432 })],
+        ports: serde_json::from_value(json!([{ "name": "postgresql", "port": 5432 }])).unwrap(),
         bypass_api_service: false,
         retriable_http_codes: Vec::new(),
-    }
+    };
+    Settings { access, section }
+}
+
+struct Settings {
+    access: Access,
+    section: Section,
+}
+
+fn connect(identity: &Identity, settings: &Settings) -> anyhow::Result<Arc<Handle>> {
+    howdah::dcs::kubernetes::connect(identity, &settings.section, "demo", settings.access.clone())
 }
 
 fn access(kubernetes: &Kubernetes, server: &str, token: &str) -> anyhow::Result<Access> {
@@ -533,10 +544,8 @@ async fn retriable_statuses_are_tried_again() -> Outcome {
     // Connect as `ctl`, which has no watch, so that every request comes from the calls below.
     let open = |codes: &[u16]| -> anyhow::Result<Store> {
         let access = access(&here.kubernetes, &front.url(), &here.token)?;
-        let settings = Settings {
-            retriable_http_codes: codes.to_vec(),
-            ..settings(access, Kind::ConfigMaps, "retriable")
-        };
+        let mut settings = settings(access, Kind::ConfigMaps, "retriable");
+        settings.section.retriable_http_codes = codes.to_vec();
         Ok(connect(&identity(""), &settings)?)
     };
     let (told, untold) = (open(&[422])?, open(&[])?);
@@ -677,14 +686,12 @@ async fn servers_are_discovered() -> Outcome {
     };
     names(service, old);
     names(old, old);
-    let settings = Settings {
-        bypass_api_service: true,
-        ..settings(
-            access(&here.kubernetes, &service.url(), &here.token)?,
-            Kind::ConfigMaps,
-            "replaced",
-        )
-    };
+    let mut settings = settings(
+        access(&here.kubernetes, &service.url(), &here.token)?,
+        Kind::ConfigMaps,
+        "replaced",
+    );
+    settings.section.bypass_api_service = true;
     let handle = connect(&identity("a"), &settings)?;
     let knows = |front: &Front| {
         let address = front.address.to_string();
@@ -950,10 +957,8 @@ async fn outlives(
     let here = InNamespace::new(&kubernetes, Kind::Endpoints, namespace).await?;
     here.pod("a", None).await?;
     let access = access(&kubernetes, &kubernetes.url(0), ADMIN)?;
-    let settings = Settings {
-        bypass_api_service: true,
-        ..settings(access, Kind::Endpoints, namespace)
-    };
+    let mut settings = settings(access, Kind::Endpoints, namespace);
+    settings.section.bypass_api_service = true;
     let handle = connect(&identity("a"), &settings)?;
     let store: Store = Arc::clone(&handle) as Store;
     // Use a long lease, because this case tests that no call fails and not how long calls take on a busy machine.

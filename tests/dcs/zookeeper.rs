@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use async_trait::async_trait;
-use howdah::dcs::zookeeper::{Settings, Zookeeper as Handle, connect, exhibitor};
+use howdah::config::{TlsFiles, Zookeeper as Settings};
+use howdah::dcs::zookeeper::{Zookeeper as Handle, connect, exhibitor};
 use howdah::dcs::{Dcs, Document, Expect, Freshness, Identity, Refusal, Store, Write};
 use howdah::types::MemberName;
 use rustix::process::Signal;
@@ -109,9 +110,11 @@ fn settings(zookeeper: &Zookeeper) -> Settings {
         hosts: zookeeper.addresses(),
         use_ssl: zookeeper.certificate("ca.pem").is_some(),
         verify: true,
-        cacert: zookeeper.certificate("ca.pem"),
-        cert: zookeeper.certificate("client.pem"),
-        key: zookeeper.certificate("client.key"),
+        tls: TlsFiles {
+            cacert: zookeeper.certificate("ca.pem"),
+            cert: zookeeper.certificate("client.pem"),
+            key: zookeeper.certificate("client.key"),
+        },
         ..Settings::default()
     }
 }
@@ -557,10 +560,10 @@ async fn forbidden_write_is_rejected() -> Outcome {
     let zookeeper = server().await?;
     // sha1("howdah:secret") in base64, as DigestAuthenticationProvider makes it.
     let protected = Settings {
-        set_acls: vec![(
+        set_acls: BTreeMap::from([(
             "digest:howdah:eT8GeJASu+xqB0jr7YH4QMkqLCU=".to_owned(),
             vec!["ALL".to_owned()],
-        )],
+        )]),
         auth_data: BTreeMap::from([("digest".to_owned(), "howdah:secret".into())]),
         ..settings(&zookeeper)
     };
@@ -797,7 +800,7 @@ async fn servers_are_discovered() -> Outcome {
             let _ = stream.write_all(answer.as_bytes()).await;
         }
     });
-    let settings = exhibitor::Settings {
+    let settings = howdah::config::Exhibitor {
         // Exhibitor listens only on 127.0.0.1.
         hosts: [9, 8, 1, 7].map(|host| format!("127.0.0.{host}")).to_vec(),
         port,
@@ -824,7 +827,10 @@ async fn unknown_authority_is_an_error() -> Outcome {
     let zookeeper = Zookeeper::start(1, Some(Certificates::make()?)).await?;
     let others = Certificates::make()?;
     let stranger = Settings {
-        cacert: Some(others.path("ca.pem")),
+        tls: TlsFiles {
+            cacert: Some(others.path("ca.pem")),
+            ..settings(&zookeeper).tls
+        },
         ..settings(&zookeeper)
     };
     let store: Store = open("a", &stranger);
@@ -868,7 +874,7 @@ async fn a_certificate_with_another_name_is_believed_unless_told_otherwise() -> 
 async fn encrypted_key_needs_its_password() -> Outcome {
     let zookeeper = Zookeeper::start(1, Some(Certificates::make()?)).await?;
     let plain = settings(&zookeeper);
-    let key = plain.key.clone().context("no key")?;
+    let key = plain.tls.key.clone().context("no key")?;
     let encrypted = key.with_extension("encrypted");
     let status = tokio::process::Command::new("openssl")
         .args(["pkcs8", "-topk8", "-passout", "pass:secret", "-in"])
@@ -881,7 +887,10 @@ async fn encrypted_key_needs_its_password() -> Outcome {
     ensure!(status.success(), "openssl pkcs8: {status}");
     let with = |password: Option<&str>| {
         let settings = Settings {
-            key: Some(encrypted.clone()),
+            tls: TlsFiles {
+                key: Some(encrypted.clone()),
+                ..plain.tls.clone()
+            },
             key_password: password.map(Into::into),
             ..plain.clone()
         };

@@ -11,10 +11,9 @@ use hyper::Method;
 use rand::Rng as _;
 use serde_json::{Value, json};
 
-use super::Settings;
 use super::service::{RegisteredService, Request as ServiceRequest};
 use crate::clock;
-use crate::config::Secret;
+use crate::config;
 use crate::dcs::copy::{Contents, Stored};
 use crate::dcs::http::{Answer, NoAnswer, Request, Server};
 use crate::dcs::keys::{Keys, LEADER};
@@ -140,37 +139,20 @@ enum RequestKind {
 /// The Consul agent that this node talks to.
 pub(super) struct Agent {
     server: Server,
-    access: Mutex<RequestSettings>,
+    /// The token, data centre and consistency mode in it can change while this node runs.
+    access: Mutex<config::Consul>,
     timings: Mutex<Timings>,
-}
-
-/// The request settings that can change while this node runs.
-#[derive(Debug, Clone)]
-struct RequestSettings {
-    token: Option<Secret>,
-    dc: Option<String>,
-    consistency: String,
-}
-
-impl RequestSettings {
-    fn of(settings: &Settings) -> Self {
-        RequestSettings {
-            token: settings.token.clone(),
-            dc: settings.dc.clone(),
-            consistency: settings.consistency.clone(),
-        }
-    }
 }
 
 impl Agent {
     pub(super) fn new(
-        settings: &Settings,
+        settings: &config::Consul,
         tls: &Arc<Tls>,
         identity: &Identity,
     ) -> anyhow::Result<Self> {
         Ok(Agent {
             server: Server::new(&settings.url, 8500, tls)?,
-            access: Mutex::new(RequestSettings::of(settings)),
+            access: Mutex::new(settings.clone()),
             timings: Mutex::new(identity.timings()),
         })
     }
@@ -183,18 +165,14 @@ impl Agent {
         *lock(&self.timings) = Timings { ttl, retry_timeout };
     }
 
-    fn access(&self) -> RequestSettings {
-        lock(&self.access).clone()
-    }
-
     /// Sets the token, data centre and consistency mode for later requests.
-    pub(super) fn set_access(&self, settings: &Settings) {
-        *lock(&self.access) = RequestSettings::of(settings);
+    pub(super) fn set_access(&self, settings: &config::Consul) {
+        *lock(&self.access) = settings.clone();
     }
 
     /// Whether any server may answer the watch, not only Consul's leader (`consistency: stale`).
     pub(super) fn asks_any_server(&self) -> bool {
-        self.access().consistency == "stale"
+        lock(&self.access).consistency == "stale"
     }
 
     /// The deadline for an operation that starts now.
@@ -220,7 +198,7 @@ impl Agent {
 
     fn request(&self, method: Method, path: &str, query: &[(&str, &str)]) -> Request {
         let mut target = path.to_owned();
-        let access = self.access();
+        let access = lock(&self.access);
         let dc = access.dc.as_deref().map(|dc| ("dc", dc));
         for (number, (name, value)) in query.iter().copied().chain(dc).enumerate() {
             target.push(if number == 0 { '?' } else { '&' });
@@ -231,7 +209,7 @@ impl Agent {
             }
         }
         let request = Request::new(method, target);
-        match access.token {
+        match &access.token {
             Some(token) => request.header("x-consul-token", token.expose()),
             None => request,
         }
@@ -336,7 +314,7 @@ impl Agent {
                 index = after.to_string();
                 time = format!("{}ms", time_limit.as_millis());
                 query.extend([("index", index.as_str()), ("wait", time.as_str())]);
-                consistency = self.access().consistency;
+                consistency = lock(&self.access).consistency.clone();
                 if consistency != "default" {
                     query.push((&consistency, ""));
                 }

@@ -71,25 +71,25 @@ mod tests {
     use tokio::net::TcpListener;
 
     use super::*;
+    use crate::config::{Consul, TlsFiles};
     use crate::dcs::Identity;
-    use crate::dcs::consul::Settings;
     use crate::tls::client::Tls;
 
     /// Returns a local listener, an `Agent` that connects to it, and the cluster's keys.
     async fn agent(consistency: &str) -> (TcpListener, Agent, Keys) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let settings = Settings {
+        let settings = Consul {
             url: format!("http://{}", listener.local_addr().unwrap()),
             token: None,
             verify: true,
-            cacert: None,
-            cert: None,
-            key: None,
+            tls: TlsFiles::default(),
             dc: None,
             consistency: consistency.to_owned(),
             checks: Vec::new(),
-            scope: "demo".to_owned(),
-            service: None,
+            register_service: false,
+            service_tags: Vec::new(),
+            service_check_interval: String::new(),
+            service_check_tls_server_name: None,
         };
         let identity = Identity {
             name: None,

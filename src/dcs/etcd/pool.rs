@@ -15,7 +15,7 @@ use serde_json::Value;
 use tokio::sync::watch;
 
 use crate::clock;
-use crate::config::Secret;
+use crate::config::{self, Secret};
 use crate::dcs::etcd_hosts::preferred;
 use crate::dcs::etcd_hosts::schedule::Schedule;
 use crate::dcs::etcd_hosts::srv::{self, Srv};
@@ -112,22 +112,15 @@ fn basic((user, password): (String, Secret)) -> String {
 const MIN_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Pool {
-    pub(super) fn new(
-        urls: Vec<String>,
-        srv: Option<Srv>,
-        discovers: bool,
-        tls: Arc<Tls>,
-        credentials: Option<(String, Secret)>,
-        identity: &Identity,
-    ) -> anyhow::Result<Self> {
+    pub(super) fn new(identity: &Identity, settings: &config::Etcd) -> anyhow::Result<Self> {
         let pool = Pool {
             me: identity.name.clone(),
-            configured: urls,
-            srv,
-            discovers,
+            configured: settings.urls()?,
+            srv: settings.srv(),
+            discovers: !settings.use_proxies,
             placed: AtomicBool::new(false),
-            tls,
-            authorization: Mutex::new(credentials.map(basic)),
+            tls: settings.tls()?,
+            authorization: Mutex::new(settings.credentials().map(basic)),
             nodes: Mutex::default(),
             schedule: Schedule::default(),
             timings: Mutex::new(identity.timings()),

@@ -19,11 +19,11 @@ use tonic::codegen::http::Uri;
 
 use super::transport::{self, Timeouts};
 use crate::clock;
-use crate::config::Secret;
+use crate::config::{self, Secret};
 use crate::dcs::etcd_hosts::preferred;
 use crate::dcs::etcd_hosts::schedule::Schedule;
 use crate::dcs::etcd_hosts::srv::{self, Srv};
-use crate::dcs::{DcsError, Timings};
+use crate::dcs::{DcsError, Identity, Timings};
 use crate::mutex::lock;
 use crate::tls::alert::is_certificate_rejected;
 use crate::tls::client::Tls;
@@ -179,15 +179,8 @@ const MIN_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 const MIN_DEAD_CONNECTION_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Pool {
-    pub(super) fn new(
-        me: Option<MemberName>,
-        urls: Vec<String>,
-        srv: Option<Srv>,
-        discovers: bool,
-        tls: Arc<Tls>,
-        credentials: Option<(String, Secret)>,
-        timings: Timings,
-    ) -> Self {
+    pub(super) fn new(identity: &Identity, settings: &config::Etcd) -> anyhow::Result<Self> {
+        let (srv, urls) = (settings.srv(), settings.urls()?);
         // With SRV records the list starts empty, and the first call queries DNS.
         let list = match srv {
             Some(_) => Vec::new(),
@@ -195,22 +188,22 @@ impl Pool {
         };
         let nodes = Nodes {
             list,
-            current: preferred::index(me.as_ref(), &urls),
+            current: preferred::index(identity.name.as_ref(), &urls),
             placed: false,
         };
-        Pool {
-            me,
+        Ok(Pool {
+            me: identity.name.clone(),
             configured: urls,
             srv,
-            discovers,
-            tls,
-            credentials: Mutex::new(credentials),
+            discovers: !settings.use_proxies,
+            tls: settings.tls()?,
+            credentials: Mutex::new(settings.credentials()),
             nodes: Mutex::new(nodes),
-            timings: Mutex::new(timings),
+            timings: Mutex::new(identity.timings()),
             seen: Mutex::new(HistoryPosition::default()),
             schedule: Schedule::default(),
             departures: watch::Sender::new(0),
-        }
+        })
     }
 
     pub(super) fn timings(&self) -> Timings {

@@ -6,24 +6,12 @@ use std::time::Duration;
 use hyper::Method;
 use rand::seq::SliceRandom as _;
 
+use super::Identity;
 use super::connection::Servers;
-use super::{Identity, Settings as Zookeeper};
 use crate::clock;
+use crate::config::{Exhibitor, Zookeeper};
 use crate::dcs::http::{Request, Server};
 use crate::tls::client::Tls;
-
-/// The `exhibitor` section of the configuration, with Patroni's names and meanings.
-#[derive(Debug, Clone)]
-pub struct Settings {
-    /// The Exhibitor hosts to ask at the start, and whenever none of the discovered ones answers.
-    pub hosts: Vec<String>,
-    /// Port of Exhibitor on every host.
-    pub port: u16,
-    /// The interval between two polls.
-    pub poll_interval: Duration,
-    /// The settings for the ZooKeeper servers. Their `hosts` are ignored, because the servers are discovered.
-    pub zookeeper: Zookeeper,
-}
 
 /// How long one Exhibitor may take to answer.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(3100);
@@ -34,7 +22,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(5);
 ///
 /// # Errors
 /// Fails if the settings can never work; see [`super::connect`].
-pub fn connect(identity: &Identity, settings: &Settings) -> anyhow::Result<Arc<super::Zookeeper>> {
+pub fn connect(identity: &Identity, settings: &Exhibitor) -> anyhow::Result<Arc<super::Zookeeper>> {
     let unknown = Zookeeper {
         // This placeholder is never contacted, because the list is emptied before the first request.
         hosts: vec!["localhost:2181".to_owned()],
@@ -48,7 +36,7 @@ pub fn connect(identity: &Identity, settings: &Settings) -> anyhow::Result<Arc<s
     })
 }
 
-async fn discover(servers: Arc<Servers>, settings: Settings, tls: Arc<Tls>) {
+async fn discover(servers: Arc<Servers>, settings: Exhibitor, tls: Arc<Tls>) {
     let mut known: Vec<String> = Vec::new();
     loop {
         let mut pause = RETRY_DELAY;

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use howdah::config::DcsSection;
-use howdah::dcs::etcd3::{Settings, connect};
+use howdah::config::{DcsSection, Etcd as Settings, TlsFiles};
+use howdah::dcs::etcd3::connect;
 use howdah::dcs::{Backend as _, Dcs, Document, Expect, Freshness, Refusal, Store, Write};
 use tokio::time::Instant;
 
@@ -106,11 +106,13 @@ pub(super) async fn who_may_not_list_the_servers_goes_on_with_those_it_knows() -
     let etcd = secured_server(newest().await?).await?;
     let front = Front::start(etcd.admin_address(0)).await?;
     let settings = Settings {
-        hosts: vec![front.address.to_string()],
-        protocol: "http".to_owned(),
-        cacert: None,
-        cert: None,
-        key: None,
+        endpoints: vec![front.address.to_string()],
+        https: false,
+        tls: TlsFiles {
+            cacert: None,
+            cert: None,
+            key: None,
+        },
         ..settings(&etcd, Some(("howdah", "secret")))
     };
     let store: Store = open("a", &settings);
@@ -151,7 +153,10 @@ pub(super) async fn unknown_authority_is_an_error() -> Outcome {
     let etcd = secured_server(newer().await?).await?;
     let others = Certificates::make()?;
     let settings = Settings {
-        cacert: Some(others.path("ca.pem")),
+        tls: TlsFiles {
+            cacert: Some(others.path("ca.pem")),
+            ..settings(&etcd, Some(("howdah", "secret"))).tls
+        },
         ..settings(&etcd, Some(("howdah", "secret")))
     };
     let store: Store = open("a", &settings);
@@ -162,8 +167,11 @@ pub(super) async fn unknown_authority_is_an_error() -> Outcome {
 pub(super) async fn expired_certificate_is_a_refusal() -> Outcome {
     let etcd = secured_server(newer().await?).await?;
     let settings = Settings {
-        cert: etcd.certificate("expired.pem"),
-        key: etcd.certificate("expired.key"),
+        tls: TlsFiles {
+            cert: etcd.certificate("expired.pem"),
+            key: etcd.certificate("expired.key"),
+            ..settings(&etcd, Some(("howdah", "secret"))).tls
+        },
         ..settings(&etcd, Some(("howdah", "secret")))
     };
     let mut said = String::new();
@@ -182,15 +190,20 @@ pub(super) async fn expired_certificate_is_a_refusal() -> Outcome {
 pub(super) async fn no_cacert_means_no_verification() -> Outcome {
     let etcd = secured_server(newer().await?).await?;
     let settings = Settings {
-        cacert: None,
-        cert: etcd.certificate("client-both.pem"),
-        key: None,
+        tls: TlsFiles {
+            cacert: None,
+            cert: etcd.certificate("client-both.pem"),
+            key: None,
+        },
         ..settings(&etcd, Some(("howdah", "secret")))
     };
     open("a", &settings).load(Freshness::Latest).await?;
     // The server rejects a connection without a client certificate.
     let settings = Settings {
-        cert: None,
+        tls: TlsFiles {
+            cert: None,
+            ..settings.tls
+        },
         ..settings
     };
     ensure!(open("a", &settings).load(Freshness::Latest).await.is_err());
@@ -199,8 +212,11 @@ pub(super) async fn no_cacert_means_no_verification() -> Outcome {
 
 pub(super) async fn unreadable_certificate_is_a_setting_error() -> Outcome {
     let settings = Settings {
-        hosts: vec!["127.0.0.1".to_owned()],
-        cacert: Some("/nonexistent/ca.pem".into()),
+        endpoints: vec!["127.0.0.1".to_owned()],
+        tls: TlsFiles {
+            cacert: Some("/nonexistent/ca.pem".into()),
+            ..TlsFiles::default()
+        },
         ..Settings::default()
     };
     let error = connect(&identity("a", BASE), &settings)

@@ -7,7 +7,6 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use howdah::config::FakeEnvironment;
 use howdah::dcs::kubernetes::access::Access;
-use howdah::dcs::kubernetes::connect;
 use howdah::dcs::{Document, Expect, Freshness, Refusal, Store, Write};
 use serde_json::json;
 
@@ -16,7 +15,7 @@ use crate::kubernetes_front::Front;
 use crate::kubernetes_server::{ACCOUNT, ADMIN, Kind, Kubernetes, STRANGER};
 use crate::server::Certificates;
 
-use super::{InNamespace, Outcome, RETRY, TTL, access, alone, identity, settings};
+use super::{InNamespace, Outcome, RETRY, TTL, access, alone, connect, identity, settings};
 
 pub(super) async fn forbidden_write_is_rejected() -> Outcome {
     let here = alone("stranger", Kind::ConfigMaps).await?;

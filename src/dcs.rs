@@ -8,6 +8,7 @@
     )
 )]
 
+mod calls;
 #[cfg(feature = "consul")]
 pub mod consul;
 mod copy;

@@ -17,8 +17,9 @@ use std::time::Duration;
 use async_trait::async_trait;
 use tokio::sync::{Mutex, watch};
 
-use self::agent::{Agent, Failure, KvEntry, Op, Outcome, SessionReply};
+use self::agent::{Agent, KvEntry, Op, Outcome, SessionReply};
 use self::service::Registration;
+use super::calls::{Failure, failed, may_be_ours, nameless, read_in_time};
 use super::copy::{self, KeyCache, Stored};
 use super::keys::{self, Keys};
 use super::limit::SizeLimit;
@@ -143,9 +144,6 @@ const SIZE_LIMIT: SizeLimit = SizeLimit {
     setting: "three quarters of limits.txn_max_req_len of its servers",
 };
 
-/// The minimum time for a later step of one call (spec/dcs.md §4.3).
-const MIN_STEP_TIMEOUT: Duration = Duration::from_millis(500);
-
 /// The longest time for which service registration may delay a turn of the loop.
 const SERVICE_REGISTRATION_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -155,14 +153,6 @@ const SERVICE_REGISTRATION_TIMEOUT: Duration = Duration::from_secs(1);
 /// leave, and when autopilot removes a server that has been unreachable for seconds (hashicorp/consul issues 6793 and 20424). The leader that uses
 /// that agent would find out much too late. A catalog-only node stays until it is explicitly deregistered.
 const SESSION_NODE: &str = "howdah-sessions";
-
-/// The outcome of a write that ended in `failure`, when nothing can be learned by reading back.
-fn failed<T>(failure: Failure) -> Write<T> {
-    match failure {
-        Failure::Unreachable(error) | Failure::Ambiguous(error) => Write::Unknown(error),
-        Failure::Rejected(detail) => Write::Refused(Refusal::Rejected(detail)),
-    }
-}
 
 fn lease(session: &str, revision: u64) -> Lease {
     Lease {
@@ -174,17 +164,9 @@ fn lease(session: &str, revision: u64) -> Lease {
 }
 
 impl Consul {
-    fn me(&self) -> Result<&MemberName, Refusal> {
-        self.name.as_ref().ok_or_else(|| {
-            Refusal::Rejected(
-                "this connection has no member name, so it cannot own a key".to_owned(),
-            )
-        })
-    }
-
     /// How long a confirmed copy is trusted.
     fn settled(&self) -> Duration {
-        copy::max_cache_age(self.agent.timings().ttl)
+        copy::max_cache_age(self.agent.timings.get().ttl)
     }
 
     /// Removes the leading slash, which Consul's keys do not have.
@@ -210,10 +192,7 @@ impl Consul {
     }
 
     async fn read_back(&self, deadline: Moment, key: &str) -> Option<Option<KvEntry>> {
-        if clock::now().until(deadline) < MIN_STEP_TIMEOUT / 2 {
-            return None;
-        }
-        self.agent.get(deadline, key).await.ok()
+        read_in_time(deadline, self.agent.get(deadline, key)).await
     }
 
     /// Reads all keys after a deletion, so that the copy cannot show the deleted key again. Consul's answer does not include the deletion's index.
@@ -235,7 +214,7 @@ impl Consul {
 
     /// Creates a new session to replace the current one.
     async fn create(&self, deadline: Moment, session: &mut Session) -> Result<String, Failure> {
-        let ttl = self.agent.timings().ttl;
+        let ttl = self.agent.timings.get().ttl;
         let me = self.name.as_ref().map_or("ctl", MemberName::as_str);
         let name = format!("{}-{me}", self.scope);
         // Ask for half of `ttl`: Consul may keep a session for twice its time to live, and its servers do take that long.
@@ -301,7 +280,7 @@ impl Consul {
     /// Renews the node's session and returns its ID. Creates a new one if there is none, it is gone, or `ttl` has changed.
     async fn renewed(&self, deadline: Moment, session: &mut Session) -> Result<String, Failure> {
         let current = match &session.id {
-            Some((id, ttl)) if *ttl == self.agent.timings().ttl => Some(id.clone()),
+            Some((id, ttl)) if *ttl == self.agent.timings.get().ttl => Some(id.clone()),
             _ => None,
         };
         let sent = clock::now();
@@ -316,11 +295,10 @@ impl Consul {
 
     /// Writes this member's name into the leader key, on its session. `conditions` returns the steps that come first in the same transaction.
     async fn claim(&self, conditions: impl Fn(&str) -> Vec<Op>) -> Write<Lease> {
-        let me = match self.me() {
-            Ok(me) => me.as_str(),
-            Err(refusal) => return Write::Refused(refusal),
+        let Some(me) = self.name.as_ref().map(MemberName::as_str) else {
+            return nameless();
         };
-        let deadline = self.agent.deadline();
+        let deadline = self.agent.timings.deadline();
         let mut session = self.session.lock().await;
         let key = self.leader_key();
         let mut id = match self.renewed(deadline, &mut session).await {
@@ -387,14 +365,13 @@ impl Consul {
     }
 
     async fn renew_within(&self, deadline: Moment, token: &LeaseToken) -> Write {
-        let me = match self.me() {
-            Ok(me) => me.as_str(),
-            Err(refusal) => return Write::Refused(refusal),
+        let Some(me) = self.name.as_ref().map(MemberName::as_str) else {
+            return nameless();
         };
         let mut session = self.session.lock().await;
         let key = self.leader_key();
         let current = match &session.id {
-            Some((id, ttl)) if *ttl == self.agent.timings().ttl => Some(id.clone()),
+            Some((id, ttl)) if *ttl == self.agent.timings.get().ttl => Some(id.clone()),
             _ => None,
         };
         let sent = clock::now();
@@ -467,7 +444,7 @@ impl Consul {
     /// retried in the next turn.
     async fn register(&self, value: &str) {
         let deadline = clock::now() + SERVICE_REGISTRATION_TIMEOUT;
-        let ttl = self.agent.timings().ttl;
+        let ttl = self.agent.timings.get().ttl;
         let mut registration = self.registration.lock().await;
         let Some(registration) = registration.as_mut() else {
             return;
@@ -490,16 +467,15 @@ impl Consul {
 
     /// Writes the member key; see [`Dcs::put_member`].
     async fn publish(&self, value: &str) -> Write {
-        let me = match self.me() {
-            Ok(me) => me,
-            Err(refusal) => return Write::Refused(refusal),
+        let Some(me) = &self.name else {
+            return nameless();
         };
-        let deadline = self.agent.deadline();
+        let deadline = self.agent.timings.deadline();
         let relative = format!("{}{me}", keys::MEMBERS);
         let absolute = self.keys.member(me);
         let key = self.key(&absolute);
         let mut session = self.session.lock().await;
-        let ttl = self.agent.timings().ttl;
+        let ttl = self.agent.timings.get().ttl;
         let just_renewed = session
             .renewed
             .is_some_and(|at| clock::now().since(at) < ttl / 10);
@@ -552,7 +528,7 @@ impl Consul {
         value: &str,
         expect: Expect,
     ) -> Write<Revision> {
-        let deadline = self.agent.deadline();
+        let deadline = self.agent.timings.deadline();
         let key = self.document_key(document);
         let mut ops = conditions(&key, expect);
         if let (Document::Initialize, Expect::At(_)) = (document, expect) {
@@ -567,7 +543,9 @@ impl Consul {
             }
             Ok(_) => Write::Refused(Refusal::Precondition),
             Err(Failure::Ambiguous(error)) => match self.read_back(deadline, &key).await {
-                Some(Some(found)) if found.value == value && may_be_ours(&found, expect) => {
+                Some(Some(found))
+                    if found.value == value && may_be_ours(found.revision, expect) =>
+                {
                     self.note(document.key(), value, found.revision, None);
                     Write::Done(Revision(found.revision))
                 }
@@ -602,13 +580,13 @@ impl Dcs for Consul {
         {
             return Ok(cluster);
         }
-        let loaded = self.read_all(self.agent.deadline()).await;
+        let loaded = self.read_all(self.agent.timings.deadline()).await;
         loaded.map_err(|failure| self.agent.error(failure))
     }
 
     async fn load_groups(&self) -> Result<BTreeMap<u32, Cluster>, DcsError> {
         let all = self.keys.of_all_groups();
-        let deadline = self.agent.deadline();
+        let deadline = self.agent.timings.deadline();
         let read = async {
             let (contents, _) = self.agent.list(deadline, all.prefix(), None).await?;
             if contents.is_empty() {
@@ -646,11 +624,12 @@ impl Dcs for Consul {
     }
 
     async fn renew(&self, lease: &Lease) -> Write {
-        self.renew_within(self.agent.deadline(), &lease.token).await
+        self.renew_within(self.agent.timings.deadline(), &lease.token)
+            .await
     }
 
     async fn release(&self, lease: Lease) -> Write {
-        let deadline = self.agent.deadline();
+        let deadline = self.agent.timings.deadline();
         let held = match self.owned(deadline, &lease.token).await {
             Ok(Some(found)) => found,
             Ok(None) => return Write::Refused(Refusal::Precondition),
@@ -680,7 +659,7 @@ impl Dcs for Consul {
         let Some(session) = &candidate.session else {
             return (Write::Refused(Refusal::Precondition), Some(lease));
         };
-        let deadline = self.agent.deadline();
+        let deadline = self.agent.timings.deadline();
         let held = match self.owned(deadline, &lease.token).await {
             Ok(Some(found)) => found,
             Ok(None) => return (Write::Refused(Refusal::Precondition), None),
@@ -717,11 +696,10 @@ impl Dcs for Consul {
     }
 
     async fn delete_member(&self) -> Write {
-        let me = match self.me() {
-            Ok(me) => me,
-            Err(refusal) => return Write::Refused(refusal),
+        let Some(me) = &self.name else {
+            return nameless();
         };
-        let deadline = self.agent.deadline();
+        let deadline = self.agent.timings.deadline();
         let ops = [Op::delete(self.key(&self.keys.member(me)))];
         // Repeating the deletion is harmless, because only this node writes the key and it waits for this call.
         match self.agent.repeatable(deadline, &ops).await {
@@ -739,7 +717,7 @@ impl Dcs for Consul {
     }
 
     async fn delete(&self, document: Document, expect: Expect) -> Write {
-        let deadline = self.agent.deadline();
+        let deadline = self.agent.timings.deadline();
         let key = self.document_key(document);
         let mut ops = conditions(&key, expect);
         ops.push(Op::delete(&key));
@@ -761,7 +739,7 @@ impl Dcs for Consul {
     }
 
     async fn delete_cluster(&self) -> Write {
-        let deadline = self.agent.deadline();
+        let deadline = self.agent.timings.deadline();
         let prefix = self.keys.prefix();
         let ops = [Op::delete_tree(self.key(prefix))];
         match self.agent.repeatable(deadline, &ops).await {
@@ -774,7 +752,7 @@ impl Dcs for Consul {
     }
 
     fn set_timings(&self, ttl: Duration, retry_timeout: Duration) {
-        self.agent.set_timings(ttl, retry_timeout);
+        self.agent.timings.set(ttl, retry_timeout);
     }
 }
 
@@ -784,16 +762,5 @@ impl super::Backend for Consul {
             self.agent.set_access(section);
             *lock(&self.service) = ServiceSettings::of(section);
         }
-    }
-}
-
-/// Whether reading back the written value proves that a write with this condition happened. It does if no other client can have written the value, or
-/// if it does not matter which client did.
-fn may_be_ours(found: &KvEntry, expect: Expect) -> bool {
-    match expect {
-        Expect::Anything => true,
-        Expect::At(revision) => found.revision > revision.0,
-        // In a race to create the key, the other members write the same value (`initialize` is empty), so finding it proves nothing.
-        Expect::Absent => false,
     }
 }

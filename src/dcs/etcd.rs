@@ -16,14 +16,16 @@ use hyper::Method;
 use serde_json::Value;
 use tokio::sync::watch;
 
-use self::pool::{Failure, IndexedReply, Pool, Reply, RequestKind};
+use self::pool::{IndexedReply, Pool, Reply, into_error};
 use self::tenure::Tenure;
+use super::calls::{
+    Failure, MIN_STEP_TIMEOUT, RequestKind, failed, may_be_ours, nameless, read_in_time,
+};
 use super::copy::{self, Contents, KeyCache, Stored};
 use super::keys::{self, Keys};
 use super::watching::WatchTask;
 use super::{
-    Dcs, DcsError, Document, Expect, Freshness, Identity, Lease, LeaseToken, Refusal, Timings,
-    Write,
+    Dcs, DcsError, Document, Expect, Freshness, Identity, Lease, LeaseToken, Refusal, Write,
 };
 use crate::clock;
 use crate::cluster::{Cluster, Leader, Member};
@@ -79,17 +81,6 @@ enum LeaderKeyEvent {
     Deleted,
     /// Nothing happened, or the server did not report it in time.
     Unreported,
-}
-
-/// The minimum time for a later step of one call (spec/dcs.md §4.3).
-const MIN_STEP_TIMEOUT: Duration = Duration::from_millis(500);
-
-/// The outcome of a write that ended in `failure`, when nothing can be learned by reading back.
-fn failed<T>(failure: Failure) -> Write<T> {
-    match failure {
-        Failure::Unreachable(error) | Failure::Ambiguous(error) => Write::Unknown(error),
-        Failure::Rejected(detail) => Write::Refused(Refusal::Rejected(detail)),
-    }
 }
 
 fn path(key: &str) -> String {
@@ -155,7 +146,7 @@ async fn read_all(
     let begun = copy.mark();
     let (contents, index) = list(pool, keys, deadline).await?;
     let leader = contents.get(keys::LEADER).map(|leader| leader.revision);
-    tenure.found(leader, clock::now(), pool.timings().ttl);
+    tenure.found(leader, clock::now(), pool.timings.get().ttl);
     let cluster = copy::assemble(&contents);
     // The read is consistent even on a node that lags, because that node answers through etcd's leader.
     copy.replace(contents, index, Some(begun));
@@ -199,7 +190,7 @@ impl Watcher {
         let mut restarted = false;
         loop {
             if let Err(failure) = self.follow(restarted).await {
-                let error = failure.into_error();
+                let error = into_error(failure);
                 tracing::debug!(%error, "the watch was interrupted, restarting it");
             }
             self.copy.set_watched(false);
@@ -238,7 +229,7 @@ impl Watcher {
     }
 
     async fn read(&self) -> Result<(), Failure> {
-        let deadline = self.pool.deadline();
+        let deadline = self.pool.timings.deadline();
         let read = read_all(&self.pool, &self.copy, &self.tenure, &self.keys, deadline);
         read.await.map(|_| ())
     }
@@ -258,7 +249,7 @@ impl Watcher {
         }
         let gone = matches!(action, Some("delete" | "compareAndDelete" | "expire"));
         if key == keys::LEADER && !gone {
-            let ttl = self.pool.timings().ttl;
+            let ttl = self.pool.timings.get().ttl;
             self.tenure.found(Some(index), clock::now(), ttl);
         }
         let stored = Stored {
@@ -279,16 +270,8 @@ impl Etcd {
         self.pool.known_nodes()
     }
 
-    fn me(&self) -> Result<&MemberName, Refusal> {
-        self.name.as_ref().ok_or_else(|| {
-            Refusal::Rejected(
-                "this connection has no member name, so it cannot own a key".to_owned(),
-            )
-        })
-    }
-
     fn ttl(&self) -> String {
-        self.pool.timings().ttl.as_secs().max(1).to_string()
+        self.pool.timings.get().ttl.as_secs().max(1).to_string()
     }
 
     async fn write(
@@ -345,10 +328,7 @@ impl Etcd {
     }
 
     async fn read_back(&self, deadline: Moment, key: &str) -> Option<Option<(String, u64)>> {
-        if clock::now().until(deadline) < MIN_STEP_TIMEOUT / 2 {
-            return None;
-        }
-        self.get(deadline, key).await.ok()
+        read_in_time(deadline, self.get(deadline, key)).await
     }
 
     /// Records this node's own write in the copy.
@@ -370,7 +350,7 @@ impl Etcd {
 
     /// Writes `name` into the leader key with a time to live, if `condition` holds. Returns the index of the write.
     async fn claim(&self, name: &MemberName, condition: Option<(&str, String)>) -> Write<u64> {
-        let deadline = self.pool.deadline();
+        let deadline = self.pool.timings.deadline();
         let key = self.keys.leader();
         let before = match (&condition, self.copy.index()) {
             // Only for a creation can reading back distinguish this node's write from an older key with the same member name.
@@ -434,7 +414,7 @@ impl Etcd {
             match self.next_change(index).await {
                 // The key was renewed once more before it ended, at an unknown time.
                 Ok(LeaderKeyEvent::Written { index, .. }) => {
-                    let ttl = self.pool.timings().ttl;
+                    let ttl = self.pool.timings.get().ttl;
                     self.tenure.found(Some(index), clock::now(), ttl);
                 }
                 Ok(LeaderKeyEvent::Deleted) => return Ok(()),
@@ -488,12 +468,11 @@ impl Etcd {
     }
 
     async fn claim_key(&self, condition: Option<(&str, String)>) -> Write<Lease> {
-        let me = match self.me() {
-            Ok(me) => me.clone(),
-            Err(refusal) => return Write::Refused(refusal),
+        let Some(me) = &self.name else {
+            return nameless();
         };
-        let until = clock::now() + self.pool.timings().ttl;
-        match self.claim(&me, condition).await {
+        let until = clock::now() + self.pool.timings.get().ttl;
+        match self.claim(me, condition).await {
             Write::Done(index) => {
                 self.tenure.hold(index, until);
                 Write::Done(lease(index))
@@ -511,24 +490,27 @@ impl Dcs for Etcd {
     }
 
     async fn load(&self, freshness: Freshness) -> Result<Cluster, DcsError> {
-        let settled = copy::max_cache_age(self.pool.timings().ttl);
+        let settled = copy::max_cache_age(self.pool.timings.get().ttl);
         if freshness == Freshness::Recent
             && let Some(cluster) = self.copy.recent(settled)
         {
             return Ok(cluster);
         }
-        let deadline = self.pool.deadline();
+        let deadline = self.pool.timings.deadline();
         let read = read_all(&self.pool, &self.copy, &self.tenure, &self.keys, deadline);
-        read.await
-            .map(|(cluster, _)| cluster)
-            .map_err(Failure::into_error)
+        read.await.map(|(cluster, _)| cluster).map_err(into_error)
     }
 
     async fn load_groups(&self) -> Result<BTreeMap<u32, Cluster>, DcsError> {
-        let listed = list(&self.pool, &self.keys.of_all_groups(), self.pool.deadline()).await;
+        let listed = list(
+            &self.pool,
+            &self.keys.of_all_groups(),
+            self.pool.timings.deadline(),
+        )
+        .await;
         listed
             .map(|(contents, _)| copy::assemble_groups(&contents))
-            .map_err(Failure::into_error)
+            .map_err(into_error)
     }
 
     fn changes(&self) -> watch::Receiver<u64> {
@@ -561,18 +543,17 @@ impl Dcs for Etcd {
     }
 
     async fn renew(&self, _lease: &Lease) -> Write {
-        let me = match self.me() {
-            Ok(me) => me.to_string(),
-            Err(refusal) => return Write::Refused(refusal),
+        let Some(me) = self.name.as_ref().map(MemberName::as_str) else {
+            return nameless();
         };
-        let deadline = self.pool.deadline();
+        let deadline = self.pool.timings.deadline();
         let key = self.keys.leader();
         let fields = [
-            ("value", me.clone()),
+            ("value", me.to_owned()),
             ("ttl", self.ttl()),
-            ("prevValue", me.clone()),
+            ("prevValue", me.to_owned()),
         ];
-        let until = clock::now() + self.pool.timings().ttl;
+        let until = clock::now() + self.pool.timings.get().ttl;
         // Repeating a renewal is harmless: it only renews later, and the lease counts from the start of the call.
         match self
             .write(deadline, RequestKind::Repeatable, &key, &fields)
@@ -583,7 +564,7 @@ impl Dcs for Etcd {
                 ..
             }) => {
                 if let Some((_, index)) = node(&document) {
-                    self.note(keys::LEADER, &me, index);
+                    self.note(keys::LEADER, me, index);
                     self.tenure.hold(index, until);
                 }
                 Write::Done(())
@@ -591,18 +572,17 @@ impl Dcs for Etcd {
             Ok(IndexedReply {
                 reply: Reply::Absent,
                 index,
-            }) => self.recreate_expired_key(&me, index).await,
+            }) => self.recreate_expired_key(me, index).await,
             Ok(_) => Write::Refused(Refusal::Precondition),
             Err(failure) => failed(failure),
         }
     }
 
     async fn release(&self, _lease: Lease) -> Write {
-        let me = match self.me() {
-            Ok(me) => me.as_str(),
-            Err(refusal) => return Write::Refused(refusal),
+        let Some(me) = self.name.as_ref().map(MemberName::as_str) else {
+            return nameless();
         };
-        let deadline = self.pool.deadline();
+        let deadline = self.pool.timings.deadline();
         let key = self.keys.leader();
         let condition = format!("?prevValue={}", percent::path_encoded(me));
         match self.remove(deadline, &key, &condition).await {
@@ -625,7 +605,7 @@ impl Dcs for Etcd {
 
     /// The v2 API has no session to bind the key to, so this only requires that the candidate's member key has not expired.
     async fn hand_over(&self, lease: Lease, candidate: &Member) -> (Write, Option<Lease>) {
-        let deadline = self.pool.deadline();
+        let deadline = self.pool.timings.deadline();
         let refused = Write::Refused(Refusal::Precondition);
         let Some(me) = &self.name else {
             return (refused, Some(lease));
@@ -654,13 +634,12 @@ impl Dcs for Etcd {
     }
 
     async fn put_member(&self, value: &str) -> Write {
-        let me = match self.me() {
-            Ok(me) => me,
-            Err(refusal) => return Write::Refused(refusal),
+        let Some(me) = &self.name else {
+            return nameless();
         };
         // Write even if nothing has changed, because only writes keep the key alive.
         let fields = [("value", value.to_owned()), ("ttl", self.ttl())];
-        let deadline = self.pool.deadline();
+        let deadline = self.pool.timings.deadline();
         match self
             .write(
                 deadline,
@@ -685,12 +664,11 @@ impl Dcs for Etcd {
     }
 
     async fn delete_member(&self) -> Write {
-        let me = match self.me() {
-            Ok(me) => me,
-            Err(refusal) => return Write::Refused(refusal),
+        let Some(me) = &self.name else {
+            return nameless();
         };
         match self
-            .remove(self.pool.deadline(), &self.keys.member(me), "")
+            .remove(self.pool.timings.deadline(), &self.keys.member(me), "")
             .await
         {
             Ok(IndexedReply {
@@ -706,7 +684,7 @@ impl Dcs for Etcd {
     }
 
     async fn put(&self, document: Document, value: &str, expect: Expect) -> Write<Revision> {
-        let deadline = self.pool.deadline();
+        let deadline = self.pool.timings.deadline();
         let key = self.keys.document(document);
         let mut fields = vec![("value", value.to_owned())];
         match expect {
@@ -736,7 +714,7 @@ impl Dcs for Etcd {
     }
 
     async fn delete(&self, document: Document, expect: Expect) -> Write {
-        let deadline = self.pool.deadline();
+        let deadline = self.pool.timings.deadline();
         let key = self.keys.document(document);
         let condition = match expect {
             Expect::At(revision) => format!("?prevIndex={}", revision.0),
@@ -765,7 +743,7 @@ impl Dcs for Etcd {
 
     async fn delete_cluster(&self) -> Write {
         let target = format!("{}?recursive=true", path(folder(&self.keys)));
-        let deadline = self.pool.deadline();
+        let deadline = self.pool.timings.deadline();
         let deleted = self
             .pool
             .call(
@@ -786,7 +764,7 @@ impl Dcs for Etcd {
     }
 
     fn set_timings(&self, ttl: Duration, retry_timeout: Duration) {
-        self.pool.set_timings(Timings { ttl, retry_timeout });
+        self.pool.timings.set(ttl, retry_timeout);
     }
 }
 
@@ -796,16 +774,5 @@ impl super::Backend for Etcd {
         if let DcsSection::Etcd(section) = section {
             self.pool.set_credentials(section.credentials());
         }
-    }
-}
-
-/// Whether reading back the written value proves that a write with this condition happened. It does if no other client can have written the value, or
-/// if it does not matter which client did.
-fn may_be_ours(index: u64, expect: Expect) -> bool {
-    match expect {
-        Expect::Anything => true,
-        Expect::At(revision) => index > revision.0,
-        // In a race to create the key, the other members write the same value (`initialize` is empty), so finding it proves nothing.
-        Expect::Absent => false,
     }
 }

@@ -25,13 +25,13 @@ use tokio::sync::watch;
 
 use self::pool::{Answer, Failure, HistoryPosition, Pool, RequestKind};
 use self::watcher::{count, model_revision, revision};
+use super::calls::{may_be_ours, nameless, read_in_time};
 use super::copy::{self, KeyCache, Stored};
 use super::keys::{self, Keys};
 use super::limit::SizeLimit;
 use super::watching::WatchTask;
 use super::{
-    Dcs, DcsError, Document, Expect, Freshness, Identity, Lease, LeaseToken, Refusal, Timings,
-    Write,
+    Dcs, DcsError, Document, Expect, Freshness, Identity, Lease, LeaseToken, Refusal, Write,
 };
 use crate::clock;
 use crate::cluster::{Cluster, Leader, Member, wire};
@@ -121,9 +121,6 @@ const SIZE_LIMIT: SizeLimit = SizeLimit {
     setting: "--max-request-bytes of its servers",
 };
 
-/// The minimum time for a later step of one call (spec/dcs.md §4.3).
-const MIN_STEP_TIMEOUT: Duration = Duration::from_millis(500);
-
 /// The outcome of a write that ended in `failure`, when nothing can be learned by reading back.
 fn failed<T>(failure: Failure) -> Write<T> {
     match failure {
@@ -142,18 +139,10 @@ impl Etcd3 {
         self.pool.known_nodes()
     }
 
-    fn me(&self) -> Result<&MemberName, Refusal> {
-        self.name.as_ref().ok_or_else(|| {
-            Refusal::Rejected(
-                "this connection has no member name, so it cannot own a key".to_owned(),
-            )
-        })
-    }
-
     /// How long a confirmed copy and a renewed lease need no refresh. If the next turn after that fails, there is time for more turns before the
     /// lease ends.
     fn settled(&self) -> Duration {
-        copy::max_cache_age(self.pool.timings().ttl)
+        copy::max_cache_age(self.pool.timings.get().ttl)
     }
 
     async fn txn(
@@ -204,10 +193,7 @@ impl Etcd3 {
 
     /// Reads a key back after a write that was not answered; `None` when there is no time or no answer.
     async fn read_back(&self, deadline: Moment, key: &str) -> Option<Option<KeyValue>> {
-        if clock::now().until(deadline) < MIN_STEP_TIMEOUT / 2 {
-            return None;
-        }
-        self.get(deadline, key).await.ok()
+        read_in_time(deadline, self.get(deadline, key)).await
     }
 
     /// Reads the leader key and renews `lease`, if given. Also confirms the copy if it is up to date. Otherwise the next load refreshes the copy.
@@ -250,7 +236,7 @@ impl Etcd3 {
     }
 
     async fn grant(&self, deadline: Moment, session: &mut Session) -> Result<i64, Failure> {
-        let ttl = self.pool.timings().ttl;
+        let ttl = self.pool.timings.get().ttl;
         let seconds = i64::try_from(ttl.as_secs()).unwrap_or(i64::MAX).max(1);
         let sent = clock::now();
         // If the request is repeated, the unused lease expires by itself.
@@ -270,7 +256,7 @@ impl Etcd3 {
 
     /// Returns the node's lease if it was granted with the current `ttl`.
     fn present(&self, session: &Session) -> Option<i64> {
-        let ttl = self.pool.timings().ttl;
+        let ttl = self.pool.timings.get().ttl;
         let lease = session.lease.filter(|(_, granted)| *granted == ttl);
         lease.map(|(lease, _)| lease)
     }
@@ -320,11 +306,10 @@ impl Etcd3 {
 
     /// Writes this member's name into the leader key, on its lease, if `compares` hold.
     async fn claim(&self, compares: Vec<Compare>) -> Write<Lease> {
-        let me = match self.me() {
-            Ok(me) => me.as_str(),
-            Err(refusal) => return Write::Refused(refusal),
+        let Some(me) = self.name.as_ref().map(MemberName::as_str) else {
+            return nameless();
         };
-        let deadline = self.pool.deadline();
+        let deadline = self.pool.timings.deadline();
         let mut session = self.session.lock().await;
         let key = self.keys.leader();
         let mut lease = match self.renewed(deadline, &mut session).await {
@@ -382,9 +367,8 @@ impl Etcd3 {
     }
 
     async fn renew_within(&self, deadline: Moment, token: &LeaseToken) -> Write {
-        let me = match self.me() {
-            Ok(me) => me.as_str(),
-            Err(refusal) => return Write::Refused(refusal),
+        let Some(me) = self.name.as_ref().map(MemberName::as_str) else {
+            return nameless();
         };
         let mut session = self.session.lock().await;
         let key = self.keys.leader();
@@ -463,7 +447,7 @@ impl Etcd3 {
         value: &str,
         expect: Expect,
     ) -> Write<Revision> {
-        let deadline = self.pool.deadline();
+        let deadline = self.pool.timings.deadline();
         let key = self.keys.document(document);
         let txn = Txn::new()
             .when(conditions(&key, expect))
@@ -476,7 +460,10 @@ impl Etcd3 {
             }
             Ok(_) => Write::Refused(Refusal::Precondition),
             Err(Failure::Ambiguous(error)) => match self.read_back(deadline, &key).await {
-                Some(Some(kv)) if kv.value() == value.as_bytes() && may_be_ours(&kv, expect) => {
+                Some(Some(kv))
+                    if kv.value() == value.as_bytes()
+                        && may_be_ours(count(kv.mod_revision()), expect) =>
+                {
                     self.copy.require(count(kv.mod_revision()));
                     Write::Done(model_revision(kv.mod_revision()))
                 }
@@ -530,14 +517,14 @@ impl Dcs for Etcd3 {
         {
             return Ok(cluster);
         }
-        let deadline = self.pool.deadline();
+        let deadline = self.pool.timings.deadline();
         let loading = watcher::refresh(&self.pool, &self.copy, &self.keys, deadline);
         loading.await.map_err(Failure::into_error)
     }
 
     async fn load_groups(&self) -> Result<BTreeMap<u32, Cluster>, DcsError> {
         let groups = self.keys.of_all_groups();
-        let found = watcher::read(&self.pool, self.pool.deadline(), &groups).await;
+        let found = watcher::read(&self.pool, self.pool.timings.deadline(), &groups).await;
         let (contents, _) = found.map_err(Failure::into_error)?;
         Ok(copy::assemble_groups(&contents))
     }
@@ -573,11 +560,12 @@ impl Dcs for Etcd3 {
     }
 
     async fn renew(&self, lease: &Lease) -> Write {
-        self.renew_within(self.pool.deadline(), &lease.token).await
+        self.renew_within(self.pool.timings.deadline(), &lease.token)
+            .await
     }
 
     async fn release(&self, lease: Lease) -> Write {
-        let deadline = self.pool.deadline();
+        let deadline = self.pool.timings.deadline();
         let held = match self.owned(deadline, &lease.token).await {
             Ok(Some(kv)) => kv,
             Ok(None) => return Write::Refused(Refusal::Precondition),
@@ -609,7 +597,7 @@ impl Dcs for Etcd3 {
         let Some(session) = lease_id(candidate.session.as_deref()) else {
             return (Write::Refused(Refusal::Precondition), Some(lease));
         };
-        let deadline = self.pool.deadline();
+        let deadline = self.pool.timings.deadline();
         let held = match self.owned(deadline, &lease.token).await {
             Ok(Some(kv)) => kv,
             Ok(None) => return (Write::Refused(Refusal::Precondition), None),
@@ -641,11 +629,10 @@ impl Dcs for Etcd3 {
     }
 
     async fn put_member(&self, value: &str) -> Write {
-        let me = match self.me() {
-            Ok(me) => me,
-            Err(refusal) => return Write::Refused(refusal),
+        let Some(me) = &self.name else {
+            return nameless();
         };
-        let deadline = self.pool.deadline();
+        let deadline = self.pool.timings.deadline();
         let key = self.keys.member(me);
         let relative = format!("{}{me}", keys::MEMBERS);
         let mut session = self.session.lock().await;
@@ -681,15 +668,14 @@ impl Dcs for Etcd3 {
     }
 
     async fn delete_member(&self) -> Write {
-        let me = match self.me() {
-            Ok(me) => me,
-            Err(refusal) => return Write::Refused(refusal),
+        let Some(me) = &self.name else {
+            return nameless();
         };
         let key = self.keys.member(me);
         let txn = Txn::new().and_then([TxnOp::delete(key.as_str(), None)]);
         // Repeating the deletion is harmless, because only this node writes the key and it waits for this call.
         match self
-            .txn(self.pool.deadline(), RequestKind::Repeatable, &txn)
+            .txn(self.pool.timings.deadline(), RequestKind::Repeatable, &txn)
             .await
         {
             Ok(answer) => {
@@ -706,7 +692,7 @@ impl Dcs for Etcd3 {
     }
 
     async fn delete(&self, document: Document, expect: Expect) -> Write {
-        let deadline = self.pool.deadline();
+        let deadline = self.pool.timings.deadline();
         let key = self.keys.document(document);
         let txn = Txn::new()
             .when(conditions(&key, expect))
@@ -730,7 +716,7 @@ impl Dcs for Etcd3 {
         let deleted = self
             .pool
             .call(
-                self.pool.deadline(),
+                self.pool.timings.deadline(),
                 RequestKind::Repeatable,
                 |client| async move {
                     let options = DeleteOptions::new().with_prefix();
@@ -749,7 +735,7 @@ impl Dcs for Etcd3 {
     }
 
     fn set_timings(&self, ttl: Duration, retry_timeout: Duration) {
-        self.pool.set_timings(Timings { ttl, retry_timeout });
+        self.pool.timings.set(ttl, retry_timeout);
     }
 }
 
@@ -759,16 +745,5 @@ impl super::Backend for Etcd3 {
         if let DcsSection::Etcd3(section) = section {
             self.pool.set_credentials(section.credentials());
         }
-    }
-}
-
-/// Whether reading back the written value proves that a write with this condition happened. It does if no other client can have written the value, or
-/// if it does not matter which client did.
-fn may_be_ours(kv: &KeyValue, expect: Expect) -> bool {
-    match expect {
-        Expect::Anything => true,
-        Expect::At(at) => kv.mod_revision() > revision(at.0),
-        // In a race to create the key, the other members write the same value (`initialize` is empty), so finding it proves nothing.
-        Expect::Absent => false,
     }
 }

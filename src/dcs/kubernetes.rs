@@ -26,10 +26,9 @@ use self::api::{Api, Failure};
 use self::cache::{Cache, Kind};
 use self::object::{Annotations, Names, Object, Part, Record, RoleLabels};
 use self::watcher::Source;
+use super::calls::{may_be_ours, nameless, read_in_time};
 use super::watching::WatchTask;
-use super::{
-    Dcs, DcsError, Document, Expect, Freshness, Identity, Lease, Refusal, Timings, Write, copy,
-};
+use super::{Dcs, DcsError, Document, Expect, Freshness, Identity, Lease, Refusal, Write, copy};
 use crate::clock;
 use crate::cluster::{Cluster, Leader, Member, wire};
 use crate::config;
@@ -152,8 +151,6 @@ struct ServicesState {
     refused_until: Option<Moment>,
 }
 
-/// The minimum time for a later step of one call (spec/dcs.md §4.3).
-const MIN_STEP_TIMEOUT: Duration = Duration::from_millis(500);
 /// The delay before retrying a Service whose creation was refused.
 const SERVICE_RETRY_DELAY: Duration = Duration::from_secs(600);
 /// The maximum number of attempts in one call. Conflicts arise when others write other annotations of the same object.
@@ -173,17 +170,9 @@ fn failed<T>(failure: Failure) -> Write<T> {
 }
 
 impl Kubernetes {
-    fn me(&self) -> Result<&MemberName, Refusal> {
-        self.name.as_ref().ok_or_else(|| {
-            Refusal::Rejected(
-                "this connection has no member name, so it cannot own a key".to_owned(),
-            )
-        })
-    }
-
     /// How long the data from the watches is trusted.
     fn settled(&self) -> Duration {
-        copy::max_cache_age(self.api.timings().ttl)
+        copy::max_cache_age(self.api.timings.get().ttl)
     }
 
     /// The URLs of the API servers, in the order in which they are tried. Meant for display.
@@ -215,10 +204,7 @@ impl Kubernetes {
     }
 
     async fn read_back(&self, deadline: Moment, part: Part) -> Option<Option<Object>> {
-        if clock::now().until(deadline) < MIN_STEP_TIMEOUT / 2 {
-            return None;
-        }
-        self.read(deadline, part).await.ok()
+        read_in_time(deadline, self.read(deadline, part)).await
     }
 
     async fn patch(
@@ -436,12 +422,12 @@ impl Dcs for Kubernetes {
         if freshness == Freshness::Recent && self.cache.is_alive(self.settled()) {
             return Ok(self.cache.snapshot());
         }
-        let loaded = self.read_all(self.api.deadline()).await;
+        let loaded = self.read_all(self.api.timings.deadline()).await;
         loaded.map_err(|failure| self.api.error(failure))
     }
 
     async fn load_groups(&self) -> Result<BTreeMap<u32, Cluster>, DcsError> {
-        let deadline = self.api.deadline();
+        let deadline = self.api.timings.deadline();
         let listed = tokio::try_join!(
             self.api
                 .list(deadline, &self.state.path, &self.state.selector),
@@ -497,11 +483,10 @@ impl Dcs for Kubernetes {
     }
 
     async fn put_member(&self, value: &str) -> Write {
-        let me = match self.me() {
-            Ok(me) => me.clone(),
-            Err(refusal) => return Write::Refused(refusal),
+        let Some(me) = &self.name else {
+            return nameless();
         };
-        let deadline = self.api.deadline();
+        let deadline = self.api.timings.deadline();
         self.keep_endpoints(deadline).await;
         let leads = self.cache.has_leader()
             && self
@@ -511,7 +496,7 @@ impl Dcs for Kubernetes {
         let member = wire::parse_member(me.clone(), None, value);
         let labels = self.role_labels.labels(&member, leads);
         if leads {
-            self.unlabel_others(deadline, &me).await;
+            self.unlabel_others(deadline, me).await;
         }
         // A watch that died silently must not keep this node from writing.
         let known = self
@@ -539,11 +524,10 @@ impl Dcs for Kubernetes {
     }
 
     async fn delete_member(&self) -> Write {
-        let me = match self.me() {
-            Ok(me) => me.clone(),
-            Err(refusal) => return Write::Refused(refusal),
+        let Some(me) = &self.name else {
+            return nameless();
         };
-        let deadline = self.api.deadline();
+        let deadline = self.api.timings.deadline();
         let labels = BTreeMap::from([(self.role_labels.role.clone(), None)]);
         match self.patch_pod(deadline, me.as_str(), None, &labels).await {
             Ok(()) | Err(Failure::Absent) => Write::Done(()),
@@ -566,7 +550,7 @@ impl Dcs for Kubernetes {
             // The API server keeps the version of an object that a patch does not change.
             annotations.insert("initialize_confirmed", Some(revision.0.to_string()));
         }
-        let deadline = self.api.deadline();
+        let deadline = self.api.timings.deadline();
         let written = match expect {
             Expect::Anything => self.write(deadline, part, &annotations, None).await,
             Expect::At(revision) => {
@@ -579,7 +563,8 @@ impl Dcs for Kubernetes {
             Ok(object) => Write::Done(Revision(object.version)),
             Err(Failure::Ambiguous(error)) => match self.read_back(deadline, part).await {
                 Some(Some(object))
-                    if is_as_written(&object, &annotations) && may_be_ours(&object, expect) =>
+                    if is_as_written(&object, &annotations)
+                        && may_be_ours(object.version, expect) =>
                 {
                     Write::Done(Revision(object.version))
                 }
@@ -594,7 +579,7 @@ impl Dcs for Kubernetes {
             return Write::Done(());
         };
         let annotations = object::nothing(document);
-        let deadline = self.api.deadline();
+        let deadline = self.api.timings.deadline();
         let version = match expect {
             Expect::Anything => None,
             Expect::At(revision) => Some(revision.0),
@@ -617,7 +602,7 @@ impl Dcs for Kubernetes {
 
     /// Deletes the cluster's objects and removes the members' documents and role labels from their pods. The pods themselves are left to their owner.
     async fn delete_cluster(&self) -> Write {
-        let deadline = self.api.deadline();
+        let deadline = self.api.timings.deadline();
         let selector = self.names.own_selector();
         let deleted = self.api.delete_all(deadline, &self.state.path, &selector);
         if let Err(failure) = deleted.await {
@@ -642,19 +627,8 @@ impl Dcs for Kubernetes {
 
     fn set_timings(&self, ttl: Duration, retry_timeout: Duration) {
         self.cache.set_ttl(ttl);
-        self.api.set_timings(Timings { ttl, retry_timeout });
+        self.api.timings.set(ttl, retry_timeout);
     }
 }
 
 impl super::Backend for Kubernetes {}
-
-/// Whether reading back the written value proves that a write with this condition happened. It does if no other client can have written the value, or
-/// if it does not matter which client did.
-fn may_be_ours(object: &Object, expect: Expect) -> bool {
-    match expect {
-        Expect::Anything => true,
-        Expect::At(revision) => object.version > revision.0,
-        // In a race to create the key, the other members write the same value (`initialize` is empty), so finding it proves nothing.
-        Expect::Absent => false,
-    }
-}

@@ -24,7 +24,7 @@ use std::collections::BTreeMap;
 use std::future::Future;
 use std::io;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -36,6 +36,7 @@ use self::messages::{Reply, Request};
 use self::node::Running;
 use self::state::{Action, Change, Command, Guard, Outcome, Record};
 use self::transport::{Credentials, Introduction};
+use super::calls::{SharedTimings, nameless};
 use super::keys::{self, Keys};
 use super::voters::{StoreNode, VoterChange};
 use super::{
@@ -44,7 +45,6 @@ use super::{
 use crate::cluster::wire::{self, Entry};
 use crate::cluster::{Cluster, Leader, Member};
 use crate::config::{self, Secret};
-use crate::mutex::lock;
 use crate::obstacle::retry_while_transient;
 use crate::types::{Moment, Revision};
 
@@ -351,16 +351,9 @@ struct RaftStore {
     name: Option<crate::types::MemberName>,
     /// A random token of this process. It marks the keys that the process owns.
     owner: String,
-    timings: Mutex<(Duration, Duration)>,
+    timings: SharedTimings,
     /// The name of the store in messages.
     store: String,
-}
-
-/// The refusal for a caller without a member name (`ctl`), which cannot own a key.
-fn nameless<T>() -> Write<T> {
-    Write::Refused(Refusal::Rejected(
-        "this connection has no member name, so it cannot own a key".to_owned(),
-    ))
 }
 
 impl RaftStore {
@@ -370,17 +363,13 @@ impl RaftStore {
             keys: Keys::of(identity),
             name: identity.name.clone(),
             owner: format!("{:016x}", rand::random::<u64>()),
-            timings: Mutex::new((identity.ttl, identity.retry_timeout)),
+            timings: SharedTimings::new(identity.timings()),
             store,
         }
     }
 
     fn ttl(&self) -> u64 {
-        u64::try_from(lock(&self.timings).0.as_millis()).unwrap_or(u64::MAX)
-    }
-
-    fn deadline(&self) -> Moment {
-        crate::clock::now() + lock(&self.timings).1
+        u64::try_from(self.timings.get().ttl.as_millis()).unwrap_or(u64::MAX)
     }
 
     fn error(&self, detail: String) -> DcsError {
@@ -397,7 +386,7 @@ impl RaftStore {
         freshness: Freshness,
     ) -> Result<Vec<(String, Record)>, DcsError> {
         self.access
-            .records(keys.prefix(), freshness, self.deadline())
+            .records(keys.prefix(), freshness, self.timings.deadline())
             .await
             .map_err(|detail| self.error(detail))
     }
@@ -407,7 +396,7 @@ impl RaftStore {
         if let Some(why) = command.size_error() {
             return Write::Refused(Refusal::Rejected(why));
         }
-        match self.access.submit(&command, self.deadline()).await {
+        match self.access.submit(&command, self.timings.deadline()).await {
             Ok(Outcome::Done(index)) => Write::Done(Revision(index)),
             Ok(Outcome::Refused) => Write::Refused(Refusal::Precondition),
             Err(detail) => Write::Unknown(self.error(detail)),
@@ -653,7 +642,7 @@ impl Dcs for RaftStore {
     }
 
     fn set_timings(&self, ttl: Duration, retry_timeout: Duration) {
-        *lock(&self.timings) = (ttl, retry_timeout);
+        self.timings.set(ttl, retry_timeout);
     }
 
     async fn leave(&self) {
@@ -666,7 +655,7 @@ impl Dcs for RaftStore {
 #[async_trait]
 impl super::Backend for RaftStore {
     async fn voters(&self) -> Result<Vec<StoreNode>, String> {
-        let deadline = self.deadline();
+        let deadline = self.timings.deadline();
         let mut listed = Err("unexpected answer".to_owned());
         for _ in 0..LISTING_ATTEMPTS {
             match self.access.ask(|| Request::Voters, deadline).await {
@@ -686,7 +675,7 @@ impl super::Backend for RaftStore {
     }
 
     async fn change_voters(&self, change: VoterChange) -> Result<(), String> {
-        let deadline = self.deadline();
+        let deadline = self.timings.deadline();
         let request = || Request::ChangeVoters {
             change: change.clone(),
             forwarded: false,

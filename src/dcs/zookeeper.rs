@@ -16,7 +16,7 @@ mod reader;
 mod requests;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex as Blocking};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
@@ -27,17 +27,16 @@ use tokio::task::JoinHandle;
 use self::connection::{Connection, NotConnected, Response, Servers};
 use self::proto::{ANY_VERSION, Acl, Code, Reply, Request, Session, Stat};
 use self::reader::{ReadRequest, Reader};
+use super::calls::{MIN_STEP_TIMEOUT, SharedTimings, may_be_ours, nameless};
 use super::copy::{self, KeyCache};
 use super::keys::{self, Keys};
 use super::limit::SizeLimit;
 use super::{
-    Dcs, DcsError, Document, Expect, Freshness, Identity, Lease, LeaseToken, Refusal, Timings,
-    Write,
+    Dcs, DcsError, Document, Expect, Freshness, Identity, Lease, LeaseToken, Refusal, Write,
 };
 use crate::clock;
 use crate::cluster::{Cluster, Leader, Member, wire};
 use crate::config;
-use crate::mutex::lock;
 use crate::tls::client::{Identity as TlsIdentity, Tls, Trust};
 use crate::types::{MemberName, Moment, Revision};
 
@@ -83,7 +82,7 @@ fn connect_with(
     let discovering = discover(&servers);
     let keys = Keys::new(&format!("{chroot}{}", identity.base), identity.group);
     let copy = Arc::new(KeyCache::new(identity.name.clone()));
-    let timings = Arc::new(Blocking::new(identity.timings()));
+    let timings = Arc::new(SharedTimings::new(identity.timings()));
     let (asking, asked) = mpsc::channel(16);
     let watches = watch::Sender::new(identity.name.is_some());
     let reader = Reader {
@@ -96,10 +95,7 @@ fn connect_with(
             .trim_end_matches('/')
             .to_owned(),
         watches: watches.subscribe(),
-        timings: {
-            let timings = Arc::clone(&timings);
-            Arc::new(move || current(&timings))
-        },
+        timings: Arc::clone(&timings),
     };
     Ok(Arc::new(Zookeeper {
         keys,
@@ -169,10 +165,6 @@ fn acls(settings: &BTreeMap<String, Vec<String>>) -> anyhow::Result<Vec<Acl>> {
         .context("zookeeper.set_acls")
 }
 
-fn current(timings: &Blocking<Timings>) -> Timings {
-    *lock(timings)
-}
-
 /// One node's connections to ZooKeeper.
 pub struct Zookeeper {
     keys: Keys,
@@ -180,7 +172,7 @@ pub struct Zookeeper {
     acl: Vec<Acl>,
     servers: Arc<Servers>,
     copy: Arc<KeyCache>,
-    timings: Arc<Blocking<Timings>>,
+    timings: Arc<SharedTimings>,
     owner: Mutex<Owner>,
     asking: mpsc::Sender<ReadRequest>,
     /// Whether the reader watches. A member's reader always does. For other clients it starts when they first ask for changes.
@@ -252,9 +244,6 @@ const SIZE_LIMIT: SizeLimit = SizeLimit {
     setting: "jute.maxbuffer of its servers",
 };
 
-/// The minimum time for a later step of one call (spec/dcs.md §4.3).
-const MIN_STEP_TIMEOUT: Duration = Duration::from_millis(500);
-
 /// The outcome of a write that ended in `failure`, when nothing can be learned by reading back.
 fn failed<T>(failure: Failure) -> Write<T> {
     match failure {
@@ -301,25 +290,9 @@ fn lease(session: i64) -> Lease {
 }
 
 impl Zookeeper {
-    fn timings(&self) -> Timings {
-        current(&self.timings)
-    }
-
-    fn deadline(&self) -> Moment {
-        clock::now() + self.timings().retry_timeout
-    }
-
     /// How long a confirmed copy is trusted.
     fn settled(&self) -> Duration {
-        copy::max_cache_age(self.timings().ttl)
-    }
-
-    fn me(&self) -> Result<&MemberName, Refusal> {
-        self.name.as_ref().ok_or_else(|| {
-            Refusal::Rejected(
-                "this connection has no member name, so it cannot own a key".to_owned(),
-            )
-        })
+        copy::max_cache_age(self.timings.get().ttl)
     }
 
     fn error(&self, detail: impl Into<String>) -> DcsError {
@@ -335,7 +308,7 @@ impl Zookeeper {
         &self,
         what: impl FnOnce(oneshot::Sender<Result<T, String>>) -> reader::ReplyChannel,
     ) -> Result<T, DcsError> {
-        let deadline = self.deadline();
+        let deadline = self.timings.deadline();
         let (answer, answered) = oneshot::channel();
         let asking = async {
             let gone = || "the reader has ended".to_owned();
@@ -356,7 +329,7 @@ impl Zookeeper {
 
     /// Reopens the owner's session, or opens a new one. Either way the session then has its full timeout.
     async fn reopen(&self, deadline: Moment, owner: &mut Owner) -> Result<(), Failure> {
-        let timeout = i32::try_from(self.timings().ttl.as_millis()).unwrap_or(i32::MAX);
+        let timeout = i32::try_from(self.timings.get().ttl.as_millis()).unwrap_or(i32::MAX);
         loop {
             owner.connection = None;
             let mut wanted = owner
@@ -389,7 +362,7 @@ impl Zookeeper {
                 Err(NotConnected::Unreachable(detail)) => {
                     // A wiped server refuses clients that have seen a newer zxid than its own. After `ttl` the session's nodes are gone anyway, so
                     // start afresh.
-                    let ttl = self.timings().ttl;
+                    let ttl = self.timings.get().ttl;
                     if owner.renewed.is_none_or(|at| clock::now().since(at) > ttl) {
                         owner.session = None;
                         owner.seen = 0;
@@ -403,7 +376,7 @@ impl Zookeeper {
     /// Fails if the session's timeout is shorter than `ttl`. Such a session would let another member lead while this one still relies on its lease.
     fn long_enough(&self, owner: &Owner) -> Result<(), Failure> {
         let agreed = owner.session.as_ref().map_or(0, |session| session.timeout);
-        let ttl = self.timings().ttl;
+        let ttl = self.timings.get().ttl;
         if u128::try_from(agreed).unwrap_or(0) >= ttl.as_millis() {
             return Ok(());
         }
@@ -419,11 +392,10 @@ impl Zookeeper {
 
     /// Creates the leader node with this member's name, on its session.
     async fn claim(&self, over: Replaces<'_>) -> Write<Lease> {
-        let me = match self.me() {
-            Ok(me) => me.as_str(),
-            Err(refusal) => return Write::Refused(refusal),
+        let Some(me) = self.name.as_ref().map(MemberName::as_str) else {
+            return nameless();
         };
-        let deadline = self.deadline();
+        let deadline = self.timings.deadline();
         let mut owner = match self.renewed(deadline).await {
             Ok(owner) => owner,
             // Only a session was requested, so the leader key is unchanged.
@@ -502,7 +474,7 @@ impl Zookeeper {
         value: &str,
         expect: Expect,
     ) -> Write<Revision> {
-        let deadline = self.deadline();
+        let deadline = self.timings.deadline();
         let path = self.keys.document(document);
         let mut owner = self.owner.lock().await;
         let set = |version: i32| Request::Set {
@@ -537,7 +509,9 @@ impl Zookeeper {
             Ok((_, Err(code))) => refusal(code),
             Err(Failure::Ambiguous(error)) => {
                 match self.read_back(deadline, &mut owner, &path).await {
-                    Some(Some((found, stat))) if found == value && may_be_ours(stat, expect) => {
+                    Some(Some((found, stat)))
+                        if found == value && may_be_ours(index(stat.changed), expect) =>
+                    {
                         Write::Done(Revision(index(stat.changed)))
                     }
                     _ => Write::Unknown(error),
@@ -588,7 +562,7 @@ impl Dcs for Zookeeper {
     }
 
     async fn take(&self) -> Write<Lease> {
-        let deadline = self.deadline();
+        let deadline = self.timings.deadline();
         loop {
             let claimed = self.claim(Replaces::Anybody).await;
             let lost_a_race = matches!(claimed, Write::Refused(Refusal::Precondition));
@@ -599,11 +573,10 @@ impl Dcs for Zookeeper {
     }
 
     async fn renew(&self, lease: &Lease) -> Write {
-        let me = match self.me() {
-            Ok(me) => me,
-            Err(refusal) => return Write::Refused(refusal),
+        let Some(me) = &self.name else {
+            return nameless();
         };
-        let deadline = self.deadline();
+        let deadline = self.timings.deadline();
         let path = self.keys.leader();
         let mut owner = match self.renewed(deadline).await {
             Ok(owner) => owner,
@@ -637,11 +610,10 @@ impl Dcs for Zookeeper {
     }
 
     async fn release(&self, lease: Lease) -> Write {
-        let me = match self.me() {
-            Ok(me) => me.as_str(),
-            Err(refusal) => return Write::Refused(refusal),
+        let Some(me) = self.name.as_ref().map(MemberName::as_str) else {
+            return nameless();
         };
-        let deadline = self.deadline();
+        let deadline = self.timings.deadline();
         let path = self.keys.leader();
         let mut owner = self.owner.lock().await;
         let held = match self.get(deadline, &mut owner, &path).await {
@@ -677,15 +649,14 @@ impl Dcs for Zookeeper {
     }
 
     async fn put_member(&self, value: &str) -> Write {
-        let me = match self.me() {
-            Ok(me) => me,
-            Err(refusal) => return Write::Refused(refusal),
+        let Some(me) = &self.name else {
+            return nameless();
         };
-        let deadline = self.deadline();
+        let deadline = self.timings.deadline();
         let relative = format!("{}{me}", keys::MEMBERS);
         let path = self.keys.member(me);
         let mut owner = self.owner.lock().await;
-        let ttl = self.timings().ttl;
+        let ttl = self.timings.get().ttl;
         // A leader has already renewed its session in this turn.
         let just_renewed = owner.connection.is_some()
             && owner
@@ -750,11 +721,10 @@ impl Dcs for Zookeeper {
     }
 
     async fn delete_member(&self) -> Write {
-        let me = match self.me() {
-            Ok(me) => me,
-            Err(refusal) => return Write::Refused(refusal),
+        let Some(me) = &self.name else {
+            return nameless();
         };
-        let deadline = self.deadline();
+        let deadline = self.timings.deadline();
         let mut owner = self.owner.lock().await;
         let delete = Request::Delete {
             path: self.keys.member(me),
@@ -780,13 +750,9 @@ impl Dcs for Zookeeper {
     /// `sync` is emptied instead of deleted, as in Patroni, so that its version keeps counting.
     async fn delete(&self, document: Document, expect: Expect) -> Write {
         if document == Document::Sync && expect != Expect::Absent {
-            return match self.put(document, "{}", expect).await {
-                Write::Done(_) => Write::Done(()),
-                Write::Refused(refusal) => Write::Refused(refusal),
-                Write::Unknown(error) => Write::Unknown(error),
-            };
+            return self.put(document, "{}", expect).await.map(drop);
         }
-        let deadline = self.deadline();
+        let deadline = self.timings.deadline();
         let path = self.keys.document(document);
         let mut owner = self.owner.lock().await;
         let version = match expect {
@@ -819,7 +785,7 @@ impl Dcs for Zookeeper {
     }
 
     async fn delete_cluster(&self) -> Write {
-        let deadline = self.deadline();
+        let deadline = self.timings.deadline();
         let base = self.keys.prefix().trim_end_matches('/').to_owned();
         let mut owner = self.owner.lock().await;
         // Depth first; what members write in the meantime is found in the next pass.
@@ -869,7 +835,7 @@ impl Dcs for Zookeeper {
     }
 
     fn set_timings(&self, ttl: Duration, retry_timeout: Duration) {
-        *lock(&self.timings) = Timings { ttl, retry_timeout };
+        self.timings.set(ttl, retry_timeout);
     }
 
     /// Closes the connection without ending the session, so the keys of a stopping member stay until the session expires.
@@ -879,17 +845,6 @@ impl Dcs for Zookeeper {
 }
 
 impl super::Backend for Zookeeper {}
-
-/// Whether reading back the written value proves that a write with this condition happened. It does if no other client can have written the value, or
-/// if it does not matter which client did.
-fn may_be_ours(found: Stat, expect: Expect) -> bool {
-    match expect {
-        Expect::Anything => true,
-        Expect::At(revision) => index(found.changed) > revision.0,
-        // In a race to create the key, the other members write the same value (`initialize` is empty), so finding it proves nothing.
-        Expect::Absent => false,
-    }
-}
 
 #[cfg(test)]
 mod tests {

@@ -14,25 +14,15 @@ use serde_json::{Value, json};
 use super::service::{RegisteredService, Request as ServiceRequest};
 use crate::clock;
 use crate::config;
+use crate::dcs::calls::{Failure, RequestKind, SharedTimings};
 use crate::dcs::copy::{Contents, Stored};
 use crate::dcs::http::{Answer, NoAnswer, Request, Server};
 use crate::dcs::keys::{Keys, LEADER};
-use crate::dcs::{DcsError, Identity, Timings};
+use crate::dcs::{DcsError, Identity};
 use crate::mutex::lock;
 use crate::percent;
 use crate::tls::client::Tls;
 use crate::types::Moment;
-
-/// Why there is no usable answer.
-#[derive(Debug)]
-pub(super) enum Failure {
-    /// No usable answer came in time. A request that must not be repeated was not carried out, but a repeatable one may have been.
-    Unreachable(DcsError),
-    /// The answer was missing or inconclusive, so the request may have been carried out.
-    Ambiguous(DcsError),
-    /// Consul rejects the request itself (token, syntax).
-    Rejected(String),
-}
 
 /// The outcome of a transaction that Consul answered.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -127,21 +117,12 @@ impl Op {
     }
 }
 
-/// Whether a request may be repeated.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum RequestKind {
-    /// Repeating it has no effect beyond the first time.
-    Repeatable,
-    /// Must not be repeated once it may have arrived.
-    Once,
-}
-
 /// The Consul agent that this node talks to.
 pub(super) struct Agent {
     server: Server,
     /// The token, data centre and consistency mode in it can change while this node runs.
     access: Mutex<config::Consul>,
-    timings: Mutex<Timings>,
+    pub(super) timings: SharedTimings,
 }
 
 impl Agent {
@@ -153,16 +134,8 @@ impl Agent {
         Ok(Agent {
             server: Server::new(&settings.url, 8500, tls)?,
             access: Mutex::new(settings.clone()),
-            timings: Mutex::new(identity.timings()),
+            timings: SharedTimings::new(identity.timings()),
         })
-    }
-
-    pub(super) fn timings(&self) -> Timings {
-        *lock(&self.timings)
-    }
-
-    pub(super) fn set_timings(&self, ttl: Duration, retry_timeout: Duration) {
-        *lock(&self.timings) = Timings { ttl, retry_timeout };
     }
 
     /// Sets the token, data centre and consistency mode for later requests.
@@ -173,11 +146,6 @@ impl Agent {
     /// Whether any server may answer the watch, not only Consul's leader (`consistency: stale`).
     pub(super) fn asks_any_server(&self) -> bool {
         lock(&self.access).consistency == "stale"
-    }
-
-    /// The deadline for an operation that starts now.
-    pub(super) fn deadline(&self) -> Moment {
-        clock::now() + self.timings().retry_timeout
     }
 
     pub(super) fn describe(&self, detail: &str) -> DcsError {
@@ -226,7 +194,7 @@ impl Agent {
         let mut delay = Duration::from_millis(100);
         loop {
             let attempt =
-                clock::now() + (self.timings().retry_timeout / 3).max(Duration::from_secs(1));
+                clock::now() + (self.timings.get().retry_timeout / 3).max(Duration::from_secs(1));
             let detail = match self.server.ask(attempt.min(deadline), request).await {
                 Ok(answer) => match answer.status {
                     200 | 404 | 409 => return Ok(answer),
@@ -287,7 +255,7 @@ impl Agent {
         let (contents, count) = self.list(deadline, keys.prefix(), wait).await?;
         if !contents.contains_key(LEADER) {
             // A blocking query may have used up its time, so it gets a new deadline.
-            let deadline = wait.map_or(deadline, |_| self.deadline());
+            let deadline = wait.map_or(deadline, |_| self.timings.deadline());
             self.get(deadline, keys.leader().trim_start_matches('/'))
                 .await?;
         }

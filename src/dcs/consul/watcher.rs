@@ -3,8 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::agent::{Agent, Failure};
+use super::agent::Agent;
 use crate::clock;
+use crate::dcs::calls::Failure;
 use crate::dcs::copy::{KeyCache, heartbeat};
 use crate::dcs::keys::Keys;
 
@@ -34,7 +35,7 @@ async fn follow(
         copy.announce();
     }
     loop {
-        let wait = heartbeat(agent.timings().ttl);
+        let wait = heartbeat(agent.timings.get().ttl);
         // Consul adds up to a sixteenth, so that not all clients come back at once.
         let deadline = clock::now() + wait + wait / 16 + Duration::from_millis(500);
         let (contents, next) = agent.cluster(deadline, keys, Some((index, wait))).await?;
@@ -55,7 +56,7 @@ async fn follow(
 /// Reads all keys consistently into the copy. Returns the index up to which they are complete.
 async fn read(agent: &Agent, copy: &KeyCache, keys: &Keys) -> Result<u64, Failure> {
     let begun = copy.mark();
-    let (contents, index) = agent.cluster(agent.deadline(), keys, None).await?;
+    let (contents, index) = agent.cluster(agent.timings.deadline(), keys, None).await?;
     copy.replace(contents, index, Some(begun));
     copy.set_alive(true);
     Ok(index)

@@ -16,33 +16,21 @@ use tokio::sync::watch;
 
 use crate::clock;
 use crate::config::{self, Secret};
+use crate::dcs::calls::{Failure, RequestKind, SharedTimings};
 use crate::dcs::etcd_hosts::preferred;
 use crate::dcs::etcd_hosts::schedule::Schedule;
 use crate::dcs::etcd_hosts::srv::{self, Srv};
 use crate::dcs::http::{Answer, Lines, NoAnswer, Request, Server};
-use crate::dcs::{DcsError, Identity, Timings};
+use crate::dcs::{DcsError, Identity};
 use crate::mutex::lock;
 use crate::tls::client::Tls;
 use crate::types::{MemberName, Moment};
 
-/// Why there is no usable answer.
-#[derive(Debug)]
-pub(super) enum Failure {
-    /// No usable answer came in time. A request that must not be repeated was not carried out, but a repeatable one may have been.
-    Unreachable(DcsError),
-    /// The answer was missing or inconclusive, so the request may have been carried out.
-    Ambiguous(DcsError),
-    /// etcd rejects the request itself.
-    Rejected(String),
-}
-
-impl Failure {
-    /// Converts the failure for callers that treat all failures as "the store could not answer".
-    pub(super) fn into_error(self) -> DcsError {
-        match self {
-            Failure::Unreachable(error) | Failure::Ambiguous(error) => error,
-            Failure::Rejected(detail) => error("", &detail).refusing(),
-        }
+/// Converts a failure for callers that treat all failures as "the store could not answer".
+pub(super) fn into_error(failure: Failure) -> DcsError {
+    match failure {
+        Failure::Unreachable(error) | Failure::Ambiguous(error) => error,
+        Failure::Rejected(detail) => error("", &detail).refusing(),
     }
 }
 
@@ -74,15 +62,6 @@ pub(super) struct IndexedReply {
     pub(super) index: u64,
 }
 
-/// Whether a request may be repeated.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum RequestKind {
-    /// Repeating it has no effect beyond the first time.
-    Repeatable,
-    /// Must not be repeated once it may have arrived.
-    Once,
-}
-
 /// The nodes requests can go to; the first one is asked first.
 pub(super) struct Pool {
     me: Option<MemberName>,
@@ -95,7 +74,7 @@ pub(super) struct Pool {
     authorization: Mutex<Option<String>>,
     nodes: Mutex<Vec<Arc<Server>>>,
     schedule: Schedule,
-    timings: Mutex<Timings>,
+    pub(super) timings: SharedTimings,
     /// Counts how often requests had to leave a node.
     departures: watch::Sender<u64>,
 }
@@ -123,7 +102,7 @@ impl Pool {
             authorization: Mutex::new(settings.credentials().map(basic)),
             nodes: Mutex::default(),
             schedule: Schedule::default(),
-            timings: Mutex::new(identity.timings()),
+            timings: SharedTimings::new(identity.timings()),
             departures: watch::Sender::new(0),
         };
         for url in &pool.configured {
@@ -138,21 +117,8 @@ impl Pool {
         Server::new(url, 2379, &self.tls)
     }
 
-    pub(super) fn timings(&self) -> Timings {
-        *lock(&self.timings)
-    }
-
-    pub(super) fn set_timings(&self, timings: Timings) {
-        *lock(&self.timings) = timings;
-    }
-
     pub(super) fn set_credentials(&self, credentials: Option<(String, Secret)>) {
         *lock(&self.authorization) = credentials.map(basic);
-    }
-
-    /// The deadline for a call that starts now.
-    pub(super) fn deadline(&self) -> Moment {
-        clock::now() + self.timings().retry_timeout
     }
 
     /// How many nodes requests can go to.
@@ -221,7 +187,7 @@ impl Pool {
                 tokio::time::sleep(pause).await;
                 continue;
             };
-            let budget = self.timings().retry_timeout;
+            let budget = self.timings.get().retry_timeout;
             let share = match (kind, nodes) {
                 (RequestKind::Once, 1) => budget * 2 / 3,
                 (_, 1) => budget / 3,
@@ -318,7 +284,7 @@ impl Pool {
             return Err(Failure::Unreachable(error("", "no node is known")));
         };
         let request = self.request(Method::GET, target, None);
-        let detail = match node.listen(self.deadline(), &request).await {
+        let detail = match node.listen(self.timings.deadline(), &request).await {
             Ok(lines) if lines.status == 200 => return Ok(lines),
             Ok(lines) => format!("status {}", lines.status),
             Err(no_answer) => no_answer.into_text(),
@@ -335,7 +301,7 @@ impl Pool {
         }
         loop {
             let answered = self.discover().await;
-            self.schedule.next(answered, self.timings()).await;
+            self.schedule.next(answered, self.timings.get()).await;
         }
     }
 
@@ -365,7 +331,7 @@ impl Pool {
 
     /// Asks the current node for all nodes of the cluster and uses them from then on. Returns whether it got the list.
     async fn discover(&self) -> bool {
-        let deadline = self.deadline();
+        let deadline = self.timings.deadline();
         if self.known_nodes() == 0 {
             self.look_up(deadline).await;
         }

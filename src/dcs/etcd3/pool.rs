@@ -20,10 +20,11 @@ use tonic::codegen::http::Uri;
 use super::transport::{self, Timeouts};
 use crate::clock;
 use crate::config::{self, Secret};
+use crate::dcs::calls::SharedTimings;
 use crate::dcs::etcd_hosts::preferred;
 use crate::dcs::etcd_hosts::schedule::Schedule;
 use crate::dcs::etcd_hosts::srv::{self, Srv};
-use crate::dcs::{DcsError, Identity, Timings};
+use crate::dcs::{DcsError, Identity};
 use crate::mutex::lock;
 use crate::tls::alert::is_certificate_rejected;
 use crate::tls::client::Tls;
@@ -161,7 +162,7 @@ pub(super) struct Pool {
     tls: Arc<Tls>,
     credentials: Mutex<Option<(String, Secret)>>,
     nodes: Mutex<Nodes>,
-    timings: Mutex<Timings>,
+    pub(super) timings: SharedTimings,
     /// The newest position in the store's history that any answer has shown.
     seen: Mutex<HistoryPosition>,
     schedule: Schedule,
@@ -199,19 +200,11 @@ impl Pool {
             tls: settings.tls()?,
             credentials: Mutex::new(settings.credentials()),
             nodes: Mutex::new(nodes),
-            timings: Mutex::new(identity.timings()),
+            timings: SharedTimings::new(identity.timings()),
             seen: Mutex::new(HistoryPosition::default()),
             schedule: Schedule::default(),
             departures: watch::Sender::new(0),
         })
-    }
-
-    pub(super) fn timings(&self) -> Timings {
-        *lock(&self.timings)
-    }
-
-    pub(super) fn set_timings(&self, timings: Timings) {
-        *lock(&self.timings) = timings;
     }
 
     pub(super) fn set_credentials(&self, credentials: Option<(String, Secret)>) {
@@ -223,11 +216,6 @@ impl Pool {
         }
         // The cluster may have refused to list its nodes with the old credentials, so ask again.
         self.schedule.notify_node_switch();
-    }
-
-    /// The deadline for a call that starts now.
-    pub(super) fn deadline(&self) -> Moment {
-        clock::now() + self.timings().retry_timeout
     }
 
     /// The newest position in the store's history that any answer has shown.
@@ -429,7 +417,7 @@ impl Pool {
     }
 
     async fn client(&self, url: &str) -> Result<Client, AttemptFailure> {
-        let timings = self.timings();
+        let timings = self.timings.get();
         let share = self.share();
         let time_limit = Timeouts {
             connect: (share / 2).max(Duration::from_millis(500)),
@@ -455,14 +443,14 @@ impl Pool {
             return;
         }
         loop {
-            let answered = self.discover(self.deadline()).await;
+            let answered = self.discover(self.timings.deadline()).await;
             // Some releases (3.4.42, 3.5.28, 3.6.9) list their members only for root. Asking more often does not change that.
             let has_answered = matches!(answered, Ok(true) | Err(Failure::Forbidden(_)));
             if let Err(failure) = answered {
                 let error = failure.into_error();
                 tracing::debug!(%error, "the nodes of the etcd cluster are not known");
             }
-            self.schedule.next(has_answered, self.timings()).await;
+            self.schedule.next(has_answered, self.timings.get()).await;
         }
     }
 
@@ -520,7 +508,7 @@ impl Pool {
             2 => 4,
             many => u32::try_from(many).unwrap_or(u32::MAX),
         };
-        (self.timings().retry_timeout / attempts).max(MIN_ATTEMPT_TIMEOUT)
+        (self.timings.get().retry_timeout / attempts).max(MIN_ATTEMPT_TIMEOUT)
     }
 
     pub(super) fn known_nodes(&self) -> usize {

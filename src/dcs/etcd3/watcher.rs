@@ -151,7 +151,7 @@ async fn follow(
     keys: &Keys,
     restarted: bool,
 ) -> Result<&'static str, Failure> {
-    load(pool, copy, keys, pool.deadline()).await?;
+    load(pool, copy, keys, pool.timings.deadline()).await?;
     let mut departure = pool.departure();
     let (client, url) = pool.stream_client().await?;
     let failed = |detail: String| Failure::Unreachable(error(&url, &detail));

@@ -15,6 +15,7 @@ use tokio::sync::watch;
 use super::access::{Access, Credential};
 use super::object::{Object, version};
 use crate::clock;
+use crate::dcs::calls::{RequestKind, SharedTimings};
 use crate::dcs::http::{Answer, Lines, NoAnswer, Request, Server};
 use crate::dcs::{DcsError, Timings};
 use crate::mutex::lock;
@@ -51,15 +52,6 @@ pub(super) enum Failure {
     Gone,
 }
 
-/// Whether a request may be repeated.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum RequestKind {
-    /// Repeating it has no effect beyond the first time.
-    Repeatable,
-    /// Must not be repeated once it may have arrived.
-    Once,
-}
-
 /// The API servers this node talks to.
 pub(super) struct Api {
     access: Access,
@@ -72,7 +64,7 @@ pub(super) struct Api {
     retriable: Vec<u16>,
     /// The requests that this node has been allowed to make, each as method and path.
     allowed: Mutex<BTreeSet<String>>,
-    timings: Mutex<Timings>,
+    pub(super) timings: SharedTimings,
     /// Counts how often a server did not answer.
     departures: watch::Sender<u64>,
 }
@@ -89,23 +81,10 @@ impl Api {
                 .chain(retriable.iter().copied())
                 .collect(),
             allowed: Mutex::default(),
-            timings: Mutex::new(timings),
+            timings: SharedTimings::new(timings),
             departures: watch::Sender::new(0),
             access,
         })
-    }
-
-    pub(super) fn timings(&self) -> Timings {
-        *lock(&self.timings)
-    }
-
-    pub(super) fn set_timings(&self, timings: Timings) {
-        *lock(&self.timings) = timings;
-    }
-
-    /// The deadline for an operation that starts now.
-    pub(super) fn deadline(&self) -> Moment {
-        clock::now() + self.timings().retry_timeout
     }
 
     pub(super) fn describe(&self, detail: &str) -> DcsError {
@@ -201,7 +180,7 @@ impl Api {
 
     /// The timeout of one attempt. It leaves time for the other servers and for reading back.
     fn attempt(&self, servers: usize) -> Duration {
-        let whole = self.timings().retry_timeout;
+        let whole = self.timings.get().retry_timeout;
         let one = match u32::try_from(servers) {
             Ok(servers @ 2..) => whole / (servers + 1),
             Ok(_) | Err(_) => whole * 2 / 3,
@@ -431,7 +410,7 @@ impl Api {
             let reported = match self.send_via_service(&make(self)).await {
                 Some(answer) => Ok(answer),
                 None => {
-                    self.call(self.deadline(), RequestKind::Repeatable, make)
+                    self.call(self.timings.deadline(), RequestKind::Repeatable, make)
                         .await
                 }
             };

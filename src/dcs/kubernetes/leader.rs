@@ -10,6 +10,7 @@ use super::object::{self, Object, Part, Record};
 use super::{Kubernetes, MAX_ATTEMPTS, failed, is_as_written};
 use crate::clock;
 use crate::cluster::Leader;
+use crate::dcs::calls::nameless;
 use crate::dcs::{Lease, LeaseToken, Refusal, Write};
 use crate::types::{MemberName, Moment, Revision};
 
@@ -28,7 +29,7 @@ type Change<'a> = dyn Fn(&Object) -> (Record, Option<Value>) + Send + Sync + 'a;
 
 impl Kubernetes {
     fn ttl_seconds(&self) -> u64 {
-        self.api.timings().ttl.as_secs().max(1)
+        self.api.timings.get().ttl.as_secs().max(1)
     }
 
     /// Returns the leader object from the cache while the watch is alive, and reads it otherwise.
@@ -137,11 +138,10 @@ impl Kubernetes {
 
     /// Takes the key if it is free.
     pub(super) async fn claim(&self) -> Write<Lease> {
-        let me = match self.me() {
-            Ok(me) => me.as_str(),
-            Err(refusal) => return Write::Refused(refusal),
+        let Some(me) = self.name.as_ref().map(MemberName::as_str) else {
+            return nameless();
         };
-        let deadline = self.api.deadline();
+        let deadline = self.api.timings.deadline();
         // The watch may not have reported yet that the key is free, so only a fresh read can show that it is held.
         let found = match self.leader_object(deadline).await {
             Ok(_) if self.cache.has_leader() => self.read(deadline, Part::Leader).await,
@@ -218,7 +218,7 @@ impl Kubernetes {
         if self.name.as_ref() != Some(&leader.name) {
             return Write::Refused(Refusal::Precondition);
         }
-        let deadline = self.api.deadline();
+        let deadline = self.api.timings.deadline();
         let mine =
             |object: &Object| Record::of(object).leader.as_deref() == Some(leader.name.as_str());
         let current = match self.leader_object_if(deadline, mine).await {
@@ -241,11 +241,10 @@ impl Kubernetes {
     /// Writes this member's name into the key if it still matches `from`. A renewal changes the version and shows that the holder is alive, so the
     /// take-over is then refused.
     pub(super) async fn replace(&self, from: &Leader) -> Write<Lease> {
-        let me = match self.me() {
-            Ok(me) => me.as_str(),
-            Err(refusal) => return Write::Refused(refusal),
+        let Some(me) = self.name.as_ref().map(MemberName::as_str) else {
+            return nameless();
         };
-        let deadline = self.api.deadline();
+        let deadline = self.api.timings.deadline();
         let unchanged = |object: &Object| {
             let holder = Record::of(object).leader;
             object.version == from.revision.0 && holder.as_deref() == Some(from.name.as_str())
@@ -268,10 +267,10 @@ impl Kubernetes {
 
     /// Proves that this member still holds the key under `lease`, and renews it.
     pub(super) async fn renew_key(&self, lease: &Lease) -> Write {
-        if let Err(refusal) = self.me() {
-            return Write::Refused(refusal);
+        if self.name.is_none() {
+            return nameless();
         }
-        let deadline = self.api.deadline();
+        let deadline = self.api.timings.deadline();
         // A lease that has expired by this node's clock has expired for the others too, or is about to. Read the object first, because a renewal
         // whose answer was lost may have been applied.
         if self.cache.ends_at().is_some() && !self.cache.has_leader() {
@@ -292,7 +291,7 @@ impl Kubernetes {
 
     /// Releases the key, so that any member can take it.
     pub(super) async fn release_key(&self, lease: &Lease) -> Write {
-        let released = self.update_if_held(self.api.deadline(), lease, |object| {
+        let released = self.update_if_held(self.api.timings.deadline(), lease, |object| {
             let record = Record {
                 leader: None,
                 ..Record::of(object)
@@ -305,7 +304,7 @@ impl Kubernetes {
     /// Writes the candidate's name into the key, where the candidate finds it. A Patroni node treats that as its own lease (spec/ha.md §23.4).
     pub(super) async fn hand_over_key(&self, lease: &Lease, candidate: &MemberName) -> Write {
         let (ttl, now) = (self.ttl_seconds(), clock::wall());
-        let given = self.update_if_held(self.api.deadline(), lease, |object| {
+        let given = self.update_if_held(self.api.timings.deadline(), lease, |object| {
             let record = Record::of(object).claimed(candidate.as_str(), ttl, now);
             (record, self.routes_nowhere(object))
         });

@@ -84,7 +84,7 @@ pub(super) async fn refresh(
 
 /// Lists the objects and then follows their changes until the first failure.
 async fn follow(api: &Api, cache: &Cache, source: &Source, restarted: bool) -> Result<(), Failure> {
-    refresh(api, cache, source, api.deadline()).await?;
+    refresh(api, cache, source, api.timings.deadline()).await?;
     if restarted {
         cache.announce();
     }
@@ -104,7 +104,7 @@ async fn follow(api: &Api, cache: &Cache, source: &Source, restarted: bool) -> R
         let ends = clock::now() + WATCH_TIMEOUT + WATCH_TIMEOUT_MARGIN;
         loop {
             let silent = match source.kind {
-                Kind::State => ends.min(clock::now() + api.timings().ttl),
+                Kind::State => ends.min(clock::now() + api.timings.get().ttl),
                 Kind::Pod => ends,
             };
             let next = tokio::select! {
@@ -140,7 +140,7 @@ async fn follow(api: &Api, cache: &Cache, source: &Source, restarted: bool) -> R
         // versions that an etcd restored from a backup has not reached yet. A new list shows which is the case.
         listed = !announced;
         if !announced {
-            refresh(api, cache, source, api.deadline()).await?;
+            refresh(api, cache, source, api.timings.deadline()).await?;
         }
     }
 }

@@ -5,6 +5,7 @@ mod voters;
 
 use std::collections::{HashMap, HashSet};
 use std::path::Path;
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use tempfile::TempDir;
@@ -14,6 +15,7 @@ use tokio::net::{TcpListener, TcpStream};
 use super::state::MAX_VALUE_BYTES;
 use super::*;
 use crate::cluster::Initialize;
+use crate::mutex::lock;
 use crate::types::MemberName;
 
 /// The timeout of every wait in these tests. Most take a fraction of it.

@@ -11,6 +11,7 @@ use super::proto::{Code, Reply, Request, Session};
 use crate::clock;
 use crate::cluster::Cluster;
 use crate::dcs::Timings;
+use crate::dcs::calls::SharedTimings;
 use crate::dcs::copy::{self, Contents, KeyCache, Stored, heartbeat};
 use crate::dcs::keys::{self, MEMBERS};
 use crate::types::Moment;
@@ -44,7 +45,7 @@ pub(super) struct Reader {
     pub(super) above_groups: String,
     /// Whether to watch. A client that reads only once, such as ctl, never turns it on.
     pub(super) watches: watch::Receiver<bool>,
-    pub(super) timings: Arc<dyn Fn() -> Timings + Send + Sync>,
+    pub(super) timings: Arc<SharedTimings>,
 }
 
 /// Every key of a cluster that is not a member's.
@@ -96,7 +97,7 @@ impl Reader {
                 begun = watches.changed() => begun.ok()?,
             }
         }
-        let Timings { ttl, retry_timeout } = (self.timings)();
+        let Timings { ttl, retry_timeout } = self.timings.get();
         let time_limit = retry_timeout;
         let deadline = waiting
             .as_ref()
@@ -152,7 +153,7 @@ impl Reader {
                     self.copy.set_alive(true);
                 }
             }
-            let timings = (self.timings)();
+            let timings = self.timings.get();
             let mut begins = false;
             tokio::select! {
                 next = asked.recv() => *waiting = Some(next?),

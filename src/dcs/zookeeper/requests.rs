@@ -7,10 +7,11 @@ use super::connection::Response;
 use super::proto::{ANY_VERSION, Code, Request, Stat};
 use crate::clock;
 use crate::cluster::Leader;
+use crate::dcs::calls::{MIN_STEP_TIMEOUT, read_in_time};
 use crate::types::{Moment, Revision};
 
 use super::Zookeeper;
-use super::{Failure, MIN_STEP_TIMEOUT, Owner, found, index};
+use super::{Failure, Owner, found, index};
 
 impl Zookeeper {
     /// Sends requests on the owner's session and returns one answer for each.
@@ -126,10 +127,7 @@ impl Zookeeper {
         owner: &mut Owner,
         path: &str,
     ) -> Option<Option<(String, Stat)>> {
-        if clock::now().until(deadline) < MIN_STEP_TIMEOUT / 2 {
-            return None;
-        }
-        self.get(deadline, owner, path).await.ok()
+        read_in_time(deadline, self.get(deadline, owner, path)).await
     }
 
     pub(super) fn create_request(&self, path: &str, data: &str, ephemeral: bool) -> Request {
@@ -174,7 +172,7 @@ impl Zookeeper {
     pub(super) async fn renewed(&self, deadline: Moment) -> Result<MutexGuard<'_, Owner>, Failure> {
         let mut owner = self.owner.lock().await;
         self.reopen(deadline, &mut owner).await?;
-        let ttl = i32::try_from(self.timings().ttl.as_millis()).unwrap_or(i32::MAX);
+        let ttl = i32::try_from(self.timings.get().ttl.as_millis()).unwrap_or(i32::MAX);
         let known = owner.session.as_ref().map_or(0, |it| it.timeout);
         let allowed = owner
             .connection

@@ -7,49 +7,89 @@ use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signat
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{CertificateError, DigitallySignedStruct, Error, SignatureScheme};
 
-/// Checks less than rustls does by itself: the chain without the host name, or nothing, which is encryption without authentication.
+/// Accepts more certificates than rustls does by itself. The handshake's signatures are always verified.
 #[derive(Debug)]
 pub(crate) struct RelaxedVerifier {
-    chain: Option<Arc<dyn ServerCertVerifier>>,
+    rule: Arc<dyn Rule>,
     provider: Arc<CryptoProvider>,
 }
 
-impl RelaxedVerifier {
-    /// Accepts every certificate.
-    pub(crate) fn nothing(provider: Arc<CryptoProvider>) -> Arc<RelaxedVerifier> {
-        let chain = None;
-        Arc::new(RelaxedVerifier { chain, provider })
-    }
+/// What a server has presented, and the name and time for which that must be valid.
+pub(super) struct Presented<'a> {
+    pub(super) certificate: &'a CertificateDer<'a>,
+    pub(super) name: &'a ServerName<'a>,
+    chain: &'a [CertificateDer<'a>],
+    ocsp: &'a [u8],
+    now: UnixTime,
+}
 
-    /// Verifies a certificate with `chain`, but ignores the server's name.
-    pub(crate) fn any_name(
-        chain: Arc<dyn ServerCertVerifier>,
-        provider: Arc<CryptoProvider>,
-    ) -> Arc<RelaxedVerifier> {
-        let chain = Some(chain);
-        Arc::new(RelaxedVerifier { chain, provider })
+pub(super) type Verdict = Result<ServerCertVerified, Error>;
+
+impl Presented<'_> {
+    pub(super) fn verify_with(&self, verifier: &dyn ServerCertVerifier) -> Verdict {
+        verifier.verify_server_cert(self.certificate, self.chain, self.name, self.ocsp, self.now)
     }
 }
 
-impl ServerCertVerifier for RelaxedVerifier {
-    fn verify_server_cert(
-        &self,
-        end_entity: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-        name: &ServerName<'_>,
-        stapled: &[u8],
-        now: UnixTime,
-    ) -> Result<ServerCertVerified, Error> {
-        let Some(chain) = &self.chain else {
+/// Decides which certificates are accepted.
+pub(super) trait Rule: std::fmt::Debug + Send + Sync {
+    fn check(&self, presented: &Presented<'_>) -> Verdict;
+}
+
+/// Ignores the host name. Without a verifier for the chain it checks nothing, which is encryption without authentication.
+#[derive(Debug)]
+struct AnyName(Option<Arc<dyn ServerCertVerifier>>);
+
+impl Rule for AnyName {
+    fn check(&self, presented: &Presented<'_>) -> Verdict {
+        let Some(chain) = &self.0 else {
             return Ok(ServerCertVerified::assertion());
         };
-        match chain.verify_server_cert(end_entity, intermediates, name, stapled, now) {
+        match presented.verify_with(chain.as_ref()) {
             // The name is checked last, so this error means that everything else is valid.
             Err(Error::InvalidCertificate(
                 CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },
             )) => Ok(ServerCertVerified::assertion()),
             other => other,
         }
+    }
+}
+
+impl RelaxedVerifier {
+    pub(super) fn new(rule: Arc<dyn Rule>, provider: Arc<CryptoProvider>) -> Arc<Self> {
+        Arc::new(RelaxedVerifier { rule, provider })
+    }
+
+    /// Accepts every certificate.
+    pub(crate) fn nothing(provider: Arc<CryptoProvider>) -> Arc<Self> {
+        Self::new(Arc::new(AnyName(None)), provider)
+    }
+
+    /// Verifies a certificate with `chain`, but ignores the server's name.
+    pub(crate) fn any_name(
+        chain: Arc<dyn ServerCertVerifier>,
+        provider: Arc<CryptoProvider>,
+    ) -> Arc<Self> {
+        Self::new(Arc::new(AnyName(Some(chain))), provider)
+    }
+}
+
+impl ServerCertVerifier for RelaxedVerifier {
+    fn verify_server_cert(
+        &self,
+        certificate: &CertificateDer<'_>,
+        chain: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        ocsp: &[u8],
+        now: UnixTime,
+    ) -> Verdict {
+        self.rule.check(&Presented {
+            certificate,
+            name,
+            chain,
+            ocsp,
+            now,
+        })
     }
 
     fn verify_tls12_signature(

@@ -4,9 +4,9 @@ use std::fmt;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
+use rustls::ClientConfig;
 use rustls::client::danger::ServerCertVerifier;
 use rustls::crypto::{CryptoProvider, ring};
-use rustls::{ClientConfig, RootCertStore};
 
 use super::alert::Alert;
 use super::check::RelaxedVerifier;
@@ -45,22 +45,18 @@ impl Trust {
         provider: &Arc<CryptoProvider>,
     ) -> Result<Arc<dyn ServerCertVerifier>, TlsError> {
         Ok(match self {
-            Trust::Authorities(pem) => verifier_for(pem.roots()?, provider)
+            Trust::Authorities(pem) => server_verifier(pem.roots()?, Arc::clone(provider))
                 .map_err(|detail| TlsError::of(pem.name(), detail))?,
-            Trust::System => Arc::new(SystemAuthorities::new(Arc::clone(provider))),
+            Trust::System => {
+                let rule = Arc::new(SystemAuthorities::new(Arc::clone(provider)));
+                RelaxedVerifier::new(rule, Arc::clone(provider))
+            }
             Trust::Anybody => RelaxedVerifier::nothing(Arc::clone(provider)),
             Trust::AnyName(trust) => {
                 RelaxedVerifier::any_name(trust.verifier(provider)?, Arc::clone(provider))
             }
         })
     }
-}
-
-fn verifier_for(
-    roots: RootCertStore,
-    provider: &Arc<CryptoProvider>,
-) -> Result<Arc<dyn ServerCertVerifier>, String> {
-    server_verifier(roots, Arc::clone(provider)).map_err(|error| error.to_string())
 }
 
 /// The certificate that the client presents, and its key.

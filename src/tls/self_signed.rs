@@ -8,13 +8,15 @@ use std::sync::Arc;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{VerifierBuilderError, WebPkiServerVerifier, verify_server_name};
 use rustls::crypto::CryptoProvider;
-use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{
     CertificateError, DigitallySignedStruct, DistinguishedName, Error, RootCertStore,
     SignatureScheme,
 };
+
+use super::check::{Presented, RelaxedVerifier, Rule, Verdict};
 
 /// Accepts what `chain` accepts, and also the authorities' own certificates.
 #[derive(Debug)]
@@ -32,8 +34,9 @@ pub(crate) fn server_verifier(
     provider: Arc<CryptoProvider>,
 ) -> Result<Arc<dyn ServerCertVerifier>, VerifierBuilderError> {
     let authorities = Arc::new(authorities);
-    let chain = WebPkiServerVerifier::builder_with_provider(Arc::clone(&authorities), provider);
-    Ok(Arc::new(SelfSigned::new(authorities, chain.build()?)))
+    let chain = WebPkiServerVerifier::builder_with_provider(authorities.clone(), provider.clone());
+    let rule = Arc::new(SelfSigned::new(authorities, chain.build()?));
+    Ok(RelaxedVerifier::new(rule, provider))
 }
 
 impl<V: ?Sized> SelfSigned<V> {
@@ -62,47 +65,16 @@ impl<V: ?Sized> SelfSigned<V> {
     }
 }
 
-impl ServerCertVerifier for SelfSigned<WebPkiServerVerifier> {
-    fn verify_server_cert(
-        &self,
-        end_entity: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-        name: &ServerName<'_>,
-        stapled: &[u8],
-        now: UnixTime,
-    ) -> Result<ServerCertVerified, Error> {
-        let verdict = self
-            .chain
-            .verify_server_cert(end_entity, intermediates, name, stapled, now);
-        match verdict {
-            Err(refused) if self.is_ours(end_entity, &refused) => {
-                verify_server_name(&ParsedCertificate::try_from(end_entity)?, name)?;
+impl Rule for SelfSigned<WebPkiServerVerifier> {
+    fn check(&self, presented: &Presented<'_>) -> Verdict {
+        match presented.verify_with(self.chain.as_ref()) {
+            Err(refused) if self.is_ours(presented.certificate, &refused) => {
+                let certificate = ParsedCertificate::try_from(presented.certificate)?;
+                verify_server_name(&certificate, presented.name)?;
                 Ok(ServerCertVerified::assertion())
             }
             other => other,
         }
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        cert: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        self.chain.verify_tls12_signature(message, cert, signature)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        cert: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        self.chain.verify_tls13_signature(message, cert, signature)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.chain.supported_verify_schemes()
     }
 }
 
@@ -164,6 +136,7 @@ mod tests {
     use std::time::Duration;
 
     use rustls::crypto::ring;
+    use rustls::pki_types::ServerName;
     use rustls::server::WebPkiClientVerifier;
 
     use super::*;

@@ -5,11 +5,11 @@
 
 use std::sync::{Arc, OnceLock};
 
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature};
-use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use rustls::{DigitallySignedStruct, Error, SignatureScheme};
+use rustls::Error;
+use rustls::client::danger::ServerCertVerifier;
+use rustls::crypto::CryptoProvider;
 
+use super::check::{Presented, Rule, Verdict};
 use super::pem::Pem;
 use super::self_signed::server_verifier;
 
@@ -58,63 +58,35 @@ impl SystemAuthorities {
     }
 }
 
-impl ServerCertVerifier for SystemAuthorities {
-    fn verify_server_cert(
-        &self,
-        end_entity: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-        name: &ServerName<'_>,
-        stapled: &[u8],
-        now: UnixTime,
-    ) -> Result<ServerCertVerified, Error> {
-        self.verifier()?
-            .verify_server_cert(end_entity, intermediates, name, stapled, now)
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        cert: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        let algorithms = &self.provider.signature_verification_algorithms;
-        verify_tls12_signature(message, cert, signature, algorithms)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        cert: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        let algorithms = &self.provider.signature_verification_algorithms;
-        verify_tls13_signature(message, cert, signature, algorithms)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.provider
-            .signature_verification_algorithms
-            .supported_schemes()
+impl Rule for SystemAuthorities {
+    fn check(&self, presented: &Presented<'_>) -> Verdict {
+        presented.verify_with(self.verifier()?.as_ref())
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::tls::check::RelaxedVerifier;
     use rustls::crypto::ring;
+    use rustls::pki_types::{ServerName, UnixTime};
 
-    fn checks(authorities: &SystemAuthorities) -> Error {
+    fn trusting(authorities: &Arc<SystemAuthorities>) -> Arc<RelaxedVerifier> {
+        RelaxedVerifier::new(authorities.clone(), Arc::clone(&authorities.provider))
+    }
+
+    fn checks(authorities: &Arc<SystemAuthorities>) -> Error {
         let made = rcgen::generate_simple_self_signed(["store".to_owned()]).unwrap();
         let name = ServerName::try_from("store").unwrap();
-        authorities
+        trusting(authorities)
             .verify_server_cert(made.cert.der(), &[], &name, &[], UnixTime::now())
             .unwrap_err()
     }
 
     #[test]
     fn nothing_is_read_before_a_server_shows_a_certificate() {
-        let authorities = SystemAuthorities::new(Arc::new(ring::default_provider()));
-        assert!(!authorities.supported_verify_schemes().is_empty());
+        let authorities = Arc::new(SystemAuthorities::new(Arc::new(ring::default_provider())));
+        assert!(!trusting(&authorities).supported_verify_schemes().is_empty());
         assert!(authorities.read.get().is_none());
         checks(&authorities);
         assert!(authorities.read.get().is_some());
@@ -122,8 +94,10 @@ mod tests {
 
     #[test]
     fn without_any_authority_no_server_is_believed_and_the_reason_says_what_to_do() {
-        let authorities =
-            SystemAuthorities::of(Arc::new(ring::default_provider()), &["/nowhere/ca.crt"]);
+        let authorities = Arc::new(SystemAuthorities::of(
+            Arc::new(ring::default_provider()),
+            &["/nowhere/ca.crt"],
+        ));
         let refused = checks(&authorities).to_string();
         assert!(refused.contains("set cacert"), "{refused}");
     }

@@ -142,7 +142,7 @@ async fn read_all(
     tenure: &Tenure,
     keys: &Keys,
     deadline: Moment,
-) -> Result<(Cluster, u64), Failure> {
+) -> Result<Cluster, Failure> {
     let begun = copy.mark();
     let (contents, index) = list(pool, keys, deadline).await?;
     let leader = contents.get(keys::LEADER).map(|leader| leader.revision);
@@ -150,23 +150,15 @@ async fn read_all(
     let cluster = copy::assemble(&contents);
     // The read is consistent even on a node that lags, because that node answers through etcd's leader.
     copy.replace(contents, index, Some(begun));
-    Ok((cluster, index))
+    Ok(cluster)
 }
 
 /// Reads all keys below a path with a quorum read. Returns them with the index up to which they are complete.
 async fn list(pool: &Pool, keys: &Keys, deadline: Moment) -> Result<(Contents, u64), Failure> {
     let target = format!("{}/?recursive=true&quorum=true", path(folder(keys)));
-    let known = pool
-        .call(
-            deadline,
-            RequestKind::Repeatable,
-            Method::GET,
-            &target,
-            None,
-        )
-        .await?;
+    let (reply, index) = pool.get(deadline, &target).await?;
     let mut contents = Contents::new();
-    match known.reply {
+    match reply {
         Reply::Yes(document) => collect(keys, &document["node"], &mut contents),
         Reply::Absent => {}
         Reply::Conflict | Reply::Cleared => {
@@ -175,7 +167,7 @@ async fn list(pool: &Pool, keys: &Keys, deadline: Moment) -> Result<(Contents, u
             ));
         }
     }
-    Ok((contents, known.index))
+    Ok((contents, index))
 }
 
 struct Watcher {
@@ -287,7 +279,7 @@ impl Etcd {
             .pool
             .call(deadline, kind, Method::PUT, &path, Some(&body));
         let known = written.await?;
-        if let Reply::Yes(document) = &known.reply
+        if let (Reply::Yes(document), _) = &known
             && let Some((_, index)) = node(document)
         {
             // A majority has committed this write, so a copy that has reached its index also has every earlier change.
@@ -311,17 +303,8 @@ impl Etcd {
     /// Reads the current value and index of one key.
     async fn get(&self, deadline: Moment, key: &str) -> Result<Option<(String, u64)>, Failure> {
         let target = format!("{}?quorum=true", path(key));
-        let known = self
-            .pool
-            .call(
-                deadline,
-                RequestKind::Repeatable,
-                Method::GET,
-                &target,
-                None,
-            )
-            .await?;
-        Ok(match known.reply {
+        let (reply, _) = self.pool.get(deadline, &target).await?;
+        Ok(match reply {
             Reply::Yes(document) => node(&document),
             Reply::Absent | Reply::Conflict | Reply::Cleared => None,
         })
@@ -360,14 +343,12 @@ impl Etcd {
         let mut fields = vec![("value", name.to_string()), ("ttl", self.ttl())];
         fields.extend(condition);
         match self.write(deadline, RequestKind::Once, &key, &fields).await {
-            Ok(known) => match known.reply {
-                Reply::Yes(document) => {
-                    let index = node(&document).map_or(known.index, |(_, index)| index);
-                    self.note(keys::LEADER, name.as_str(), index);
-                    Write::Done(index)
-                }
-                _ => Write::Refused(Refusal::Precondition),
-            },
+            Ok((Reply::Yes(document), index)) => {
+                let index = node(&document).map_or(index, |(_, index)| index);
+                self.note(keys::LEADER, name.as_str(), index);
+                Write::Done(index)
+            }
+            Ok(_) => Write::Refused(Refusal::Precondition),
             Err(Failure::Ambiguous(error)) => {
                 match (before, self.read_back(deadline, &key).await) {
                     (Some(before), Some(Some((value, index))))
@@ -394,7 +375,7 @@ impl Etcd {
             .pool
             .wait(clock::now() + MIN_STEP_TIMEOUT, &target)
             .await?;
-        Ok(match next.map(|known| known.reply) {
+        Ok(match next.map(|(reply, _)| reply) {
             Some(Reply::Yes(event)) => match (event["action"].as_str(), node(&event)) {
                 (Some("expire"), _) => LeaderKeyEvent::Expired,
                 (Some("delete" | "compareAndDelete"), _) => LeaderKeyEvent::Deleted,
@@ -472,14 +453,10 @@ impl Etcd {
             return nameless();
         };
         let until = clock::now() + self.pool.timings.get().ttl;
-        match self.claim(me, condition).await {
-            Write::Done(index) => {
-                self.tenure.hold(index, until);
-                Write::Done(lease(index))
-            }
-            Write::Refused(refusal) => Write::Refused(refusal),
-            Write::Unknown(error) => Write::Unknown(error),
-        }
+        self.claim(me, condition).await.map(|index| {
+            self.tenure.hold(index, until);
+            lease(index)
+        })
     }
 }
 
@@ -498,7 +475,7 @@ impl Dcs for Etcd {
         }
         let deadline = self.pool.timings.deadline();
         let read = read_all(&self.pool, &self.copy, &self.tenure, &self.keys, deadline);
-        read.await.map(|(cluster, _)| cluster).map_err(into_error)
+        read.await.map_err(into_error)
     }
 
     async fn load_groups(&self) -> Result<BTreeMap<u32, Cluster>, DcsError> {
@@ -559,20 +536,14 @@ impl Dcs for Etcd {
             .write(deadline, RequestKind::Repeatable, &key, &fields)
             .await
         {
-            Ok(IndexedReply {
-                reply: Reply::Yes(document),
-                ..
-            }) => {
+            Ok((Reply::Yes(document), _)) => {
                 if let Some((_, index)) = node(&document) {
                     self.note(keys::LEADER, me, index);
                     self.tenure.hold(index, until);
                 }
                 Write::Done(())
             }
-            Ok(IndexedReply {
-                reply: Reply::Absent,
-                index,
-            }) => self.recreate_expired_key(me, index).await,
+            Ok((Reply::Absent, index)) => self.recreate_expired_key(me, index).await,
             Ok(_) => Write::Refused(Refusal::Precondition),
             Err(failure) => failed(failure),
         }
@@ -586,10 +557,7 @@ impl Dcs for Etcd {
         let key = self.keys.leader();
         let condition = format!("?prevValue={}", percent::path_encoded(me));
         match self.remove(deadline, &key, &condition).await {
-            Ok(IndexedReply {
-                reply: Reply::Yes(document),
-                ..
-            }) => {
+            Ok((Reply::Yes(document), _)) => {
                 self.forget(keys::LEADER, &document);
                 Write::Done(())
             }
@@ -649,10 +617,7 @@ impl Dcs for Etcd {
             )
             .await
         {
-            Ok(IndexedReply {
-                reply: Reply::Yes(document),
-                ..
-            }) => {
+            Ok((Reply::Yes(document), _)) => {
                 if let Some((_, index)) = node(&document) {
                     self.note(&format!("{}{me}", keys::MEMBERS), value, index);
                 }
@@ -671,10 +636,7 @@ impl Dcs for Etcd {
             .remove(self.pool.timings.deadline(), &self.keys.member(me), "")
             .await
         {
-            Ok(IndexedReply {
-                reply: Reply::Yes(document),
-                ..
-            }) => {
+            Ok((Reply::Yes(document), _)) => {
                 self.forget(&format!("{}{me}", keys::MEMBERS), &document);
                 Write::Done(())
             }
@@ -693,10 +655,7 @@ impl Dcs for Etcd {
             Expect::At(revision) => fields.push(("prevIndex", revision.0.to_string())),
         }
         match self.write(deadline, RequestKind::Once, &key, &fields).await {
-            Ok(IndexedReply {
-                reply: Reply::Yes(answer),
-                index,
-            }) => {
+            Ok((Reply::Yes(answer), index)) => {
                 let index = node(&answer).map_or(index, |(_, index)| index);
                 self.note(document.key(), value, index);
                 Write::Done(Revision(index))
@@ -721,17 +680,11 @@ impl Dcs for Etcd {
             Expect::Anything | Expect::Absent => String::new(),
         };
         match self.remove(deadline, &key, &condition).await {
-            Ok(IndexedReply {
-                reply: Reply::Yes(answer),
-                ..
-            }) => {
+            Ok((Reply::Yes(answer), _)) => {
                 self.forget(document.key(), &answer);
                 Write::Done(())
             }
-            Ok(IndexedReply {
-                reply: Reply::Absent,
-                ..
-            }) if !matches!(expect, Expect::At(_)) => Write::Done(()),
+            Ok((Reply::Absent, _)) if !matches!(expect, Expect::At(_)) => Write::Done(()),
             Ok(_) => Write::Refused(Refusal::Precondition),
             Err(Failure::Ambiguous(error)) => match self.read_back(deadline, &key).await {
                 Some(None) => Write::Done(()),
@@ -755,8 +708,8 @@ impl Dcs for Etcd {
             )
             .await;
         match deleted {
-            Ok(known) => {
-                self.copy.require(known.index);
+            Ok((_, index)) => {
+                self.copy.require(index);
                 Write::Done(())
             }
             Err(failure) => failed(failure),

@@ -366,65 +366,6 @@ impl Etcd3 {
         }
     }
 
-    async fn renew_within(&self, deadline: Moment, token: &LeaseToken) -> Write {
-        let Some(me) = self.name.as_ref().map(MemberName::as_str) else {
-            return nameless();
-        };
-        let mut session = self.session.lock().await;
-        let key = self.keys.leader();
-        let sent = clock::now();
-        let current = self.present(&session);
-        let renewal = match self.read_and_renew(deadline, current).await {
-            Ok(renewal) => renewal,
-            Err(failure) => return failed(failure),
-        };
-        if renewal.kept {
-            session.renewed = Some(sent);
-        }
-        let found = match renewal.read.op_responses().first() {
-            Some(TxnOpResponse::Get(leader)) => leader.kvs().first().cloned(),
-            _ => None,
-        };
-        // Refuse if the key is gone, holds another name, or holds the same name on a lease that was never this node's.
-        let Some(held) =
-            found.filter(|kv| kv.value() == me.as_bytes() && session.owns(kv.lease(), token))
-        else {
-            return Write::Refused(Refusal::Precondition);
-        };
-        // If the key is on another of this node's leases, move it to the current one.
-        let lease = match current.filter(|_| renewal.kept) {
-            Some(lease) if held.lease() == lease => return Write::Done(()),
-            Some(lease) => lease,
-            None if current == Some(held.lease()) => {
-                // The lease is gone, and etcd deletes the key with it.
-                session.lease = None;
-                return Write::Refused(Refusal::Precondition);
-            }
-            None => match self.grant(deadline, &mut session).await {
-                Ok(lease) => lease,
-                Err(failure) => return failed(failure),
-            },
-        };
-        let txn = Txn::new()
-            .when([
-                Compare::value(key.as_str(), CompareOp::Equal, me),
-                Compare::mod_revision(key.as_str(), CompareOp::Equal, held.mod_revision()),
-            ])
-            .and_then([put_op(&key, me, lease)]);
-        match self.txn(deadline, RequestKind::Once, &txn).await {
-            Ok(answer) if answer.succeeded() => {
-                self.wrote(&key, Some(me), lease, header_revision(&answer));
-                Write::Done(())
-            }
-            Ok(_) => Write::Refused(Refusal::Precondition),
-            Err(Failure::Ambiguous(error)) => match self.read_back(deadline, &key).await {
-                Some(Some(kv)) if is(&kv, me, lease) => Write::Done(()),
-                _ => Write::Unknown(error),
-            },
-            Err(failure) => failed(failure),
-        }
-    }
-
     /// Reads the leader key, and returns it if it holds this member's name on one of this node's leases or on that of `token`.
     async fn owned(
         &self,
@@ -497,6 +438,14 @@ fn got(answer: &TxnResponse) -> Option<KeyValue> {
         })
 }
 
+/// The conditions that a key still has this value and revision.
+fn unchanged(key: &str, value: impl Into<Vec<u8>>, revision: i64) -> Vec<Compare> {
+    vec![
+        Compare::value(key, CompareOp::Equal, value),
+        Compare::mod_revision(key, CompareOp::Equal, revision),
+    ]
+}
+
 fn conditions(key: &str, expect: Expect) -> Vec<Compare> {
     match expect {
         Expect::Anything => Vec::new(),
@@ -548,11 +497,8 @@ impl Dcs for Etcd3 {
 
     async fn take_over(&self, from: &Leader) -> Write<Lease> {
         let key = self.keys.leader();
-        self.claim(vec![
-            Compare::value(key.as_str(), CompareOp::Equal, from.name.as_str()),
-            Compare::mod_revision(key.as_str(), CompareOp::Equal, revision(from.revision.0)),
-        ])
-        .await
+        let compares = unchanged(&key, from.name.as_str(), revision(from.revision.0));
+        self.claim(compares).await
     }
 
     async fn take(&self) -> Write<Lease> {
@@ -560,8 +506,60 @@ impl Dcs for Etcd3 {
     }
 
     async fn renew(&self, lease: &Lease) -> Write {
-        self.renew_within(self.pool.timings.deadline(), &lease.token)
-            .await
+        let deadline = self.pool.timings.deadline();
+        let Some(me) = self.name.as_ref().map(MemberName::as_str) else {
+            return nameless();
+        };
+        let mut session = self.session.lock().await;
+        let key = self.keys.leader();
+        let sent = clock::now();
+        let current = self.present(&session);
+        let renewal = match self.read_and_renew(deadline, current).await {
+            Ok(renewal) => renewal,
+            Err(failure) => return failed(failure),
+        };
+        if renewal.kept {
+            session.renewed = Some(sent);
+        }
+        let found = match renewal.read.op_responses().first() {
+            Some(TxnOpResponse::Get(leader)) => leader.kvs().first().cloned(),
+            _ => None,
+        };
+        // Refuse if the key is gone, holds another name, or holds the same name on a lease that was never this node's.
+        let Some(held) = found
+            .filter(|kv| kv.value() == me.as_bytes() && session.owns(kv.lease(), &lease.token))
+        else {
+            return Write::Refused(Refusal::Precondition);
+        };
+        // If the key is on another of this node's leases, move it to the current one.
+        let lease = match current.filter(|_| renewal.kept) {
+            Some(lease) if held.lease() == lease => return Write::Done(()),
+            Some(lease) => lease,
+            None if current == Some(held.lease()) => {
+                // The lease is gone, and etcd deletes the key with it.
+                session.lease = None;
+                return Write::Refused(Refusal::Precondition);
+            }
+            None => match self.grant(deadline, &mut session).await {
+                Ok(lease) => lease,
+                Err(failure) => return failed(failure),
+            },
+        };
+        let txn = Txn::new()
+            .when(unchanged(&key, me, held.mod_revision()))
+            .and_then([put_op(&key, me, lease)]);
+        match self.txn(deadline, RequestKind::Once, &txn).await {
+            Ok(answer) if answer.succeeded() => {
+                self.wrote(&key, Some(me), lease, header_revision(&answer));
+                Write::Done(())
+            }
+            Ok(_) => Write::Refused(Refusal::Precondition),
+            Err(Failure::Ambiguous(error)) => match self.read_back(deadline, &key).await {
+                Some(Some(kv)) if is(&kv, me, lease) => Write::Done(()),
+                _ => Write::Unknown(error),
+            },
+            Err(failure) => failed(failure),
+        }
     }
 
     async fn release(&self, lease: Lease) -> Write {
@@ -573,10 +571,7 @@ impl Dcs for Etcd3 {
         };
         let key = self.keys.leader();
         let txn = Txn::new()
-            .when([
-                Compare::value(key.as_str(), CompareOp::Equal, held.value()),
-                Compare::mod_revision(key.as_str(), CompareOp::Equal, held.mod_revision()),
-            ])
+            .when(unchanged(&key, held.value(), held.mod_revision()))
             .and_then([TxnOp::delete(key.as_str(), None)]);
         match self.txn(deadline, RequestKind::Once, &txn).await {
             Ok(answer) if answer.succeeded() => {
@@ -605,10 +600,7 @@ impl Dcs for Etcd3 {
         };
         let key = self.keys.leader();
         let txn = Txn::new()
-            .when([
-                Compare::value(key.as_str(), CompareOp::Equal, held.value()),
-                Compare::mod_revision(key.as_str(), CompareOp::Equal, held.mod_revision()),
-            ])
+            .when(unchanged(&key, held.value(), held.mod_revision()))
             .and_then([put_op(&key, candidate.name.as_str(), session)]);
         match self.txn(deadline, RequestKind::Once, &txn).await {
             Ok(answer) if answer.succeeded() => {

@@ -56,10 +56,10 @@ pub(super) enum Reply {
 }
 
 /// An answer, with the store's index at that time.
-#[derive(Debug)]
-pub(super) struct IndexedReply {
-    pub(super) reply: Reply,
-    pub(super) index: u64,
+pub(super) type IndexedReply = (Reply, u64);
+
+fn index(answer: &Answer) -> u64 {
+    answer.number("x-etcd-index").unwrap_or(0)
 }
 
 /// The nodes requests can go to; the first one is asked first.
@@ -197,10 +197,7 @@ impl Pool {
             let attempt = clock::now() + share.max(MIN_ATTEMPT_TIMEOUT);
             let detail = match node.ask(attempt.min(deadline), &request).await {
                 Ok(answer) => match classify(&answer) {
-                    AttemptOutcome::Reply(reply) => {
-                        let index = answer.number("x-etcd-index").unwrap_or(0);
-                        return Ok(IndexedReply { reply, index });
-                    }
+                    AttemptOutcome::Reply(reply) => return Ok((reply, index(&answer))),
                     AttemptOutcome::Rejected(detail) => {
                         return Err(Failure::Rejected(format!("{}: {detail}", node.url())));
                     }
@@ -243,6 +240,16 @@ impl Pool {
         }
     }
 
+    /// Sends a `GET`, which is always safe to repeat.
+    pub(super) async fn get(
+        &self,
+        deadline: Moment,
+        target: &str,
+    ) -> Result<IndexedReply, Failure> {
+        self.call(deadline, RequestKind::Repeatable, Method::GET, target, None)
+            .await
+    }
+
     /// Sends one request to the current node and waits until `deadline`, without retrying. Returns `None` if no answer came in that time.
     pub(super) async fn wait(
         &self,
@@ -253,29 +260,19 @@ impl Pool {
             return Err(Failure::Unreachable(error("", "no node is known")));
         };
         let request = self.request(Method::GET, target, None);
-        match node.ask(deadline, &request).await {
+        let detail = match node.ask(deadline, &request).await {
             Ok(answer) => match classify(&answer) {
-                AttemptOutcome::Reply(reply) => Ok(Some(IndexedReply {
-                    reply,
-                    index: answer.number("x-etcd-index").unwrap_or(0),
-                })),
+                AttemptOutcome::Reply(reply) => return Ok(Some((reply, index(&answer)))),
                 AttemptOutcome::Rejected(detail)
                 | AttemptOutcome::NotApplied(detail)
-                | AttemptOutcome::Ambiguous(detail) => {
-                    self.leave(&node);
-                    Err(Failure::Unreachable(error(node.url(), &detail)))
-                }
+                | AttemptOutcome::Ambiguous(detail) => detail,
             },
             // Nothing has happened in the meantime.
-            Err(NoAnswer::Unanswered(_)) if clock::now() >= deadline => Ok(None),
-            Err(no_answer) => {
-                self.leave(&node);
-                Err(Failure::Unreachable(error(
-                    node.url(),
-                    &no_answer.into_text(),
-                )))
-            }
-        }
+            Err(NoAnswer::Unanswered(_)) if clock::now() >= deadline => return Ok(None),
+            Err(no_answer) => no_answer.into_text(),
+        };
+        self.leave(&node);
+        Err(Failure::Unreachable(error(node.url(), &detail)))
     }
 
     /// Opens a watch on the current node, which streams each later event as one line.

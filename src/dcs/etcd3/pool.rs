@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use etcd_client::{
     Client, ConnectOptions, DeleteResponse, Error, GetResponse, LeaseGrantResponse,
-    MemberListResponse, PutResponse, ResponseHeader, TxnResponse,
+    MemberListResponse, ResponseHeader, TxnResponse,
 };
 use rand::seq::SliceRandom;
 use tokio::sync::watch;
@@ -101,7 +101,6 @@ macro_rules! answers {
 }
 answers!(
     GetResponse,
-    PutResponse,
     DeleteResponse,
     TxnResponse,
     LeaseGrantResponse,
@@ -248,7 +247,7 @@ impl Pool {
         if self.known_nodes() == 0 {
             self.look_up(deadline).await;
             if self.known_nodes() == 0 {
-                self.all_failed();
+                self.add(&self.configured);
             }
         }
         loop {
@@ -304,7 +303,8 @@ impl Pool {
             self.leave(&node);
             failures += 1;
             if failures.is_multiple_of(nodes.max(1)) {
-                self.all_failed();
+                // All nodes have failed, so the cluster may have moved.
+                self.add(&self.configured);
                 self.look_up(deadline).await;
                 let jitter = pause.mul_f64(rand::random::<f64>() / 2.0);
                 if clock::now() + pause + jitter >= deadline {
@@ -427,7 +427,7 @@ impl Pool {
         let uri: Uri = url
             .parse()
             .map_err(|e| unusable(format!("not a URL: {e}")))?;
-        let channel = transport::channel(&uri, Some(&self.tls), time_limit)
+        let channel = transport::channel(&uri, &self.tls, time_limit)
             .map_err(|e| unusable(format!("{e:#}")))?;
         // A node without a leader must say so instead of serving what may be old.
         let options = ConnectOptions::new().with_require_leader(true);
@@ -543,10 +543,10 @@ impl Pool {
         }
     }
 
-    /// Adds the configured hosts back to the list after all nodes have failed, because the cluster may have moved.
-    fn all_failed(&self) {
+    /// Adds those of `urls` to the list that it lacks.
+    fn add(&self, urls: &[String]) {
         let mut nodes = lock(&self.nodes);
-        for url in &self.configured {
+        for url in urls {
             if !nodes.list.iter().any(|node| node.url == *url) {
                 nodes.list.push(Node::new(url));
             }
@@ -559,14 +559,8 @@ impl Pool {
             return;
         };
         let left = clock::now().until(deadline);
-        let Ok(urls) = tokio::time::timeout(left, srv::urls(srv)).await else {
-            return;
-        };
-        let mut nodes = lock(&self.nodes);
-        for url in &urls {
-            if !nodes.list.iter().any(|node| node.url == *url) {
-                nodes.list.push(Node::new(url));
-            }
+        if let Ok(urls) = tokio::time::timeout(left, srv::urls(srv)).await {
+            self.add(&urls);
         }
     }
 
@@ -628,17 +622,7 @@ pub(super) fn message(error: &Error) -> String {
 /// The error's message and, for transport errors, the innermost cause (such as "Connection refused"), which is the part that helps users.
 fn detailed(error: &Error) -> String {
     let mut text = message(error);
-    let mut source = match error {
-        Error::GRpcStatus(status) => status.source(),
-        Error::TransportError(transport) => transport.source(),
-        _ => None,
-    };
-    let mut innermost = None;
-    while let Some(cause) = source {
-        innermost = Some(cause.to_string());
-        source = cause.source();
-    }
-    if let Some(reason) = innermost
+    if let Some(reason) = causes(error).last().map(ToString::to_string)
         && !text.contains(&reason)
     {
         text = format!("{text}: {reason}");
@@ -646,20 +630,14 @@ fn detailed(error: &Error) -> String {
     text
 }
 
-/// Whether the request never left: the connection could not be made.
-fn never_sent(error: &Error) -> bool {
-    let mut source: Option<&(dyn std::error::Error + 'static)> = match error {
-        Error::GRpcStatus(status) => Some(status),
-        Error::TransportError(transport) => Some(transport),
+/// The causes of a gRPC or transport error, from the outermost to the innermost.
+fn causes(error: &Error) -> impl Iterator<Item = &(dyn std::error::Error + 'static)> {
+    let first = match error {
+        Error::GRpcStatus(status) => status.source(),
+        Error::TransportError(transport) => transport.source(),
         _ => None,
     };
-    while let Some(cause) = source {
-        if cause.is::<tonic::ConnectError>() {
-            return true;
-        }
-        source = cause.source();
-    }
-    false
+    std::iter::successors(first, |&cause| cause.source())
 }
 
 /// What an error means for the request (spec/dcs.md §5.3, "Errors").
@@ -669,7 +647,8 @@ fn classify(error: &Error) -> AttemptFailure {
     if is_certificate_rejected(&text) {
         return AttemptFailure::CertificateRejected(text);
     }
-    if never_sent(error) {
+    // The connection could not be made, so the request never left.
+    if causes(error).any(|cause| cause.is::<tonic::ConnectError>()) {
         return AttemptFailure::NotApplied(text);
     }
     if says("lease not found") {

@@ -45,18 +45,14 @@ struct Connector {
 }
 
 /// A channel to `url` that connects with the first request and again after every loss.
-pub(super) fn channel(
-    url: &Uri,
-    tls: Option<&Arc<Tls>>,
-    time_limit: Timeouts,
-) -> anyhow::Result<Channel> {
+pub(super) fn channel(url: &Uri, tls: &Arc<Tls>, time_limit: Timeouts) -> anyhow::Result<Channel> {
     let host = url.host().context("no host in it")?;
     let port = url.port_u16().unwrap_or(2379);
     let encrypted = url.scheme_str() == Some("https");
     let connector = Connector {
         host: host.trim_matches(['[', ']']).to_owned(),
         port,
-        tls: encrypted.then(|| tls.cloned()).flatten(),
+        tls: encrypted.then(|| Arc::clone(tls)),
         time_limit,
     };
     // tonic must not add its own TLS, so the endpoint is given as plain HTTP. The origin keeps the real URL for the server.

@@ -17,7 +17,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use tokio::sync::{Mutex, watch};
 
-use self::agent::{Agent, KvEntry, Op, Outcome, SessionReply};
+use self::agent::{Agent, Op, Outcome, SessionReply};
 use self::service::Registration;
 use super::calls::{Failure, failed, may_be_ours, nameless, read_in_time};
 use super::copy::{self, KeyCache, Stored};
@@ -127,6 +127,12 @@ struct Session {
 }
 
 impl Session {
+    /// Returns the session's ID if it was created for this `ttl`.
+    fn current(&self, ttl: Duration) -> Option<String> {
+        let (id, created_for) = self.id.as_ref()?;
+        (*created_for == ttl).then(|| id.clone())
+    }
+
     fn owns(&self, session: Option<&str>, token: &LeaseToken) -> bool {
         let mine = [
             self.id.as_ref().map(|(id, _)| id.as_str()),
@@ -191,7 +197,7 @@ impl Consul {
         Ok(cluster)
     }
 
-    async fn read_back(&self, deadline: Moment, key: &str) -> Option<Option<KvEntry>> {
+    async fn read_back(&self, deadline: Moment, key: &str) -> Option<Option<Stored>> {
         read_in_time(deadline, self.agent.get(deadline, key)).await
     }
 
@@ -279,10 +285,7 @@ impl Consul {
 
     /// Renews the node's session and returns its ID. Creates a new one if there is none, it is gone, or `ttl` has changed.
     async fn renewed(&self, deadline: Moment, session: &mut Session) -> Result<String, Failure> {
-        let current = match &session.id {
-            Some((id, ttl)) if *ttl == self.agent.timings.get().ttl => Some(id.clone()),
-            _ => None,
-        };
+        let current = session.current(self.agent.timings.get().ttl);
         let sent = clock::now();
         match current {
             Some(id) if self.agent.renew_session(deadline, &id).await? => {
@@ -349,11 +352,7 @@ impl Consul {
     }
 
     /// Reads the leader key, and returns it if it holds this member's name on one of this node's sessions or on that of `token`.
-    async fn owned(
-        &self,
-        deadline: Moment,
-        token: &LeaseToken,
-    ) -> Result<Option<KvEntry>, Failure> {
+    async fn owned(&self, deadline: Moment, token: &LeaseToken) -> Result<Option<Stored>, Failure> {
         let Some(me) = &self.name else {
             return Ok(None);
         };
@@ -362,82 +361,6 @@ impl Consul {
         Ok(found.filter(|found| {
             found.value == me.as_str() && session.owns(found.session.as_deref(), token)
         }))
-    }
-
-    async fn renew_within(&self, deadline: Moment, token: &LeaseToken) -> Write {
-        let Some(me) = self.name.as_ref().map(MemberName::as_str) else {
-            return nameless();
-        };
-        let mut session = self.session.lock().await;
-        let key = self.leader_key();
-        let current = match &session.id {
-            Some((id, ttl)) if *ttl == self.agent.timings.get().ttl => Some(id.clone()),
-            _ => None,
-        };
-        let sent = clock::now();
-        let (kept, found) = tokio::join!(
-            async {
-                match &current {
-                    Some(id) => self.agent.renew_session(deadline, id).await,
-                    None => Ok(false),
-                }
-            },
-            self.agent.get(deadline, &key)
-        );
-        let kept = match kept {
-            Ok(kept) => kept,
-            Err(failure) => return failed(failure),
-        };
-        if kept {
-            session.renewed = Some(sent);
-        }
-        let held = match found {
-            Ok(Some(found))
-                if found.value == me && session.owns(found.session.as_deref(), token) =>
-            {
-                found
-            }
-            // The key is gone, holds another name, or holds the same name on a session that was never this node's.
-            Ok(_) => return Write::Refused(Refusal::Precondition),
-            Err(failure) => return failed(failure),
-        };
-        if kept && held.session == current {
-            return Write::Done(());
-        }
-        // If the key's session is gone, so is the key. If the key is on another of this node's sessions, it is moved below.
-        if !kept && held.session == current {
-            session.id = None;
-            return Write::Refused(Refusal::Precondition);
-        }
-        let id = match current.filter(|_| kept) {
-            Some(id) => id,
-            None => match self.create(deadline, &mut session).await {
-                Ok(id) => id,
-                Err(failure) => return failed(failure),
-            },
-        };
-        let ops = [
-            Op::at(&key, held.revision),
-            Op::delete(&key),
-            Op::lock(&key, me, &id),
-        ];
-        match self.agent.transaction(deadline, &ops).await {
-            Ok(Outcome::Done(revision)) => {
-                self.note(keys::LEADER, me, revision, Some(&id));
-                Write::Done(())
-            }
-            Ok(_) => Write::Refused(Refusal::Precondition),
-            Err(Failure::Ambiguous(error)) => match self.read_back(deadline, &key).await {
-                Some(Some(found)) if found.is(me, &id) => Write::Done(()),
-                _ => Write::Unknown(error),
-            },
-            Err(failure) => failed(failure),
-        }
-    }
-
-    /// The current settings of the member's service, or `None` if no service is wanted.
-    fn service(&self) -> Option<ServiceSettings> {
-        lock(&self.service).clone()
     }
 
     /// Registers or deregisters this member's service if its document requires a change, or if the Consul agent has dropped the service. A failure is
@@ -449,7 +372,7 @@ impl Consul {
         let Some(registration) = registration.as_mut() else {
             return;
         };
-        registration.configure(self.service());
+        registration.configure(lock(&self.service).clone());
         if let Some(id) = registration.unseen(clock::now(), ttl) {
             let kept = self.agent.kept(deadline, id).await;
             registration.found(&kept, clock::now());
@@ -624,8 +547,72 @@ impl Dcs for Consul {
     }
 
     async fn renew(&self, lease: &Lease) -> Write {
-        self.renew_within(self.agent.timings.deadline(), &lease.token)
-            .await
+        let deadline = self.agent.timings.deadline();
+        let Some(me) = self.name.as_ref().map(MemberName::as_str) else {
+            return nameless();
+        };
+        let mut session = self.session.lock().await;
+        let key = self.leader_key();
+        let current = session.current(self.agent.timings.get().ttl);
+        let sent = clock::now();
+        let (kept, found) = tokio::join!(
+            async {
+                match &current {
+                    Some(id) => self.agent.renew_session(deadline, id).await,
+                    None => Ok(false),
+                }
+            },
+            self.agent.get(deadline, &key)
+        );
+        let kept = match kept {
+            Ok(kept) => kept,
+            Err(failure) => return failed(failure),
+        };
+        if kept {
+            session.renewed = Some(sent);
+        }
+        let held = match found {
+            Ok(Some(found))
+                if found.value == me && session.owns(found.session.as_deref(), &lease.token) =>
+            {
+                found
+            }
+            // The key is gone, holds another name, or holds the same name on a session that was never this node's.
+            Ok(_) => return Write::Refused(Refusal::Precondition),
+            Err(failure) => return failed(failure),
+        };
+        if kept && held.session == current {
+            return Write::Done(());
+        }
+        // If the key's session is gone, so is the key. If the key is on another of this node's sessions, it is moved below.
+        if !kept && held.session == current {
+            session.id = None;
+            return Write::Refused(Refusal::Precondition);
+        }
+        let id = match current.filter(|_| kept) {
+            Some(id) => id,
+            None => match self.create(deadline, &mut session).await {
+                Ok(id) => id,
+                Err(failure) => return failed(failure),
+            },
+        };
+        let ops = [
+            Op::at(&key, held.revision),
+            Op::delete(&key),
+            Op::lock(&key, me, &id),
+        ];
+        match self.agent.transaction(deadline, &ops).await {
+            Ok(Outcome::Done(revision)) => {
+                self.note(keys::LEADER, me, revision, Some(&id));
+                Write::Done(())
+            }
+            Ok(_) => Write::Refused(Refusal::Precondition),
+            Err(Failure::Ambiguous(error)) => match self.read_back(deadline, &key).await {
+                Some(Some(found)) if found.is(me, &id) => Write::Done(()),
+                _ => Write::Unknown(error),
+            },
+            Err(failure) => failed(failure),
+        }
     }
 
     async fn release(&self, lease: Lease) -> Write {

@@ -26,6 +26,13 @@ pub(super) struct Stored {
     pub(super) session: Option<String>,
 }
 
+impl Stored {
+    /// Whether the key has this value and is bound to this session.
+    pub(super) fn is(&self, value: &str, session: &str) -> bool {
+        self.value == value && self.session.as_deref() == Some(session)
+    }
+}
+
 /// Everything below the cluster's path, by relative key.
 pub(super) type Contents = BTreeMap<String, Stored>;
 

@@ -60,20 +60,6 @@ enum Refusal {
 /// had Consul's default delay (15 s) is tried again in later turns.
 const LOCK_DELAY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// One key as it was read.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct KvEntry {
-    pub(super) value: String,
-    pub(super) revision: u64,
-    pub(super) session: Option<String>,
-}
-
-impl KvEntry {
-    pub(super) fn is(&self, value: &str, session: &str) -> bool {
-        self.value == value && self.session.as_deref() == Some(session)
-    }
-}
-
 /// One step of a transaction.
 #[derive(Debug, Clone)]
 pub(super) struct Op(Value);
@@ -227,11 +213,7 @@ impl Agent {
     }
 
     /// One key, read consistently.
-    pub(super) async fn get(
-        &self,
-        deadline: Moment,
-        key: &str,
-    ) -> Result<Option<KvEntry>, Failure> {
+    pub(super) async fn get(&self, deadline: Moment, key: &str) -> Result<Option<Stored>, Failure> {
         let path = format!("/v1/kv/{}", percent::path_encoded(key));
         let request = self.request(Method::GET, &path, &[("consistent", "")]);
         let answer = self
@@ -301,15 +283,13 @@ impl Agent {
             return Ok((Contents::new(), count));
         }
         let entries = self.entries(&answer)?;
-        let contents = entries.iter().filter_map(found).filter_map(|(key, found)| {
-            let relative = key.strip_prefix(bare)?;
-            let stored = Stored {
-                value: found.value,
-                revision: found.revision,
-                session: found.session,
-            };
-            (!relative.is_empty()).then(|| (relative.to_owned(), stored))
-        });
+        let contents = entries
+            .iter()
+            .filter_map(found)
+            .filter_map(|(key, stored)| {
+                let relative = key.strip_prefix(bare)?;
+                (!relative.is_empty()).then(|| (relative.to_owned(), stored))
+            });
         Ok((contents.collect(), count))
     }
 
@@ -533,12 +513,12 @@ impl Agent {
     }
 }
 
-fn found(entry: &Value) -> Option<(String, KvEntry)> {
+fn found(entry: &Value) -> Option<(String, Stored)> {
     let value = match entry["Value"].as_str() {
         Some(text) => STANDARD.decode(text).ok()?,
         None => Vec::new(),
     };
-    let found = KvEntry {
+    let found = Stored {
         value: String::from_utf8_lossy(&value).into_owned(),
         revision: entry["ModifyIndex"].as_u64()?,
         session: entry["Session"].as_str().map(str::to_owned),

@@ -57,7 +57,7 @@ pub(super) struct Api {
     access: Access,
     /// The configured address, which is in front of all API servers.
     service: Arc<Server>,
-    /// The servers in the order in which they are tried.
+    /// The servers in the order in which they are tried. `service` is always among them.
     servers: Mutex<Vec<Arc<Server>>>,
     /// The token as last read from its file, and when. Without a time, the file must be read again.
     token: Mutex<Option<(String, Option<Moment>)>>,
@@ -76,10 +76,7 @@ impl Api {
             servers: Mutex::new(vec![Arc::clone(&service)]),
             service,
             token: Mutex::default(),
-            retriable: [500, 503, 504]
-                .into_iter()
-                .chain(retriable.iter().copied())
-                .collect(),
+            retriable: retriable.to_vec(),
             allowed: Mutex::default(),
             timings: SharedTimings::new(timings),
             departures: watch::Sender::new(0),
@@ -88,12 +85,9 @@ impl Api {
     }
 
     pub(super) fn describe(&self, detail: &str) -> DcsError {
-        let server = lock(&self.servers).first().map(Arc::clone);
-        let url = server
-            .as_ref()
-            .map_or(self.access.server.as_str(), |server| server.url());
+        let (server, _) = self.first();
         DcsError {
-            store: format!("kubernetes {url}"),
+            store: format!("kubernetes {}", server.url()),
             detail: detail.to_owned(),
             refuses: false,
         }
@@ -173,9 +167,11 @@ impl Api {
         }
     }
 
-    fn first(&self) -> Option<(Arc<Server>, usize)> {
+    /// The server to ask next, and the number of servers.
+    fn first(&self) -> (Arc<Server>, usize) {
         let servers = lock(&self.servers);
-        Some((Arc::clone(servers.first()?), servers.len()))
+        let first = servers.first().unwrap_or(&self.service);
+        (Arc::clone(first), servers.len())
     }
 
     /// The timeout of one attempt. It leaves time for the other servers and for reading back.
@@ -198,11 +194,7 @@ impl Api {
         let mut delay = Duration::from_millis(100);
         let mut renewed_token = false;
         loop {
-            let Some((server, count)) = self.first() else {
-                return Err(Failure::Unreachable(
-                    self.describe("no API server is known"),
-                ));
-            };
+            let (server, count) = self.first();
             let request = make(self);
             let attempt = (clock::now() + self.attempt(count)).min(deadline);
             let mut pause = delay + Duration::from_millis(rand::rng().random_range(0..100));
@@ -372,11 +364,7 @@ impl Api {
             percent::path_encoded(selector),
             lasts.as_secs().max(1)
         );
-        let Some((server, count)) = self.first() else {
-            return Err(Failure::Unreachable(
-                self.describe("no API server is known"),
-            ));
-        };
+        let (server, count) = self.first();
         let request = self.request(Method::GET, target);
         let deadline = clock::now() + self.attempt(count).max(Duration::from_secs(2));
         match server.listen(deadline, &request).await {

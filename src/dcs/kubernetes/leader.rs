@@ -154,10 +154,9 @@ impl Kubernetes {
         if self.cache.has_leader() {
             return Write::Refused(Refusal::Precondition);
         }
-        let ttl = self.ttl_seconds();
         let Some(current) = current else {
             let record = Record::default()
-                .claimed(me, ttl, clock::wall())
+                .claimed(me, self.ttl_seconds(), clock::wall())
                 .signed(&self.process);
             let annotations = record.annotations();
             let routes = self.routes(None);
@@ -177,16 +176,18 @@ impl Kubernetes {
                 Err(failure) => failed(failure),
             };
         };
-        let now = clock::wall();
-        let changed = self
-            .change_leader(deadline, current, Record::eq, &|object| {
-                let record = Record::of(object)
-                    .claimed(me, ttl, now)
-                    .signed(&self.process);
-                (record, self.routes(Some(object)))
-            })
-            .await;
-        changed.map(|object| lease(&object))
+        self.claim_from(deadline, current, me).await
+    }
+
+    /// Writes `me` into the key, unless its record has changed since `current`. A renewal is such a change.
+    async fn claim_from(&self, deadline: Moment, current: Object, me: &str) -> Write<Lease> {
+        let (ttl, now) = (self.ttl_seconds(), clock::wall());
+        let claim = |object: &Object| {
+            let record = Record::of(object).claimed(me, ttl, now);
+            (record.signed(&self.process), self.routes(Some(object)))
+        };
+        let changed = self.change_leader(deadline, current, Record::eq, &claim);
+        changed.await.map(|object| lease(&object))
     }
 
     fn is_mine(&self, object: &Object, tenure: Option<&str>) -> bool {
@@ -249,20 +250,10 @@ impl Kubernetes {
             let holder = Record::of(object).leader;
             object.version == from.revision.0 && holder.as_deref() == Some(from.name.as_str())
         };
-        let current = match self.leader_object_if(deadline, unchanged).await {
-            Write::Done(current) => current,
-            other => return other.map(|object| lease(&object)),
-        };
-        let (ttl, now) = (self.ttl_seconds(), clock::wall());
-        let changed = self
-            .change_leader(deadline, current, Record::eq, &|object| {
-                let record = Record::of(object)
-                    .claimed(me, ttl, now)
-                    .signed(&self.process);
-                (record, self.routes(Some(object)))
-            })
-            .await;
-        changed.map(|object| lease(&object))
+        match self.leader_object_if(deadline, unchanged).await {
+            Write::Done(current) => self.claim_from(deadline, current, me).await,
+            other => other.map(|object| lease(&object)),
+        }
     }
 
     /// Proves that this member still holds the key under `lease`, and renews it.

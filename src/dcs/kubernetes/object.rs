@@ -316,19 +316,15 @@ pub(super) struct Names {
 }
 
 impl Names {
-    fn prefix(&self, group: Option<u32>) -> String {
-        match group {
-            Some(group) => format!("{}-{group}", self.scope),
-            None => self.scope.clone(),
-        }
-    }
-
     pub(super) fn name(&self, part: Part) -> String {
         self.name_in(part, self.group)
     }
 
     fn name_in(&self, part: Part, group: Option<u32>) -> String {
-        let prefix = self.prefix(group);
+        let prefix = match group {
+            Some(group) => format!("{}-{group}", self.scope),
+            None => self.scope.clone(),
+        };
         match part {
             // Traffic goes through the Service of this name.
             Part::Leader if self.use_endpoints => prefix,

@@ -413,6 +413,16 @@ impl RaftStore {
         }
     }
 
+    /// Writes this member's name and this process's token into the leader key, if `guards` hold.
+    async fn claim(&self, guards: Vec<Guard>, renews: bool) -> Write<Lease> {
+        let Some(name) = &self.name else {
+            return nameless();
+        };
+        let change = self.put_leader(name.as_str(), &self.owner, renews);
+        let written = self.write(guards, vec![change]).await;
+        written.map(|revision| self.lease(Some(revision)))
+    }
+
     /// Returns a guard that holds if the leader key has this member's name and the session of `lease`.
     fn mine(&self, lease: &Lease) -> Option<Guard> {
         Some(Guard::Holds {
@@ -457,14 +467,6 @@ fn entries<'a>(keys: &'a Keys, records: &'a [(String, Record)]) -> impl Iterator
     })
 }
 
-fn forget<T>(write: Write<T>) -> Write {
-    match write {
-        Write::Done(_) => Write::Done(()),
-        Write::Refused(refusal) => Write::Refused(refusal),
-        Write::Unknown(error) => Write::Unknown(error),
-    }
-}
-
 #[async_trait]
 impl Dcs for RaftStore {
     fn store(&self) -> &'static str {
@@ -490,33 +492,14 @@ impl Dcs for RaftStore {
     }
 
     async fn acquire(&self) -> Write<Lease> {
-        let Some(name) = &self.name else {
-            return nameless();
-        };
         let absent = vec![Guard::Absent(self.keys.leader())];
-        let change = self.put_leader(name.as_str(), &self.owner, false);
-        match self.write(absent, vec![change]).await {
-            Write::Done(revision) => Write::Done(self.lease(Some(revision))),
+        match self.claim(absent, false).await {
             Write::Refused(Refusal::Precondition) => {
                 // The key may be this process's own, from an earlier request whose answer was lost. That is not a lost race.
-                let mine = vec![Guard::Holds {
-                    key: self.keys.leader(),
-                    value: Some(name.as_str().to_owned()),
-                    revision: None,
-                    owner: Some(self.owner.clone()),
-                }];
-                let renewal = Change::Renew {
-                    key: self.keys.leader(),
-                    ttl: self.ttl(),
-                };
-                match self.write(mine, vec![renewal]).await {
-                    Write::Done(_) => Write::Done(self.lease(None)),
-                    Write::Refused(refusal) => Write::Refused(refusal),
-                    Write::Unknown(error) => Write::Unknown(error),
-                }
+                let lease = self.lease(None);
+                self.renew(&lease).await.map(|()| lease)
             }
-            Write::Refused(refusal) => Write::Refused(refusal),
-            Write::Unknown(error) => Write::Unknown(error),
+            other => other,
         }
     }
 
@@ -529,33 +512,17 @@ impl Dcs for RaftStore {
     }
 
     async fn take_over(&self, from: &Leader) -> Write<Lease> {
-        let Some(name) = &self.name else {
-            return nameless();
-        };
         let unchanged = vec![Guard::Holds {
             key: self.keys.leader(),
             value: Some(from.name.as_str().to_owned()),
             revision: Some(from.revision.0),
             owner: None,
         }];
-        let change = self.put_leader(name.as_str(), &self.owner, true);
-        match self.write(unchanged, vec![change]).await {
-            Write::Done(revision) => Write::Done(self.lease(Some(revision))),
-            Write::Refused(refusal) => Write::Refused(refusal),
-            Write::Unknown(error) => Write::Unknown(error),
-        }
+        self.claim(unchanged, true).await
     }
 
     async fn take(&self) -> Write<Lease> {
-        let Some(name) = &self.name else {
-            return nameless();
-        };
-        let change = self.put_leader(name.as_str(), &self.owner, false);
-        match self.write(Vec::new(), vec![change]).await {
-            Write::Done(revision) => Write::Done(self.lease(Some(revision))),
-            Write::Refused(refusal) => Write::Refused(refusal),
-            Write::Unknown(error) => Write::Unknown(error),
-        }
+        self.claim(Vec::new(), false).await
     }
 
     async fn renew(&self, lease: &Lease) -> Write {
@@ -566,7 +533,7 @@ impl Dcs for RaftStore {
             key: self.keys.leader(),
             ttl: self.ttl(),
         };
-        forget(self.write(vec![mine], vec![renewal]).await)
+        self.write(vec![mine], vec![renewal]).await.map(drop)
     }
 
     async fn release(&self, lease: Lease) -> Write {
@@ -574,7 +541,7 @@ impl Dcs for RaftStore {
             return nameless();
         };
         let change = Change::Delete(self.keys.leader());
-        forget(self.write(vec![mine], vec![change]).await)
+        self.write(vec![mine], vec![change]).await.map(drop)
     }
 
     async fn hand_over(&self, lease: Lease, candidate: &Member) -> (Write, Option<Lease>) {
@@ -591,7 +558,7 @@ impl Dcs for RaftStore {
         match self.write(vec![mine, alive], vec![change]).await {
             Write::Done(_) => (Write::Done(()), None),
             // If the outcome is unknown, the next renewal shows who holds the key.
-            other => (forget(other), Some(lease)),
+            other => (other.map(drop), Some(lease)),
         }
     }
 
@@ -606,7 +573,7 @@ impl Dcs for RaftStore {
             owner: Some(self.owner.clone()),
             renews: true,
         };
-        forget(self.write(Vec::new(), vec![change]).await)
+        self.write(Vec::new(), vec![change]).await.map(drop)
     }
 
     async fn delete_member(&self) -> Write {
@@ -614,31 +581,27 @@ impl Dcs for RaftStore {
             return nameless();
         };
         let change = Change::Delete(self.keys.member(name));
-        forget(self.write(Vec::new(), vec![change]).await)
+        self.write(Vec::new(), vec![change]).await.map(drop)
     }
 
     async fn put(&self, document: Document, value: &str, expect: Expect) -> Write<Revision> {
         let key = self.keys.document(document);
         let guards = Self::expected(&key, expect);
-        let change = Change::Put {
-            key,
-            value: value.to_owned(),
-            ttl: None,
-            owner: None,
-            renews: false,
-        };
+        let change = Change::permanent(key, value);
         self.write(guards, vec![change]).await
     }
 
     async fn delete(&self, document: Document, expect: Expect) -> Write {
         let key = self.keys.document(document);
         let guards = Self::expected(&key, expect);
-        forget(self.write(guards, vec![Change::Delete(key)]).await)
+        self.write(guards, vec![Change::Delete(key)])
+            .await
+            .map(drop)
     }
 
     async fn delete_cluster(&self) -> Write {
         let change = Change::DeleteBelow(self.keys.prefix().to_owned());
-        forget(self.write(Vec::new(), vec![change]).await)
+        self.write(Vec::new(), vec![change]).await.map(drop)
     }
 
     fn set_timings(&self, ttl: Duration, retry_timeout: Duration) {
@@ -719,14 +682,8 @@ impl ExternalClient {
     /// # Errors
     /// Fails if the write is rejected, or if no node answers within 20 s.
     pub async fn put(&self, key: &str, value: &str) -> Result<(), String> {
-        self.act(vec![Change::Put {
-            key: key.to_owned(),
-            value: value.to_owned(),
-            ttl: None,
-            owner: None,
-            renews: false,
-        }])
-        .await
+        self.act(vec![Change::permanent(key.to_owned(), value)])
+            .await
     }
 
     /// Removes every key with this owner.

@@ -167,7 +167,7 @@ impl NodePool {
         let index = turn % self.addresses.len().max(1);
         let address = self.addresses.get(index)?;
         let peer = self.peers.get(index)?.get_or_init(|| {
-            let (peer, work) = Peer::new(PeerSettings {
+            Peer::spawn(PeerSettings {
                 address: address.clone(),
                 dialled: address.clone(),
                 wanted: None,
@@ -175,9 +175,7 @@ impl NodePool {
                 timeout: CONNECT_TIMEOUT,
                 clock: crate::clock::now,
                 troubles: Arc::clone(&self.troubles),
-            });
-            tokio::spawn(work);
-            peer
+            })
         });
         Some((address, peer.clone()))
     }

@@ -169,8 +169,8 @@ enum Line {
     Committed(LogId<NodeId>),
 }
 
-fn frame(line: &Line, into: &mut Vec<u8>) -> io::Result<()> {
-    let payload = serde_json::to_vec(line)?;
+fn frame(record: &impl Serialize, into: &mut Vec<u8>) -> io::Result<()> {
+    let payload = serde_json::to_vec(record)?;
     let length = u32::try_from(payload.len()).map_err(io::Error::other)?;
     into.extend_from_slice(MAGIC);
     into.extend_from_slice(&length.to_be_bytes());

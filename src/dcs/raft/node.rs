@@ -236,7 +236,7 @@ impl Node {
                     Some(detour) => detour(address),
                     None => address.to_owned(),
                 };
-                let (peer, work) = Peer::new(PeerSettings {
+                Peer::spawn(PeerSettings {
                     address: address.to_owned(),
                     dialled,
                     wanted,
@@ -244,9 +244,7 @@ impl Node {
                     timeout: self.settings().connection_timeout,
                     clock: self.clock,
                     troubles: Arc::clone(&self.troubles),
-                });
-                tokio::spawn(work);
-                peer
+                })
             });
         peer.clone()
     }

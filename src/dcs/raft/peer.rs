@@ -3,7 +3,6 @@
 //! A request is never sent twice. The caller limits how long it waits.
 
 use std::collections::{HashMap, HashSet};
-use std::future::Future;
 use std::io;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -68,10 +67,11 @@ pub(crate) struct PeerSettings {
 }
 
 impl Peer {
-    /// Returns a handle and the connection's task, which the caller must spawn. Does not connect yet.
-    pub(crate) fn new(settings: PeerSettings) -> (Peer, impl Future<Output = ()> + Send) {
+    /// Starts the connection's task, which does not connect before the first request.
+    pub(crate) fn spawn(settings: PeerSettings) -> Peer {
         let (calls, queue) = mpsc::channel(256);
-        (Peer { calls }, run(settings, queue))
+        tokio::spawn(run(settings, queue));
+        Peer { calls }
     }
 
     /// Sends one request and waits for its reply. The caller adds the time limit.

@@ -153,6 +153,19 @@ pub(crate) enum Change {
     DeleteBelow(String),
 }
 
+impl Change {
+    /// Writes a key that has no owner and never expires.
+    pub(crate) fn permanent(key: String, value: &str) -> Change {
+        Change::Put {
+            key,
+            value: value.to_owned(),
+            ttl: None,
+            owner: None,
+            renews: false,
+        }
+    }
+}
+
 /// The result of a command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Outcome {

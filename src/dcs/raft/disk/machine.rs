@@ -10,7 +10,6 @@ use openraft::{
     StoredMembership,
 };
 use serde::{Deserialize, Serialize};
-use sha2::{Digest, Sha256};
 use tokio::sync::watch;
 
 use super::super::election_timeout::FlushLatency;
@@ -19,7 +18,7 @@ use crate::mutex::lock;
 use crate::types::Moment;
 
 use super::{
-    Directory, Entry, HEADER_BYTES, MAGIC, Membership, NodeId, Result, TypeConfig, blocking,
+    Directory, Entry, HEADER_BYTES, Membership, NodeId, Result, TypeConfig, blocking, frame,
     io_corrupt, replace, storage_error, unframe,
 };
 
@@ -110,7 +109,7 @@ impl Shared {
 }
 
 /// The contents of the snapshot file.
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize)]
 struct SnapshotFile {
     meta: SnapshotMeta<NodeId, openraft::BasicNode>,
     state: State,
@@ -176,18 +175,10 @@ impl Machine {
 /// Writes a snapshot durably and returns the bytes that are sent to other nodes.
 async fn save_snapshot(directory: Arc<Directory>, stored: SnapshotFile) -> io::Result<Vec<u8>> {
     blocking(move || {
-        let payload = serde_json::to_vec(&stored)?;
-        let mut bytes = Vec::with_capacity(payload.len() + HEADER_BYTES);
-        bytes.extend_from_slice(MAGIC);
-        bytes.extend_from_slice(
-            &u32::try_from(payload.len())
-                .map_err(io::Error::other)?
-                .to_be_bytes(),
-        );
-        bytes.extend_from_slice(&Sha256::digest(&payload)[..8]);
-        bytes.extend_from_slice(&payload);
+        let mut bytes = Vec::new();
+        frame(&stored, &mut bytes)?;
         replace(&directory.path, "snapshot", &bytes)?;
-        Ok(payload)
+        Ok(bytes.split_off(HEADER_BYTES))
     })
     .await
 }
@@ -290,14 +281,10 @@ impl RaftStateMachine<TypeConfig> for Machine {
             meta: meta.clone(),
             state: stored.state,
         };
-        let kept = SnapshotFile {
-            meta: meta.clone(),
-            state: stored.state.clone(),
-        };
-        save_snapshot(Arc::clone(&self.directory), stored)
+        save_snapshot(Arc::clone(&self.directory), stored.clone())
             .await
             .map_err(failed)?;
-        self.restore(Some(kept));
+        self.restore(Some(stored));
         Ok(())
     }
 

@@ -32,14 +32,7 @@ impl Node {
     }
 
     pub(super) async fn mark_removed(&self, id: NodeId, address: &str) -> Result<(), String> {
-        self.record(Change::Put {
-            key: key(id),
-            value: address.to_owned(),
-            ttl: None,
-            owner: None,
-            renews: false,
-        })
-        .await
+        self.record(Change::permanent(key(id), address)).await
     }
 
     pub(super) async fn unmark_removed(&self, id: NodeId) -> Result<(), String> {

@@ -446,16 +446,11 @@ fn consul(reader: &mut Reader<'_>) -> Option<Consul> {
         .text("consul.scheme")
         .unwrap_or_else(|| "http".to_owned());
     let own_port = reader.port("consul.port");
+    let default_port = Port::DefaultValue(8500);
     let url = match reader.text("consul.url") {
-        Some(url) => endpoint(
-            reader,
-            "consul.url",
-            &scheme,
-            &url,
-            Port::DefaultValue(8500),
-        )?,
+        Some(url) => endpoint(reader, "consul.url", &scheme, &url, default_port)?,
         None => {
-            let port = own_port.map_or(Port::DefaultValue(8500), Port::Given);
+            let port = own_port.map_or(default_port, Port::Given);
             let host = reader.text("consul.host")?;
             endpoint(reader, "consul.host", &scheme, &host, port)?
         }
@@ -721,14 +716,6 @@ const MIN_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Checks the relations that the Raft timeouts must satisfy (§3.7).
 fn raft_timeouts(reader: &mut Reader<'_>, raft: &Raft) {
-    let shown = |reader: &Reader<'_>, name: &str, value: Duration| {
-        let given = reader.is_given(&format!("raft.{name}"));
-        format!(
-            "{name} ({:?}{})",
-            value.as_secs_f64(),
-            if given { "" } else { " (default)" }
-        )
-    };
     let period = raft.append_entries_period;
     if raft.self_addr.is_some() && period < MIN_HEARTBEAT_INTERVAL {
         let least = MIN_HEARTBEAT_INTERVAL.as_secs_f64();
@@ -737,48 +724,29 @@ fn raft_timeouts(reader: &mut Reader<'_>, raft: &Raft) {
             format!("is {}, and must be at least {least}", period.as_secs_f64()),
         );
     }
-    let rules = [
-        (
-            "min_timeout",
-            raft.min_timeout,
-            "append_entries_period",
-            period,
-            raft.min_timeout > period * 3,
-            "> 3 *",
-        ),
-        (
-            "max_timeout",
-            raft.max_timeout,
-            "min_timeout",
-            raft.min_timeout,
-            raft.max_timeout > raft.min_timeout,
-            ">",
-        ),
-        (
-            "connection_timeout",
-            raft.connection_timeout,
-            "max_timeout",
-            raft.max_timeout,
-            raft.connection_timeout >= raft.max_timeout,
-            ">=",
-        ),
-        (
-            "leader_fallback_timeout",
-            raft.leader_fallback_timeout,
-            "append_entries_period",
-            period,
-            raft.leader_fallback_timeout > period,
-            ">",
-        ),
-    ];
-    for (left, left_value, right, right_value, holds, relation) in rules {
-        if !holds {
-            let left_shown = shown(reader, left, left_value);
-            let right_shown = shown(reader, right, right_value);
-            reader.fault(
-                &format!("raft.{left}"),
-                format!("{left_shown} must be {relation} {right_shown}"),
-            );
-        }
+    let mut fault = |left: (&str, Duration), relation: &str, right: (&str, Duration)| {
+        let shown = |(name, value): (&str, Duration)| {
+            let given = reader.is_given(&format!("raft.{name}"));
+            let origin = if given { "" } else { " (default)" };
+            format!("{name} ({:?}{origin})", value.as_secs_f64())
+        };
+        let text = format!("{} must be {relation} {}", shown(left), shown(right));
+        reader.fault(&format!("raft.{}", left.0), text);
+    };
+    let heartbeat = ("append_entries_period", period);
+    let min = ("min_timeout", raft.min_timeout);
+    let max = ("max_timeout", raft.max_timeout);
+    if raft.min_timeout <= period * 3 {
+        fault(min, "> 3 *", heartbeat);
+    }
+    if raft.max_timeout <= raft.min_timeout {
+        fault(max, ">", min);
+    }
+    if raft.connection_timeout < raft.max_timeout {
+        fault(("connection_timeout", raft.connection_timeout), ">=", max);
+    }
+    if raft.leader_fallback_timeout <= period {
+        let fallback = ("leader_fallback_timeout", raft.leader_fallback_timeout);
+        fault(fallback, ">", heartbeat);
     }
 }

@@ -401,9 +401,6 @@ impl Zookeeper {
             // Only a session was requested, so the leader key is unchanged.
             Err(failure) => return failed(failure),
         };
-        if let Err(failure) = self.long_enough(&owner) {
-            return failed(failure);
-        }
         self.claim_on(deadline, &mut owner, me, over).await
     }
 
@@ -420,10 +417,7 @@ impl Zookeeper {
             Replaces::Nobody => Ok(Some(Vec::new())),
             Replaces::This(leader) => self.removal(deadline, owner, leader).await,
             Replaces::Anybody => self.get(deadline, owner, &path).await.map(|found| {
-                let delete = |(_, held): (String, Stat)| Request::Delete {
-                    path: path.clone(),
-                    version: held.version,
-                };
+                let delete = |(_, held): (String, Stat)| Request::delete(&path, held.version);
                 Some(found.map(delete).into_iter().collect())
             }),
         };
@@ -582,9 +576,6 @@ impl Dcs for Zookeeper {
             Ok(owner) => owner,
             Err(failure) => return failed(failure),
         };
-        if let Err(failure) = self.long_enough(&owner) {
-            return failed(failure);
-        }
         let (value, stat) = match self.confirmed(deadline, &mut owner, &path).await {
             Ok(Some(found)) => found,
             Ok(None) => return Write::Refused(Refusal::Precondition),
@@ -621,10 +612,7 @@ impl Dcs for Zookeeper {
             Ok(_) => return Write::Refused(Refusal::Precondition),
             Err(failure) => return failed(failure),
         };
-        let delete = Request::Delete {
-            path: path.clone(),
-            version: held.version,
-        };
+        let delete = Request::delete(&path, held.version);
         match self.one(deadline, &mut owner, delete).await {
             Ok((zxid, Ok(_))) => {
                 self.copy.wrote(keys::LEADER, None, index(zxid));
@@ -701,10 +689,7 @@ impl Dcs for Zookeeper {
             }
             Some((_, stat)) => {
                 let steps = vec![
-                    Request::Delete {
-                        path: path.clone(),
-                        version: stat.version,
-                    },
+                    Request::delete(&path, stat.version),
                     self.create_request(&path, value, true),
                 ];
                 self.one(deadline, &mut owner, Request::Multi(steps)).await
@@ -726,10 +711,7 @@ impl Dcs for Zookeeper {
         };
         let deadline = self.timings.deadline();
         let mut owner = self.owner.lock().await;
-        let delete = Request::Delete {
-            path: self.keys.member(me),
-            version: ANY_VERSION,
-        };
+        let delete = Request::delete(&self.keys.member(me), ANY_VERSION);
         match self.one(deadline, &mut owner, delete).await {
             Ok((zxid, Ok(_))) => {
                 let relative = format!("{}{me}", keys::MEMBERS);
@@ -763,10 +745,7 @@ impl Dcs for Zookeeper {
             },
             Expect::Anything | Expect::Absent => ANY_VERSION,
         };
-        let delete = Request::Delete {
-            path: path.clone(),
-            version,
-        };
+        let delete = Request::delete(&path, version);
         match self.one(deadline, &mut owner, delete).await {
             Ok((zxid, Ok(_))) => {
                 self.copy.wrote(document.key(), None, index(zxid));
@@ -814,10 +793,7 @@ impl Dcs for Zookeeper {
             let deletions: Vec<Request> = found
                 .into_iter()
                 .rev()
-                .map(|path| Request::Delete {
-                    path,
-                    version: ANY_VERSION,
-                })
+                .map(|path| Request::delete(&path, ANY_VERSION))
                 .collect();
             match self.ask(deadline, &mut owner, &deletions).await {
                 Ok(answers) => {

@@ -13,7 +13,7 @@ use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio_rustls::TlsConnector;
 
-use super::proto::{Code, Header, NOTIFICATION_XID, Reply, Request, Session, header};
+use super::proto::{Code, NOTIFICATION_XID, Reply, Request, Session, header};
 use crate::clock;
 use crate::config::Secret;
 use crate::dial;
@@ -247,29 +247,20 @@ impl Connection {
             (requests.get(answers.len()), numbers.get(answers.len()))
         {
             let frame = self.frame().await?;
-            let Some((head, body)) = header(&frame) else {
-                return Err(ConnectionLost("a truncated answer".to_owned()));
-            };
-            match head {
-                Header {
-                    number: NOTIFICATION_XID,
-                    ..
-                } => self.fired = true,
-                Header { number: got, .. } if got != *number => {
-                    return Err(ConnectionLost("answers out of order".to_owned()));
-                }
-                Header {
-                    failure: Some(code),
-                    zxid,
-                    ..
-                } => answers.push((zxid, Err(code))),
-                Header { zxid, .. } => {
-                    let answer = request.answer(body);
-                    let answer =
-                        answer.ok_or_else(|| ConnectionLost("a truncated answer".to_owned()))?;
-                    answers.push((zxid, answer));
-                }
+            let truncated = || ConnectionLost("a truncated answer".to_owned());
+            let (head, body) = header(&frame).ok_or_else(truncated)?;
+            if head.number == NOTIFICATION_XID {
+                self.fired = true;
+                continue;
             }
+            if head.number != *number {
+                return Err(ConnectionLost("answers out of order".to_owned()));
+            }
+            let answer = match head.failure {
+                Some(code) => Err(code),
+                None => request.answer(body).ok_or_else(truncated)?,
+            };
+            answers.push((head.zxid, answer));
         }
         Ok(answers)
     }
@@ -278,13 +269,7 @@ impl Connection {
     pub(super) async fn listen(&mut self) -> Result<(), ConnectionLost> {
         let frame = self.frame().await?;
         match header(&frame) {
-            Some((
-                Header {
-                    number: NOTIFICATION_XID,
-                    ..
-                },
-                _,
-            )) => {
+            Some((head, _)) if head.number == NOTIFICATION_XID => {
                 self.fired = true;
                 Ok(())
             }

@@ -132,6 +132,11 @@ pub(super) enum Reply {
 }
 
 impl Request {
+    pub(super) fn delete(path: &str, version: i32) -> Request {
+        let path = path.to_owned();
+        Request::Delete { path, version }
+    }
+
     fn opcode(&self) -> i32 {
         match self {
             Request::Create { .. } => 1,

@@ -168,7 +168,7 @@ impl Zookeeper {
     }
 
     /// Renews the owner's session, or opens a longer one if `ttl` was raised. If the servers allow none that long, the old session stays,
-    /// and `long_enough` refuses to take or renew the leader key on it.
+    /// and the call fails, so that the leader key is neither taken nor renewed on it.
     pub(super) async fn renewed(&self, deadline: Moment) -> Result<MutexGuard<'_, Owner>, Failure> {
         let mut owner = self.owner.lock().await;
         self.reopen(deadline, &mut owner).await?;
@@ -183,6 +183,7 @@ impl Zookeeper {
             owner.previous.extend(old.map(|session| session.id));
             self.reopen(deadline, &mut owner).await?;
         }
+        self.long_enough(&owner)?;
         Ok(owner)
     }
 
@@ -236,10 +237,7 @@ impl Zookeeper {
             path: member,
             version: stat.version,
         });
-        let delete = Request::Delete {
-            path,
-            version: held.version,
-        };
+        let delete = Request::delete(&path, held.version);
         Ok(Some(check.into_iter().chain([delete]).collect()))
     }
 }

@@ -95,6 +95,32 @@ impl Variable {
     pub fn is_dynamic(&self) -> bool {
         self.key.starts_with("bootstrap.dcs")
     }
+
+    /// Names the variable `PATRONI_<SUFFIX>`.
+    fn named(&mut self, suffix: &str) -> &mut Self {
+        self.name = format!("PATRONI_{}", suffix.to_uppercase());
+        self
+    }
+
+    fn default(&mut self, text: &'static str) -> &mut Self {
+        self.preset = Is(text);
+        self
+    }
+
+    /// Describes a default that is computed.
+    fn computed(&mut self, description: &'static str) -> &mut Self {
+        self.preset = Computed(description);
+        self
+    }
+
+    fn secret(&mut self) -> &mut Self {
+        self.secret = true;
+        self
+    }
+
+    fn about(&mut self, text: &str) {
+        text.clone_into(&mut self.about);
+    }
 }
 
 /// The prefix of variables that set a PostgreSQL parameter at the first bootstrap. The parameter's name follows, with `__` for a dot.
@@ -114,17 +140,17 @@ pub fn by_key(key: &str) -> Option<&'static Variable> {
 }
 
 /// The connection options of `postgresql.authentication.<user>` (§3.3), with their descriptions.
-const CONNECTION_OPTIONS: [(&str, &str); 10] = [
-    ("SSLMODE", "libpq `sslmode`"),
-    ("SSLCERT", "client certificate file"),
-    ("SSLKEY", "client key file"),
-    ("SSLPASSWORD", "password of the client key"),
-    ("SSLROOTCERT", "file of trusted CA certificates"),
-    ("SSLCRL", "certificate revocation list file"),
-    ("SSLCRLDIR", "directory of revocation lists"),
-    ("GSSENCMODE", "libpq `gssencmode`"),
-    ("CHANNEL_BINDING", "libpq `channel_binding`"),
-    ("SSLNEGOTIATION", "libpq `sslnegotiation`"),
+pub(super) const CONNECTION_OPTIONS: [(&str, &str); 10] = [
+    ("sslmode", "libpq `sslmode`"),
+    ("sslcert", "client certificate file"),
+    ("sslkey", "client key file"),
+    ("sslpassword", "password of the client key"),
+    ("sslrootcert", "file of trusted CA certificates"),
+    ("sslcrl", "certificate revocation list file"),
+    ("sslcrldir", "directory of revocation lists"),
+    ("gssencmode", "libpq `gssencmode`"),
+    ("channel_binding", "libpq `channel_binding`"),
+    ("sslnegotiation", "libpq `sslnegotiation`"),
 ];
 
 /// Binaries that `postgresql.bin_name` may rename.
@@ -142,57 +168,26 @@ use DefaultValue::{Computed, Is};
 use Kind::{
     Amount, Boolean, BooleanOr, Choice, Dict, Document, Format, Integer, Lines, List, Real, Text,
 };
-const NONE: DefaultValue = DefaultValue::None;
 
 /// Builds the table. Each variable's name is `PATRONI_` and a suffix.
 struct Rows(Vec<Variable>);
 
 impl Rows {
-    fn add(
-        &mut self,
-        name: &str,
-        key: &str,
-        kind: Kind,
-        preset: DefaultValue,
-        about: &str,
-    ) -> &mut Variable {
+    /// Adds the variable that sets `key`. `PATRONI_<SECTION>_<KEY>` sets `<section>.<key>`, and `PATRONI_<KEY>` sets `bootstrap.dcs.<key>`.
+    /// Every password is a secret.
+    fn add(&mut self, key: &str, kind: Kind) -> &mut Variable {
+        let suffix = key.trim_start_matches("bootstrap.dcs.").replace('.', "_");
         self.0.push(Variable {
-            name: format!("PATRONI_{name}"),
+            name: String::new(),
             key: key.to_owned(),
             kind,
-            preset,
-            secret: false,
+            preset: DefaultValue::None,
+            secret: key.contains("password"),
             alias: None,
-            about: about.to_owned(),
+            about: String::new(),
         });
         let last = self.0.len() - 1;
-        &mut self.0[last]
-    }
-
-    /// `PATRONI_<SECTION>_<KEY>` sets `<section>.<key>`.
-    fn section(&mut self, section: &str, rows: &[(&str, Kind, DefaultValue, &str)]) {
-        for (key, kind, preset, about) in rows {
-            let name = format!("{section}_{key}").to_uppercase();
-            self.add(&name, &format!("{section}.{key}"), *kind, *preset, about)
-                .secret = key.contains("password")
-                || ["token", "auth_data", "passphrase", "s3_secret_key", "azure_key"].contains(key)
-                // A URL may contain a user and a password.
-                || section.starts_with("etcd") && ["url", "proxy"].contains(key);
-        }
-    }
-
-    /// `PATRONI_<KEY>` sets `bootstrap.dcs.<key>`.
-    fn dynamic(&mut self, rows: &[(&str, Kind, DefaultValue, &str)]) {
-        for (key, kind, preset, about) in rows {
-            let name = key.replace('.', "_").to_uppercase();
-            self.add(
-                &name,
-                &format!("bootstrap.dcs.{key}"),
-                *kind,
-                *preset,
-                about,
-            );
-        }
+        self.0[last].named(&suffix)
     }
 
     fn alias(&mut self, old: &str, of: &'static str) {
@@ -209,509 +204,278 @@ impl Rows {
 
 fn build() -> Vec<Variable> {
     let mut rows = Rows(Vec::new());
-    rows.add("MEMBERS", "members", List, NONE, "Host names or addresses of all members. Together with the secret, this turns on the [production mode](production.md), which has [defaults of its own](reference/production.md#defaults).");
-    rows.add("SECRET", "secret", Text, NONE, "The cluster's secret, from `howdah secret`. During a rotation there are two, on separate lines.").secret = true;
-    rows.section("tls", &[
-("names", List, NONE, "Further names for the members' certificates in the production mode, such as a load balancer's."),
-("certfile", Text, Computed("issued from the secret"), "Your own certificate for PostgreSQL and the pooler in the production mode. It must name every member."),
-("keyfile", Text, Computed("`tls.certfile`"), "Key of your own certificate."),
-("cafile", Text, NONE, "Authorities of your own certificates."),
-]);
-    rows.add(
-        "SCOPE",
-        "scope",
-        Text,
-        NONE,
-        "Name of the cluster. Only a one-member cluster may go without.",
-    );
-    rows.add(
-        "NAME",
-        "name",
-        Text,
-        Computed("the host name"),
-        "Name of this member, unique in the cluster.",
-    );
-    rows.add("SITE", "site", Text, NONE, "Where this member runs, such as a data centre. Clones and new leaders are [chosen by it](sites.md).");
-    rows.add(
-        "NAMESPACE",
-        "namespace",
-        Text,
-        Is("service"),
-        "Prefix of the cluster's keys in the store: `/<namespace>/<scope>`.",
-    );
-    rows.add(
-        "CONFIGURATION",
-        "",
-        Document,
-        NONE,
-        "A complete configuration, used when no YAML file is given. Other variables override its values.",
-    )
-    .secret = true;
-    rows.add(
-        "THREAD_POOL_SIZE",
-        "thread_pool_size",
-        Integer,
-        Is("5"),
-        "Accepted for compatibility; Howdah sizes its own thread pools.",
-    );
-    rows.add(
-        "THREAD_STACK_SIZE",
-        "thread_stack_size",
-        Amount("B"),
-        Is("524288"),
-        "Accepted for compatibility.",
-    );
-    rows.add("GUARD", "guard", BooleanOr(&["auto"]), Is("auto"), "Run an init process that stops PostgreSQL if the agent misses its deadline. Init always runs if Howdah is PID 1, if you use Howdah's image, or if the router is enabled. Otherwise, set `on` to enable it.");
+    rows.add("members", List)
+        .about("Host names or addresses of all members. Together with the secret, this turns on the [production mode](production.md), which has [defaults of its own](reference/production.md#defaults).");
+    rows.add("secret", Text)
+        .secret()
+        .about("The cluster's secret, from `howdah secret`. During a rotation there are two, on separate lines.");
 
-    rows.section(
-        "log",
-        &[
-            (
-                "type",
-                Choice(&["plain", "json"]),
-                Is("plain"),
-                "Plain text or JSON log lines.",
-            ),
-            (
-                "level",
-                Choice(&[
-                    "DEBUG", "INFO", "WARN", "WARNING", "ERROR", "FATAL", "CRITICAL",
-                ]),
-                Is("INFO"),
-                "Least severe level that is logged.",
-            ),
-            (
-                "traceback_level",
-                Choice(&["DEBUG", "ERROR"]),
-                Is("ERROR"),
-                "Accepted for compatibility: an error is one line with its cause, at every level.",
-            ),
-            (
-                "format",
-                Format,
-                Is("%(asctime)s %(levelname)s: %(message)s"),
-                "Format of a line.",
-            ),
-            ("dateformat", Text, NONE, "strftime format of the time."),
-            (
-                "static_fields",
-                Dict,
-                NONE,
-                "Fields added to every JSON record.",
-            ),
-            (
-                "max_queue_size",
-                Integer,
-                Is("1000"),
-                "Records queued while the log cannot be written. Further ones are dropped and counted.",
-            ),
-            (
-                "dir",
-                Text,
-                NONE,
-                "Existing directory for `patroni.log`; without it the log goes to standard error.",
-            ),
-            ("file_num", Integer, Is("4"), "Rotated log files kept."),
-            (
-                "file_size",
-                Integer,
-                Is("25000000"),
-                "Bytes after which the log file is rotated.",
-            ),
-            (
-                "mode",
-                Integer,
-                NONE,
-                "Mode of the log file; octal with a leading 0.",
-            ),
-            ("loggers", Dict, NONE, "Level per module."),
-            (
-                "deduplicate_heartbeat_logs",
-                Boolean,
-                Is("true"),
-                "Log the member's status only when it changes. `false` logs it every `loop_wait`, as Patroni does.",
-            ),
-        ],
-    );
+    rows.add("tls.names", List)
+        .about("Further names for the members' certificates in the production mode, such as a load balancer's.");
+    rows.add("tls.certfile", Text)
+        .computed("issued from the secret")
+        .about("Your own certificate for PostgreSQL and the pooler in the production mode. It must name every member.");
+    rows.add("tls.keyfile", Text)
+        .computed("`tls.certfile`")
+        .about("Key of your own certificate.");
+    rows.add("tls.cafile", Text)
+        .about("Authorities of your own certificates.");
+
+    rows.add("scope", Text)
+        .about("Name of the cluster. Only a one-member cluster may go without.");
+    rows.add("name", Text)
+        .computed("the host name")
+        .about("Name of this member, unique in the cluster.");
+    rows.add("site", Text)
+        .about("Where this member runs, such as a data centre. Clones and new leaders are [chosen by it](sites.md).");
+    rows.add("namespace", Text)
+        .default("service")
+        .about("Prefix of the cluster's keys in the store: `/<namespace>/<scope>`.");
+    rows.add("", Document)
+        .named("CONFIGURATION")
+        .secret()
+        .about("A complete configuration, used when no YAML file is given. Other variables override its values.");
+    rows.add("thread_pool_size", Integer)
+        .default("5")
+        .about("Accepted for compatibility; Howdah sizes its own thread pools.");
+    rows.add("thread_stack_size", Amount("B"))
+        .default("524288")
+        .about("Accepted for compatibility.");
+    rows.add("guard", BooleanOr(&["auto"]))
+        .default("auto")
+        .about("Run an init process that stops PostgreSQL if the agent misses its deadline. Init always runs if Howdah is PID 1, if you use Howdah's image, or if the router is enabled. Otherwise, set `on` to enable it.");
+
+    rows.add("log.type", Choice(&["plain", "json"]))
+        .default("plain")
+        .about("Plain text or JSON log lines.");
+    rows.add(
+        "log.level",
+        Choice(&[
+            "DEBUG", "INFO", "WARN", "WARNING", "ERROR", "FATAL", "CRITICAL",
+        ]),
+    )
+    .default("INFO")
+    .about("Least severe level that is logged.");
+    rows.add("log.traceback_level", Choice(&["DEBUG", "ERROR"]))
+        .default("ERROR")
+        .about("Accepted for compatibility: an error is one line with its cause, at every level.");
+    rows.add("log.format", Format)
+        .default("%(asctime)s %(levelname)s: %(message)s")
+        .about("Format of a line.");
+    rows.add("log.dateformat", Text)
+        .about("strftime format of the time.");
+    rows.add("log.static_fields", Dict)
+        .about("Fields added to every JSON record.");
+    rows.add("log.max_queue_size", Integer)
+        .default("1000")
+        .about(
+            "Records queued while the log cannot be written. Further ones are dropped and counted.",
+        );
+    rows.add("log.dir", Text)
+        .about("Existing directory for `patroni.log`; without it the log goes to standard error.");
+    rows.add("log.file_num", Integer)
+        .default("4")
+        .about("Rotated log files kept.");
+    rows.add("log.file_size", Integer)
+        .default("25000000")
+        .about("Bytes after which the log file is rotated.");
+    rows.add("log.mode", Integer)
+        .about("Mode of the log file; octal with a leading 0.");
+    rows.add("log.loggers", Dict).about("Level per module.");
+    rows.add("log.deduplicate_heartbeat_logs", Boolean)
+        .default("true")
+        .about("Log the member's status only when it changes. `false` logs it every `loop_wait`, as Patroni does.");
+
     rows.alias("LOGLEVEL", "PATRONI_LOG_LEVEL");
     rows.alias("LOGFORMAT", "PATRONI_LOG_FORMAT");
     rows.alias("LOG_DATEFMT", "PATRONI_LOG_DATEFORMAT");
 
-    rows.section(
-        "restapi",
-        &[
-            (
-                "listen",
-                Text,
-                Is("0.0.0.0:8008"),
-                "Address and port of the REST API.",
-            ),
-            (
-                "connect_address",
-                Text,
-                Computed("this host's address and the port of `listen`"),
-                "Where others reach the REST API.",
-            ),
-            (
-                "certfile",
-                Text,
-                NONE,
-                "Server certificate file; turns HTTPS on.",
-            ),
-            ("keyfile", Text, NONE, "Server key file."),
-            (
-                "keyfile_password",
-                Text,
-                NONE,
-                "Password of the server key.",
-            ),
-            ("cafile", Text, NONE, "CA file for verifying client certificates."),
-            ("allow_plain", Boolean, Is("false"), "With HTTPS on, also answer plain HTTP requests that change nothing, such as health checks and `/metrics`."),
-            (
-                "ciphers",
-                Text,
-                NONE,
-                "Ciphers accepted with TLS 1.2 (OpenSSL's syntax).",
-            ),
-            (
-                "verify_client",
-                Choice(&["none", "optional", "required"]),
-                Is("none"),
-                "Which requests need a client certificate: none, unsafe ones, all.",
-            ),
-            (
-                "allowlist",
-                List,
-                NONE,
-                "Hosts and networks that may send unsafe (state-changing) requests. If unset, all may.",
-            ),
-            (
-                "allowlist_include_members",
-                Boolean,
-                Is("false"),
-                "Members of the cluster are on the allow list.",
-            ),
-            (
-                "http_extra_headers",
-                Dict,
-                NONE,
-                "Headers added to every response.",
-            ),
-            (
-                "https_extra_headers",
-                Dict,
-                NONE,
-                "Headers added to every HTTPS response.",
-            ),
-            (
-                "request_queue_size",
-                Integer,
-                Is("5"),
-                "Listen backlog. Howdah uses at least 1024, even if this is lower, so that a burst of health checks is not dropped.",
-            ),
-            (
-                "thread_pool_size",
-                Integer,
-                Is("5"),
-                "Accepted for compatibility.",
-            ),
-            (
-                "server_tokens",
-                Choice(&["original", "minimal", "productonly"]),
-                Is("original"),
-                "Level of detail in the `Server` header.",
-            ),
-            (
-                "primary_when",
-                Choice(&["lock", "writable"]),
-                Is("lock"),
-                "With `lock`, `/primary` returns 200 once the member holds the leader key, as in Patroni. With `writable`, PostgreSQL must also accept writes.",
-            ),
-        ],
+    rows.add("restapi.listen", Text)
+        .default("0.0.0.0:8008")
+        .about("Address and port of the REST API.");
+    rows.add("restapi.connect_address", Text)
+        .computed("this host's address and the port of `listen`")
+        .about("Where others reach the REST API.");
+    rows.add("restapi.certfile", Text)
+        .about("Server certificate file; turns HTTPS on.");
+    rows.add("restapi.keyfile", Text).about("Server key file.");
+    rows.add("restapi.keyfile_password", Text)
+        .about("Password of the server key.");
+    rows.add("restapi.cafile", Text)
+        .about("CA file for verifying client certificates.");
+    rows.add("restapi.allow_plain", Boolean)
+        .default("false")
+        .about("With HTTPS on, also answer plain HTTP requests that change nothing, such as health checks and `/metrics`.");
+    rows.add("restapi.ciphers", Text)
+        .about("Ciphers accepted with TLS 1.2 (OpenSSL's syntax).");
+    rows.add(
+        "restapi.verify_client",
+        Choice(&["none", "optional", "required"]),
+    )
+    .default("none")
+    .about("Which requests need a client certificate: none, unsafe ones, all.");
+    rows.add("restapi.allowlist", List).about(
+        "Hosts and networks that may send unsafe (state-changing) requests. If unset, all may.",
     );
-    rows.section(
-        "router",
-        &[
-            (
-                "listen",
-                Text,
-                NONE,
-                "Address and port on which the router accepts connections for the primary.",
-            ),
-            (
-                "replica_listen",
-                Text,
-                NONE,
-                "Address and port on which the router accepts connections for replicas.",
-            ),
-            (
-                "wait",
-                Real,
-                Is("10"),
-                "Seconds that a new connection waits for a server to become available.",
-            ),
-            (
-                "maximum_lag",
-                Amount("B"),
-                NONE,
-                "Maximum lag of a replica that receives connections. If unset, there is no limit.",
-            ),
-            (
-                "read_from_primary",
-                Boolean,
-                Is("true"),
-                "Send replica connections to the primary when no replica is available.",
-            ),
-            (
-                "max_connections",
-                Integer,
-                Is("1000"),
-                "Maximum number of clients.",
-            ),
-            (
-                "members",
-                List,
-                NONE,
-                "For `howdah router`: REST API addresses of some members, as `host:port` or URLs. If unset, they are read from the store.",
-            ),
-            (
-                "status_listen",
-                Text,
-                NONE,
-                "For `howdah router`: address and port of its dashboard, metrics and health checks. If unset, `127.0.0.1:7000`.",
-            ),
-        ],
+    rows.add("restapi.allowlist_include_members", Boolean)
+        .default("false")
+        .about("Members of the cluster are on the allow list.");
+    rows.add("restapi.http_extra_headers", Dict)
+        .about("Headers added to every response.");
+    rows.add("restapi.https_extra_headers", Dict)
+        .about("Headers added to every HTTPS response.");
+    rows.add("restapi.request_queue_size", Integer)
+        .default("5")
+        .about("Listen backlog. Howdah uses at least 1024, even if this is lower, so that a burst of health checks is not dropped.");
+    rows.add("restapi.thread_pool_size", Integer)
+        .default("5")
+        .about("Accepted for compatibility.");
+    rows.add(
+        "restapi.server_tokens",
+        Choice(&["original", "minimal", "productonly"]),
+    )
+    .default("original")
+    .about("Level of detail in the `Server` header.");
+    rows.add("restapi.primary_when", Choice(&["lock", "writable"]))
+        .default("lock")
+        .about("With `lock`, `/primary` returns 200 once the member holds the leader key, as in Patroni. With `writable`, PostgreSQL must also accept writes.");
+
+    rows.add("router.listen", Text)
+        .about("Address and port on which the router accepts connections for the primary.");
+    rows.add("router.replica_listen", Text)
+        .about("Address and port on which the router accepts connections for replicas.");
+    rows.add("router.wait", Real)
+        .default("10")
+        .about("Seconds that a new connection waits for a server to become available.");
+    rows.add("router.maximum_lag", Amount("B"))
+        .about("Maximum lag of a replica that receives connections. If unset, there is no limit.");
+    rows.add("router.read_from_primary", Boolean)
+        .default("true")
+        .about("Send replica connections to the primary when no replica is available.");
+    rows.add("router.max_connections", Integer)
+        .default("1000")
+        .about("Maximum number of clients.");
+    rows.add("router.members", List)
+        .about("For `howdah router`: REST API addresses of some members, as `host:port` or URLs. If unset, they are read from the store.");
+    rows.add("router.status_listen", Text)
+        .about("For `howdah router`: address and port of its dashboard, metrics and health checks. If unset, `127.0.0.1:7000`.");
+
+    rows.add("pooler.listen", Text).about(
+        "Run PgBouncer on this address and port, to keep clients connected during switchovers.",
     );
-    rows.section(
-        "pooler",
-        &[
-            (
-                "listen",
-                Text,
-                NONE,
-                "Run PgBouncer on this address and port, to keep clients connected during switchovers.",
-            ),
-            (
-                "size",
-                Integer,
-                Is("20"),
-                "Connections to the server for each pair of user and database.",
-            ),
-            (
-                "max_connections",
-                Integer,
-                Is("1000"),
-                "Maximum number of clients.",
-            ),
-            (
-                "parameters",
-                Dict,
-                NONE,
-                "Other settings of PgBouncer: `{query_wait_timeout: 30, client_tls_sslmode: allow}`.",
-            ),
-            (
-                "password",
-                Text,
-                Computed("derived from the replication password"),
-                "Password of the `howdah_pooler` role, which looks up users. Required when `howdah router` runs the pooler.",
-            ),
-        ],
+    rows.add("pooler.size", Integer)
+        .default("20")
+        .about("Connections to the server for each pair of user and database.");
+    rows.add("pooler.max_connections", Integer)
+        .default("1000")
+        .about("Maximum number of clients.");
+    rows.add("pooler.parameters", Dict).about(
+        "Other settings of PgBouncer: `{query_wait_timeout: 30, client_tls_sslmode: allow}`.",
     );
+    rows.add("pooler.password", Text)
+        .computed("derived from the replication password")
+        .about("Password of the `howdah_pooler` role, which looks up users. Required when `howdah router` runs the pooler.");
+
     for (section, what) in [
         ("restapi", "unsafe requests must carry"),
         ("ctl", "the command line sends"),
     ] {
         for part in ["username", "password"] {
-            let name = format!("{section}_{part}").to_uppercase();
-            let about = format!("Basic authentication: the {part} that {what}.");
-            rows.add(
-                &name,
-                &format!("{section}.authentication.{part}"),
-                Text,
-                NONE,
-                &about,
-            )
-            .secret = part == "password";
+            rows.add(&format!("{section}.authentication.{part}"), Text)
+                .named(&format!("{section}_{part}"))
+                .about(&format!("Basic authentication: the {part} that {what}."));
         }
     }
-    rows.section(
-        "ctl",
-        &[
-            (
-                "insecure",
-                Boolean,
-                Is("false"),
-                "Do not verify the REST API's certificate.",
-            ),
-            (
-                "cacert",
-                Text,
-                Computed("`restapi.cafile`"),
-                "CA file for verifying the REST API's certificate.",
-            ),
-            ("certfile", Text, NONE, "Client certificate file."),
-            ("keyfile", Text, NONE, "Client key file."),
-            (
-                "keyfile_password",
-                Text,
-                NONE,
-                "Password of the client key.",
-            ),
-        ],
-    );
 
-    rows.section(
-        "postgresql",
-        &[
-            (
-                "listen",
-                Text,
-                Is("0.0.0.0:5432"),
-                "Addresses (comma separated) and port PostgreSQL listens on.",
-            ),
-            (
-                "connect_address",
-                Text,
-                Computed("this host's address and the port of `listen`"),
-                "Where others reach PostgreSQL.",
-            ),
-            (
-                "proxy_address",
-                Text,
-                NONE,
-                "Address of a pooler or proxy in front of PostgreSQL.",
-            ),
-            (
-                "data_dir",
-                Text,
-                Computed("`$PGDATA`, else /var/lib/postgresql/data"),
-                "The data directory. The embedded store and generated passwords are kept next to it. If the data directory is at the top level, such as `/data`, they are kept in /var/lib/postgresql.",
-            ),
-            (
-                "config_dir",
-                Text,
-                Computed("the data directory"),
-                "Directory of the configuration files.",
-            ),
-            (
-                "config_base_name",
-                Text,
-                Is("postgresql"),
-                "Base name of the configuration files.",
-            ),
-            (
-                "bin_dir",
-                Text,
-                Computed("where `PATH` has `postgres`, else the newest /usr/lib/postgresql/*/bin"),
-                "Directory of the PostgreSQL binaries.",
-            ),
-            (
-                "database",
-                Text,
-                Is("postgres"),
-                "Database for administrative connections.",
-            ),
-            (
-                "pgpass",
-                Text,
-                Computed("`$HOME/pgpass-…`, one per data directory"),
-                "Password file written for child processes.",
-            ),
-            (
-                "pg_hba",
-                Lines,
-                NONE,
-                "Lines that replace the contents of pg_hba.conf.",
-            ),
-            (
-                "pg_ident",
-                Lines,
-                NONE,
-                "Lines that replace the contents of pg_ident.conf.",
-            ),
-            (
-                "custom_conf",
-                Text,
-                NONE,
-                "A postgresql.conf to include in place of the generated base file.",
-            ),
-            (
-                "recovery_conf",
-                Dict,
-                NONE,
-                "Recovery settings of a standby, such as `restore_command`.",
-            ),
-            (
-                "use_unix_socket",
-                Boolean,
-                Is("false"),
-                "Administrative connections over the Unix socket.",
-            ),
-            (
-                "use_unix_socket_repl",
-                Boolean,
-                Is("false"),
-                "Local replication connections over the Unix socket.",
-            ),
-            ("krbsrvname", Text, NONE, "Kerberos service name."),
-            (
-                "pg_ctl_timeout",
-                Integer,
-                Is("60"),
-                "Seconds to wait for a start or stop.",
-            ),
-            (
-                "use_pg_rewind",
-                Boolean,
-                Is("false"),
-                "Rejoin a former primary with pg_rewind. The default is `true` instead if the cluster is created without a configuration file.",
-            ),
-            ("rewind", List, NONE, "Extra options of pg_rewind."),
-            (
-                "remove_data_directory_on_rewind_failure",
-                Boolean,
-                Is("false"),
-                "Clone the member again if pg_rewind fails, or if the WAL that the member needs is gone.",
-            ),
-            (
-                "remove_data_directory_on_diverged_timelines",
-                Boolean,
-                Is("false"),
-                "Clone the member again if its timeline has diverged and is not rewound, or if the WAL that the member needs is gone.",
-            ),
-            (
-                "keep_diverged",
-                Boolean,
-                Is("true"),
-                "Rename the old data directory, if possible, before a member is cloned again. With this on, a member that cannot be repaired is cloned again even if both `remove_data_directory_on_*` settings are off. See [Old data directories](reference/data-directories.md).",
-            ),
-            (
-                "keep_diverged_limit",
-                Amount("B"),
-                Is("0"),
-                "Largest diverged data directory to keep; 0: no limit.",
-            ),
-            (
-                "create_replica_methods",
-                List,
-                Is("basebackup"),
-                "Methods of creating a standby, in order.",
-            ),
-            ("basebackup", List, NONE, "Options of pg_basebackup."),
-            (
-                "pre_promote",
-                Text,
-                NONE,
-                "Command run before a promotion. The promotion is cancelled if it fails or exceeds `primary_start_timeout`.",
-            ),
-            (
-                "before_stop",
-                Text,
-                NONE,
-                "Command run before PostgreSQL stops, unless it must stop immediately.",
-            ),
-        ],
+    rows.add("ctl.insecure", Boolean)
+        .default("false")
+        .about("Do not verify the REST API's certificate.");
+    rows.add("ctl.cacert", Text)
+        .computed("`restapi.cafile`")
+        .about("CA file for verifying the REST API's certificate.");
+    rows.add("ctl.certfile", Text)
+        .about("Client certificate file.");
+    rows.add("ctl.keyfile", Text).about("Client key file.");
+    rows.add("ctl.keyfile_password", Text)
+        .about("Password of the client key.");
+
+    rows.add("postgresql.listen", Text)
+        .default("0.0.0.0:5432")
+        .about("Addresses (comma separated) and port PostgreSQL listens on.");
+    rows.add("postgresql.connect_address", Text)
+        .computed("this host's address and the port of `listen`")
+        .about("Where others reach PostgreSQL.");
+    rows.add("postgresql.proxy_address", Text)
+        .about("Address of a pooler or proxy in front of PostgreSQL.");
+    rows.add("postgresql.data_dir", Text)
+        .computed("`$PGDATA`, else /var/lib/postgresql/data")
+        .about("The data directory. The embedded store and generated passwords are kept next to it. If the data directory is at the top level, such as `/data`, they are kept in /var/lib/postgresql.");
+    rows.add("postgresql.config_dir", Text)
+        .computed("the data directory")
+        .about("Directory of the configuration files.");
+    rows.add("postgresql.config_base_name", Text)
+        .default("postgresql")
+        .about("Base name of the configuration files.");
+    rows.add("postgresql.bin_dir", Text)
+        .computed("where `PATH` has `postgres`, else the newest /usr/lib/postgresql/*/bin")
+        .about("Directory of the PostgreSQL binaries.");
+    rows.add("postgresql.database", Text)
+        .default("postgres")
+        .about("Database for administrative connections.");
+    rows.add("postgresql.pgpass", Text)
+        .computed("`$HOME/pgpass-…`, one per data directory")
+        .about("Password file written for child processes.");
+    rows.add("postgresql.pg_hba", Lines)
+        .about("Lines that replace the contents of pg_hba.conf.");
+    rows.add("postgresql.pg_ident", Lines)
+        .about("Lines that replace the contents of pg_ident.conf.");
+    rows.add("postgresql.custom_conf", Text)
+        .about("A postgresql.conf to include in place of the generated base file.");
+    rows.add("postgresql.recovery_conf", Dict)
+        .about("Recovery settings of a standby, such as `restore_command`.");
+    rows.add("postgresql.use_unix_socket", Boolean)
+        .default("false")
+        .about("Administrative connections over the Unix socket.");
+    rows.add("postgresql.use_unix_socket_repl", Boolean)
+        .default("false")
+        .about("Local replication connections over the Unix socket.");
+    rows.add("postgresql.krbsrvname", Text)
+        .about("Kerberos service name.");
+    rows.add("postgresql.pg_ctl_timeout", Integer)
+        .default("60")
+        .about("Seconds to wait for a start or stop.");
+    rows.add("postgresql.use_pg_rewind", Boolean)
+        .default("false")
+        .about("Rejoin a former primary with pg_rewind. The default is `true` instead if the cluster is created without a configuration file.");
+    rows.add("postgresql.rewind", List)
+        .about("Extra options of pg_rewind.");
+    rows.add(
+        "postgresql.remove_data_directory_on_rewind_failure",
+        Boolean,
+    )
+    .default("false")
+    .about(
+        "Clone the member again if pg_rewind fails, or if the WAL that the member needs is gone.",
     );
+    rows.add("postgresql.remove_data_directory_on_diverged_timelines", Boolean)
+        .default("false")
+        .about("Clone the member again if its timeline has diverged and is not rewound, or if the WAL that the member needs is gone.");
+    rows.add("postgresql.keep_diverged", Boolean)
+        .default("true")
+        .about("Rename the old data directory, if possible, before a member is cloned again. With this on, a member that cannot be repaired is cloned again even if both `remove_data_directory_on_*` settings are off. See [Old data directories](reference/data-directories.md).");
+    rows.add("postgresql.keep_diverged_limit", Amount("B"))
+        .default("0")
+        .about("Largest diverged data directory to keep; 0: no limit.");
+    rows.add("postgresql.create_replica_methods", List)
+        .default("basebackup")
+        .about("Methods of creating a standby, in order.");
+    rows.add("postgresql.basebackup", List)
+        .about("Options of pg_basebackup.");
+    rows.add("postgresql.pre_promote", Text)
+        .about("Command run before a promotion. The promotion is cancelled if it fails or exceeds `primary_start_timeout`.");
+    rows.add("postgresql.before_stop", Text)
+        .about("Command run before PostgreSQL stops, unless it must stop immediately.");
+
     for action in [
         "on_start",
         "on_stop",
@@ -719,166 +483,96 @@ fn build() -> Vec<Variable> {
         "on_reload",
         "on_role_change",
     ] {
-        let name = format!("POSTGRESQL_CALLBACKS_{}", action.to_uppercase());
         let about = format!("Command run at `{action}` with the action, the role and the scope.");
-        rows.add(
-            &name,
-            &format!("postgresql.callbacks.{action}"),
-            Text,
-            NONE,
-            &about,
-        );
+        rows.add(&format!("postgresql.callbacks.{action}"), Text)
+            .about(&about);
     }
     for binary in BINARIES {
-        let name = format!("POSTGRESQL_BIN_{}", binary.to_uppercase());
-        rows.add(
-            &name,
-            &format!("postgresql.bin_name.{binary}"),
-            Text,
-            NONE,
-            &format!("Name of the `{binary}` program."),
-        );
+        rows.add(&format!("postgresql.bin_name.{binary}"), Text)
+            .named(&format!("POSTGRESQL_BIN_{binary}"))
+            .about(&format!("Name of the `{binary}` program."));
     }
     rows.alias(
         "POSTGRESQL_BIN_IS_READY",
         "PATRONI_POSTGRESQL_BIN_PG_ISREADY",
     );
-    rows.add("EXTENSIONS", "postgresql.extensions", List, NONE, "Extensions to prepare the server for, such as `pg_cron,pg_stat_statements`. Their libraries are added to `shared_preload_libraries`. See [Add extensions](postgres-image.md#add-extensions).");
-    rows.add("POSTGRESQL_LOCAL_PARAMETERS", "postgresql.parameters", Dict, NONE, "PostgreSQL parameters for this member only. Those that must match across the cluster are ignored.");
+    rows.add("postgresql.extensions", List)
+        .named("EXTENSIONS")
+        .about("Extensions to prepare the server for, such as `pg_cron,pg_stat_statements`. Their libraries are added to `shared_preload_libraries`. See [Add extensions](postgres-image.md#add-extensions).");
+    rows.add("postgresql.parameters", Dict)
+        .named("POSTGRESQL_LOCAL_PARAMETERS")
+        .about("PostgreSQL parameters for this member only. Those that must match across the cluster are ignored.");
 
     for (user, preset, what) in [
         ("superuser", Is("postgres"), "the superuser"),
         ("replication", Is("replicator"), "the replication user"),
-        ("rewind", NONE, "the pg_rewind user"),
+        ("rewind", DefaultValue::None, "the pg_rewind user"),
     ] {
-        let prefix = user.to_uppercase();
-        let key = format!("postgresql.authentication.{user}");
+        let mut add = |part: &str, preset, about: String| {
+            let row = rows.add(&format!("postgresql.authentication.{user}.{part}"), Text);
+            row.preset = preset;
+            row.named(&format!("{user}_{part}")).about(&about);
+        };
         let generated = if user == "rewind" {
-            NONE
+            DefaultValue::None
         } else {
             Computed("generated, when this node is the only member")
         };
-        rows.add(
-            &format!("{prefix}_USERNAME"),
-            &format!("{key}.username"),
-            Text,
-            preset,
-            &format!("Name of {what}."),
-        );
-        rows.add(
-            &format!("{prefix}_PASSWORD"),
-            &format!("{key}.password"),
-            Text,
-            generated,
-            &format!("Password of {what}."),
-        )
-        .secret = true;
+        add("username", preset, format!("Name of {what}."));
+        add("password", generated, format!("Password of {what}."));
         for (option, about) in CONNECTION_OPTIONS {
             let about = format!("Connections of {what}: {about}.");
-            rows.add(
-                &format!("{prefix}_{option}"),
-                &format!("{key}.{}", option.to_lowercase()),
-                Text,
-                NONE,
-                &about,
-            )
-            .secret = option == "SSLPASSWORD";
+            add(option, DefaultValue::None, about);
         }
     }
 
     bootstrap::add(&mut rows);
     backups::add(&mut rows);
-    rows.section(
-        "watchdog",
-        &[
-            (
-                "mode",
-                BooleanOr(&["automatic", "required"]),
-                Is("automatic"),
-                "Use of a hardware or kernel watchdog.",
-            ),
-            (
-                "device",
-                Text,
-                Is("/dev/watchdog"),
-                "The watchdog's device.",
-            ),
-            (
-                "safety_margin",
-                Integer,
-                Is("5"),
-                "The watchdog fires this many seconds before the lease expires; -1: half of `ttl`.",
-            ),
-            (
-                "driver",
-                Text,
-                Is("default"),
-                "`default` uses the device and `testing` writes to a pipe or file. Any other name disables the watchdog.",
-            ),
-        ],
-    );
-    rows.add(
-        "TAGS",
-        "tags",
-        Dict,
-        NONE,
-        "This member's tags, including custom ones.",
-    );
-    rows.section(
-        "tags",
-        &[
-            (
-                "nofailover",
-                Boolean,
-                Is("false"),
-                "This member never becomes leader.",
-            ),
-            (
-                "failover_priority",
-                Integer,
-                Is("1"),
-                "Among equally up-to-date members, the highest is elected; 0: never leader.",
-            ),
-            (
-                "nosync",
-                Boolean,
-                Is("false"),
-                "This member is never a synchronous standby.",
-            ),
-            (
-                "sync_priority",
-                Integer,
-                Is("1"),
-                "Higher is preferred as synchronous standby; 0: never.",
-            ),
-            (
-                "noloadbalance",
-                Boolean,
-                Is("false"),
-                "Health checks for replicas answer 503.",
-            ),
-            (
-                "clonefrom",
-                Boolean,
-                Is("false"),
-                "Preferred source of clones.",
-            ),
-            ("replicatefrom", Text, NONE, "Member to stream from."),
-            (
-                "nostream",
-                Boolean,
-                Is("false"),
-                "Receives WAL from an archive only.",
-            ),
-        ],
-    );
-    rows.section(
-        "citus",
-        &[
-            ("group", Integer, NONE, "Citus group; 0 is the coordinator."),
-            ("database", Text, NONE, "Database in which Citus is set up."),
-        ],
-    );
+
+    rows.add("watchdog.mode", BooleanOr(&["automatic", "required"]))
+        .default("automatic")
+        .about("Use of a hardware or kernel watchdog.");
+    rows.add("watchdog.device", Text)
+        .default("/dev/watchdog")
+        .about("The watchdog's device.");
+    rows.add("watchdog.safety_margin", Integer)
+        .default("5")
+        .about("The watchdog fires this many seconds before the lease expires; -1: half of `ttl`.");
+    rows.add("watchdog.driver", Text)
+        .default("default")
+        .about("`default` uses the device and `testing` writes to a pipe or file. Any other name disables the watchdog.");
+
+    rows.add("tags", Dict)
+        .about("This member's tags, including custom ones.");
+
+    rows.add("tags.nofailover", Boolean)
+        .default("false")
+        .about("This member never becomes leader.");
+    rows.add("tags.failover_priority", Integer)
+        .default("1")
+        .about("Among equally up-to-date members, the highest is elected; 0: never leader.");
+    rows.add("tags.nosync", Boolean)
+        .default("false")
+        .about("This member is never a synchronous standby.");
+    rows.add("tags.sync_priority", Integer)
+        .default("1")
+        .about("Higher is preferred as synchronous standby; 0: never.");
+    rows.add("tags.noloadbalance", Boolean)
+        .default("false")
+        .about("Health checks for replicas answer 503.");
+    rows.add("tags.clonefrom", Boolean)
+        .default("false")
+        .about("Preferred source of clones.");
+    rows.add("tags.replicatefrom", Text)
+        .about("Member to stream from.");
+    rows.add("tags.nostream", Boolean)
+        .default("false")
+        .about("Receives WAL from an archive only.");
+
+    rows.add("citus.group", Integer)
+        .about("Citus group; 0 is the coordinator.");
+    rows.add("citus.database", Text)
+        .about("Database in which Citus is set up.");
 
     stores::add(&mut rows);
     rows.0

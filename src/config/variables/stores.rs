@@ -1,319 +1,194 @@
 //! The variables of the store sections (spec/configuration.md §3.7).
 
-use super::DefaultValue::{Computed, Is};
 use super::Kind::{Boolean, Choice, Dict, Integer, List, Real, Text};
-use super::{NONE, Rows};
+use super::Rows;
 
 pub(super) fn add(rows: &mut Rows) {
-    rows.section(
-        "raft",
-        &[
-            (
-                "self_addr",
-                Text,
-                Computed("this host's address, if `partner_addrs` lists this host or is empty"),
-                "This node's address in the embedded store. If this is unset and `partner_addrs` lists only other hosts, this member runs no store node of its own. It connects to the store on those hosts.",
-            ),
-            (
-                "bind_addr",
-                Text,
-                Computed("`self_addr` if you set it, else 0.0.0.0 on this node's port (normally 2222)"),
-                "Address to listen on.",
-            ),
-            (
-                "partner_addrs",
-                List,
-                NONE,
-                "Addresses of the other nodes; without them this node is the only one.",
-            ),
-            (
-                "data_dir",
-                Text,
-                Computed("`raft` beside the data directory"),
-                "Directory of the embedded store.",
-            ),
-            ("password", Text, NONE, "Shared password of the members."),
-            (
-                "other_password",
-                Text,
-                NONE,
-                "A second password, which is accepted too, and tried if the first is refused. Use it to [rotate the password](operations.md#rotate-passwords).",
-            ),
-            (
-                "min_timeout",
-                Real,
-                Is("0.4"),
-                "Shortest election timeout in seconds.",
-            ),
-            (
-                "max_timeout",
-                Real,
-                Is("1.4"),
-                "Longest election timeout in seconds.",
-            ),
-            (
-                "connection_timeout",
-                Real,
-                Is("3.5"),
-                "Seconds after which a silent connection counts as lost.",
-            ),
-            (
-                "append_entries_period",
-                Real,
-                Is("0.1"),
-                "Seconds between heartbeats.",
-            ),
-            (
-                "connection_retry_time",
-                Real,
-                Is("5.0"),
-                "Accepted for compatibility; a lost connection is retried within a second.",
-            ),
-            (
-                "leader_fallback_timeout",
-                Real,
-                Is("30.0"),
-                "Accepted for compatibility; a Raft leader without a majority serves neither reads nor writes.",
-            ),
-        ],
-    );
+    rows.add("raft.self_addr", Text)
+        .computed("this host's address, if `partner_addrs` lists this host or is empty")
+        .about("This node's address in the embedded store. If this is unset and `partner_addrs` lists only other hosts, this member runs no store node of its own. It connects to the store on those hosts.");
+    rows.add("raft.bind_addr", Text)
+        .computed("`self_addr` if you set it, else 0.0.0.0 on this node's port (normally 2222)")
+        .about("Address to listen on.");
+    rows.add("raft.partner_addrs", List)
+        .about("Addresses of the other nodes; without them this node is the only one.");
+    rows.add("raft.data_dir", Text)
+        .computed("`raft` beside the data directory")
+        .about("Directory of the embedded store.");
+    rows.add("raft.password", Text)
+        .about("Shared password of the members.");
+    rows.add("raft.other_password", Text)
+        .about("A second password, which is accepted too, and tried if the first is refused. Use it to [rotate the password](operations.md#rotate-passwords).");
+    rows.add("raft.min_timeout", Real)
+        .default("0.4")
+        .about("Shortest election timeout in seconds.");
+    rows.add("raft.max_timeout", Real)
+        .default("1.4")
+        .about("Longest election timeout in seconds.");
+    rows.add("raft.connection_timeout", Real)
+        .default("3.5")
+        .about("Seconds after which a silent connection counts as lost.");
+    rows.add("raft.append_entries_period", Real)
+        .default("0.1")
+        .about("Seconds between heartbeats.");
+    rows.add("raft.connection_retry_time", Real)
+        .default("5.0")
+        .about("Accepted for compatibility; a lost connection is retried within a second.");
+    rows.add("raft.leader_fallback_timeout", Real)
+        .default("30.0")
+        .about("Accepted for compatibility; a Raft leader without a majority serves neither reads nor writes.");
+
     for section in ["etcd3", "etcd"] {
-        rows.section(
-            section,
-            &[
-                ("hosts", List, NONE, "Servers, `host:port` each."),
-                ("host", Text, NONE, "One server."),
-                (
-                    "port",
-                    Integer,
-                    Is("2379"),
-                    "Port for servers listed without one.",
-                ),
-                (
-                    "url",
-                    Text,
-                    NONE,
-                    "URL of a server, optionally with user and password.",
-                ),
-                (
-                    "proxy",
-                    Text,
-                    NONE,
-                    "URL of a proxy; the topology is not discovered.",
-                ),
-                (
-                    "srv",
-                    Text,
-                    NONE,
-                    "Domain of SRV records to discover the servers.",
-                ),
-                ("srv_suffix", Text, NONE, "Suffix of the SRV service name."),
-                (
-                    "protocol",
-                    Choice(&["http", "https"]),
-                    Is("http"),
-                    "Protocol.",
-                ),
-                (
-                    "use_proxies",
-                    Boolean,
-                    Is("false"),
-                    "Use the listed servers only, do not discover others.",
-                ),
-                ("username", Text, NONE, "User."),
-                ("password", Text, NONE, "Password."),
-                ("cacert", Text, NONE, "File of trusted CA certificates."),
-                ("cert", Text, NONE, "Client certificate file."),
-                ("key", Text, NONE, "Client key file."),
-            ],
-        );
+        let key = |name: &str| format!("{section}.{name}");
+        rows.add(&key("hosts"), List)
+            .about("Servers, `host:port` each.");
+        rows.add(&key("host"), Text).about("One server.");
+        rows.add(&key("port"), Integer)
+            .default("2379")
+            .about("Port for servers listed without one.");
+        // A URL may contain a user and a password.
+        rows.add(&key("url"), Text)
+            .secret()
+            .about("URL of a server, optionally with user and password.");
+        rows.add(&key("proxy"), Text)
+            .secret()
+            .about("URL of a proxy; the topology is not discovered.");
+        rows.add(&key("srv"), Text)
+            .about("Domain of SRV records to discover the servers.");
+        rows.add(&key("srv_suffix"), Text)
+            .about("Suffix of the SRV service name.");
+        rows.add(&key("protocol"), Choice(&["http", "https"]))
+            .default("http")
+            .about("Protocol.");
+        rows.add(&key("use_proxies"), Boolean)
+            .default("false")
+            .about("Use the listed servers only, do not discover others.");
+        rows.add(&key("username"), Text).about("User.");
+        rows.add(&key("password"), Text).about("Password.");
+        rows.add(&key("cacert"), Text)
+            .about("File of trusted CA certificates.");
+        rows.add(&key("cert"), Text)
+            .about("Client certificate file.");
+        rows.add(&key("key"), Text).about("Client key file.");
     }
-    rows.section(
-        "consul",
-        &[
-            ("host", Text, Is("127.0.0.1:8500"), "Agent, `host:port`."),
-            ("url", Text, NONE, "URL of the agent; overrides `host`."),
-            ("port", Integer, NONE, "Port; overrides the one in `host`."),
-            (
-                "scheme",
-                Choice(&["http", "https"]),
-                Is("http"),
-                "Protocol.",
-            ),
-            ("token", Text, NONE, "ACL token."),
-            (
-                "verify",
-                Boolean,
-                Is("true"),
-                "Verify the server's certificate.",
-            ),
-            ("cacert", Text, NONE, "File of trusted CA certificates."),
-            ("cert", Text, NONE, "Client certificate file."),
-            ("key", Text, NONE, "Client key file."),
-            ("dc", Text, NONE, "Data centre."),
-            (
-                "consistency",
-                Choice(&["default", "consistent", "stale"]),
-                Is("default"),
-                "Consistency of reads.",
-            ),
-            (
-                "checks",
-                List,
-                NONE,
-                "Health checks tied to the session. They can [end the lease early](stores.md#how-long-a-lease-holds).",
-            ),
-            (
-                "register_service",
-                Boolean,
-                Is("false"),
-                "Register the members as a service.",
-            ),
-            ("service_tags", List, NONE, "Tags of the service."),
-            (
-                "service_check_interval",
-                Text,
-                Is("5s"),
-                "Interval of the service's check.",
-            ),
-            (
-                "service_check_tls_server_name",
-                Text,
-                NONE,
-                "TLS server name of the check.",
-            ),
-        ],
-    );
+
+    rows.add("consul.host", Text)
+        .default("127.0.0.1:8500")
+        .about("Agent, `host:port`.");
+    rows.add("consul.url", Text)
+        .about("URL of the agent; overrides `host`.");
+    rows.add("consul.port", Integer)
+        .about("Port; overrides the one in `host`.");
+    rows.add("consul.scheme", Choice(&["http", "https"]))
+        .default("http")
+        .about("Protocol.");
+    rows.add("consul.token", Text).secret().about("ACL token.");
+    rows.add("consul.verify", Boolean)
+        .default("true")
+        .about("Verify the server's certificate.");
+    rows.add("consul.cacert", Text)
+        .about("File of trusted CA certificates.");
+    rows.add("consul.cert", Text)
+        .about("Client certificate file.");
+    rows.add("consul.key", Text).about("Client key file.");
+    rows.add("consul.dc", Text).about("Data centre.");
+    rows.add(
+        "consul.consistency",
+        Choice(&["default", "consistent", "stale"]),
+    )
+    .default("default")
+    .about("Consistency of reads.");
+    rows.add("consul.checks", List)
+        .about("Health checks tied to the session. They can [end the lease early](stores.md#how-long-a-lease-holds).");
+    rows.add("consul.register_service", Boolean)
+        .default("false")
+        .about("Register the members as a service.");
+    rows.add("consul.service_tags", List)
+        .about("Tags of the service.");
+    rows.add("consul.service_check_interval", Text)
+        .default("5s")
+        .about("Interval of the service's check.");
+    rows.add("consul.service_check_tls_server_name", Text)
+        .about("TLS server name of the check.");
+
     for (section, hosts) in [
         ("zookeeper", "Servers, `host:port` each."),
         ("exhibitor", "Exhibitor hosts."),
     ] {
-        rows.section(section, &[("hosts", List, NONE, hosts)]);
+        let key = |name: &str| format!("{section}.{name}");
+        rows.add(&key("hosts"), List).about(hosts);
         if section == "exhibitor" {
-            rows.section(
-                section,
-                &[
-                    ("port", Integer, NONE, "Port of Exhibitor."),
-                    (
-                        "poll_interval",
-                        Integer,
-                        Is("300"),
-                        "Seconds between requests to Exhibitor.",
-                    ),
-                ],
-            );
+            rows.add(&key("port"), Integer).about("Port of Exhibitor.");
+            rows.add(&key("poll_interval"), Integer)
+                .default("300")
+                .about("Seconds between requests to Exhibitor.");
         }
-        rows.section(
-            section,
-            &[
-                ("use_ssl", Boolean, Is("false"), "Use TLS."),
-                (
-                    "verify",
-                    Boolean,
-                    Is("true"),
-                    "Verify the server's certificate.",
-                ),
-                (
-                    "check_hostname",
-                    Boolean,
-                    Is("false"),
-                    "Also verify the host name in the server's certificate.",
-                ),
-                ("cacert", Text, NONE, "File of trusted CA certificates."),
-                ("cert", Text, NONE, "Client certificate file."),
-                ("key", Text, NONE, "Client key file."),
-                ("key_password", Text, NONE, "Password of the client key."),
-                (
-                    "set_acls",
-                    Dict,
-                    NONE,
-                    "ACLs for the znodes that Howdah creates, as a map from each principal to its list of permissions.",
-                ),
-                ("auth_data", Dict, NONE, "Credentials, as a map from each authentication scheme to its credential."),
-            ],
-        );
+        rows.add(&key("use_ssl"), Boolean)
+            .default("false")
+            .about("Use TLS.");
+        rows.add(&key("verify"), Boolean)
+            .default("true")
+            .about("Verify the server's certificate.");
+        rows.add(&key("check_hostname"), Boolean)
+            .default("false")
+            .about("Also verify the host name in the server's certificate.");
+        rows.add(&key("cacert"), Text)
+            .about("File of trusted CA certificates.");
+        rows.add(&key("cert"), Text)
+            .about("Client certificate file.");
+        rows.add(&key("key"), Text).about("Client key file.");
+        rows.add(&key("key_password"), Text)
+            .about("Password of the client key.");
+        rows.add(&key("set_acls"), Dict)
+            .about("ACLs for the znodes that Howdah creates, as a map from each principal to its list of permissions.");
+        rows.add(&key("auth_data"), Dict)
+            .secret()
+            .about("Credentials, as a map from each authentication scheme to its credential.");
     }
-    rows.section(
-        "kubernetes",
-        &[
-            (
-                "labels",
-                Dict,
-                NONE,
-                "Labels of the cluster's objects; required.",
-            ),
-            (
-                "scope_label",
-                Text,
-                Is("cluster-name"),
-                "Label with the cluster's name.",
-            ),
-            ("role_label", Text, Is("role"), "Label with the role."),
-            (
-                "leader_label_value",
-                Text,
-                Is("primary"),
-                "Role label of the leader.",
-            ),
-            (
-                "follower_label_value",
-                Text,
-                Is("replica"),
-                "Role label of a replica.",
-            ),
-            (
-                "standby_leader_label_value",
-                Text,
-                Is("primary"),
-                "Role label of a standby leader.",
-            ),
-            (
-                "tmp_role_label",
-                Text,
-                NONE,
-                "Second role label, for migrating to new label values.",
-            ),
-            (
-                "bootstrap_labels",
-                Dict,
-                NONE,
-                "Labels of a pod while it bootstraps.",
-            ),
-            ("namespace", Text, Is("default"), "Kubernetes namespace."),
-            (
-                "context",
-                Text,
-                Is("kind-kind"),
-                "Context of the kubeconfig; outside a cluster only.",
-            ),
-            (
-                "use_endpoints",
-                Boolean,
-                Is("false"),
-                "Use Endpoints rather than ConfigMaps.",
-            ),
-            ("pod_ip", Text, NONE, "Address of this pod; for Endpoints."),
-            ("ports", List, NONE, "Ports of the leader's Endpoints."),
-            (
-                "bypass_api_service",
-                Boolean,
-                Is("false"),
-                "Talk to the API servers directly.",
-            ),
-            (
-                "cacert",
-                Text,
-                Computed("the service account's"),
-                "File of trusted CA certificates.",
-            ),
-            (
-                "retriable_http_codes",
-                List,
-                NONE,
-                "Status codes retried besides 500, 503, 504.",
-            ),
-        ],
-    );
+
+    rows.add("kubernetes.labels", Dict)
+        .about("Labels of the cluster's objects; required.");
+    rows.add("kubernetes.scope_label", Text)
+        .default("cluster-name")
+        .about("Label with the cluster's name.");
+    rows.add("kubernetes.role_label", Text)
+        .default("role")
+        .about("Label with the role.");
+    rows.add("kubernetes.leader_label_value", Text)
+        .default("primary")
+        .about("Role label of the leader.");
+    rows.add("kubernetes.follower_label_value", Text)
+        .default("replica")
+        .about("Role label of a replica.");
+    rows.add("kubernetes.standby_leader_label_value", Text)
+        .default("primary")
+        .about("Role label of a standby leader.");
+    rows.add("kubernetes.tmp_role_label", Text)
+        .about("Second role label, for migrating to new label values.");
+    rows.add("kubernetes.bootstrap_labels", Dict)
+        .about("Labels of a pod while it bootstraps.");
+    rows.add("kubernetes.namespace", Text)
+        .default("default")
+        .about("Kubernetes namespace.");
+    rows.add("kubernetes.context", Text)
+        .default("kind-kind")
+        .about("Context of the kubeconfig; outside a cluster only.");
+    rows.add("kubernetes.use_endpoints", Boolean)
+        .default("false")
+        .about("Use Endpoints rather than ConfigMaps.");
+    rows.add("kubernetes.pod_ip", Text)
+        .about("Address of this pod; for Endpoints.");
+    rows.add("kubernetes.ports", List)
+        .about("Ports of the leader's Endpoints.");
+    rows.add("kubernetes.bypass_api_service", Boolean)
+        .default("false")
+        .about("Talk to the API servers directly.");
+    rows.add("kubernetes.cacert", Text)
+        .computed("the service account's")
+        .about("File of trusted CA certificates.");
+    rows.add("kubernetes.retriable_http_codes", List)
+        .about("Status codes retried besides 500, 503, 504.");
+
     rows.alias(
         "RETRIABLE_HTTP_CODES",
         "PATRONI_KUBERNETES_RETRIABLE_HTTP_CODES",

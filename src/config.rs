@@ -132,7 +132,8 @@ impl fmt::Debug for Raw {
 }
 
 /// One thing wrong with the configuration.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{name}: {reason}")]
 pub struct Fault {
     /// The variable, the key (with its file), or the file.
     pub name: String,
@@ -149,25 +150,14 @@ impl Fault {
     }
 }
 
-impl fmt::Display for Fault {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}", self.name, self.reason)
-    }
-}
-
 /// All faults of a configuration, displayed one per line. The caller should exit with [`EXIT_BAD_CONFIGURATION`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Faults(pub Vec<Fault>);
 
 impl fmt::Display for Faults {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (position, fault) in self.0.iter().enumerate() {
-            if position > 0 {
-                f.write_str("\n")?;
-            }
-            fault.fmt(f)?;
-        }
-        Ok(())
+        let lines: Vec<String> = self.0.iter().map(Fault::to_string).collect();
+        f.write_str(&lines.join("\n"))
     }
 }
 
@@ -500,23 +490,18 @@ impl Config {
     /// The URL path of this member's REST API for the member key: `http(s)://host:port/patroni`.
     #[must_use]
     pub fn api_url(&self) -> String {
-        let scheme = if self.restapi.certfile.is_some() {
-            "https"
-        } else {
-            "http"
-        };
-        format!("{scheme}://{}/patroni", self.restapi.connect_address)
+        self.api_url_at(&self.restapi.connect_address)
     }
 
     /// The URL of this member's REST API as seen from this host: where it listens, or loopback if that is everywhere.
     #[must_use]
     pub fn local_api_url(&self) -> String {
         let mut address = self.restapi.listen.or_port(8008);
-        match address.host.as_str() {
-            "" | "*" | "0.0.0.0" => "127.0.0.1".clone_into(&mut address.host),
-            "::" => "::1".clone_into(&mut address.host),
-            _ => {}
-        }
+        address.host = address::local_host(&address.host).to_owned();
+        self.api_url_at(&address)
+    }
+
+    fn api_url_at(&self, address: &HostPort) -> String {
         let scheme = if self.restapi.certfile.is_some() {
             "https"
         } else {

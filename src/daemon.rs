@@ -233,10 +233,6 @@ fn describe(
     environment: &dyn Environment,
     screen: &mut Screen,
 ) -> Result<String, String> {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .map_err(|error| format!("cannot start the runtime: {error}"))?;
     let screen = Mutex::new(screen);
     let prompt = || {
         let mut screen = screen
@@ -246,11 +242,20 @@ fn describe(
             .ask_hidden("Please enter the user password")
             .map_err(|_| std::io::Error::from(std::io::ErrorKind::UnexpectedEof))
     };
-    let text = runtime
-        .block_on(generate::generate(dsn, environment, &prompt))
-        .map_err(|error| error.to_string());
+    in_runtime(generate::generate(dsn, environment, &prompt))?.map_err(|error| error.to_string())
+}
+
+/// Runs `work` on a runtime of its own, without waiting for the blocking work that it abandons.
+///
+/// # Errors
+/// Fails if the runtime cannot be started.
+pub fn in_runtime<T>(work: impl Future<Output = T>) -> Result<T, String> {
+    let mut runtime = tokio::runtime::Builder::new_current_thread();
+    let runtime = (runtime.enable_all().build())
+        .map_err(|error| format!("cannot start the runtime: {error}"))?;
+    let outcome = runtime.block_on(work);
     runtime.shutdown_background();
-    text
+    Ok(outcome)
 }
 
 /// Prints the text or writes it to a file. The file is created readable only by its owner, because it can hold passwords.

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use crate::api::Settings;
 use crate::clock;
+use crate::config::address::local_host;
 use crate::peers::{ClientSettings, tls};
 
 /// Time for connecting, and for each read and write.
@@ -107,11 +108,7 @@ pub fn watch(
 /// The listener's own address, or loopback when it listens everywhere.
 pub(crate) fn local_address(listen: &str) -> Option<(String, u16)> {
     let (host, port) = listen.rsplit_once(':')?;
-    let host = match host.trim_start_matches('[').trim_end_matches(']') {
-        "" | "*" | "0.0.0.0" => "127.0.0.1",
-        "::" => "::1",
-        host => host,
-    };
+    let host = local_host(host.trim_start_matches('[').trim_end_matches(']'));
     Some((host.to_owned(), port.parse().ok()?))
 }
 

@@ -141,6 +141,11 @@ fn complain(text: &str) {
     let _ = writeln!(std::io::stderr(), "{}", printable::on_terminal(text));
 }
 
+fn fail(text: &str) -> ExitCode {
+    complain(text);
+    ExitCode::FAILURE
+}
+
 fn answer(question: OneShotCommand) -> ExitCode {
     ExitCode::from(daemon::answer(
         question,
@@ -221,10 +226,7 @@ fn enter(words: &[OsString]) -> ExitCode {
 fn supervise(given: &[OsString], container: Option<init::Container>) -> ExitCode {
     let program = match std::env::current_exe() {
         Ok(program) => program,
-        Err(error) => {
-            complain(&format!("cannot find the running program: {error}"));
-            return ExitCode::FAILURE;
-        }
+        Err(error) => return fail(&format!("cannot find the running program: {error}")),
     };
     init::run(init::Options {
         program,
@@ -269,10 +271,7 @@ fn run_agent(loaded: Loaded) -> ExitCode {
     }
     let guard = match init::Guard::from_env() {
         Ok(guard) => guard,
-        Err(error) => {
-            complain(&format!("{error}"));
-            return ExitCode::FAILURE;
-        }
+        Err(error) => return fail(&format!("{error}")),
     };
     let log = match telemetry::install(&telemetry::Settings::from_config(&loaded.config.log)) {
         Ok(installed) => installed,
@@ -302,10 +301,7 @@ fn run_agent(loaded: Loaded) -> ExitCode {
         .thread_keep_alive(Duration::from_secs(15));
     let runtime = match howdah::clock::runtime(&mut builder) {
         Ok(runtime) => runtime,
-        Err(error) => {
-            complain(&format!("cannot start the runtime: {error}"));
-            return ExitCode::FAILURE;
-        }
+        Err(error) => return fail(&format!("cannot start the runtime: {error}")),
     };
     let end = runtime.block_on(tokio::task::LocalSet::new().run_until(agent::start(loaded, guard)));
     // Abandoned blocking work (an fsync, a name look-up) must not hold up the exit.
@@ -332,30 +328,15 @@ fn command_line(arguments: Vec<OsString>) -> ExitCode {
     }
     // The command also works if the log cannot be installed.
     let _log = telemetry::install(&ctl::log_settings(&ProcessEnvironment));
-    let runtime = match tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-    {
-        Ok(runtime) => runtime,
-        Err(error) => {
-            complain(&format!("cannot start the runtime: {error}"));
-            return ExitCode::FAILURE;
-        }
-    };
     let opener = |config: Config,
                   identity: howdah::dcs::Identity|
      -> futures_util::future::BoxFuture<
         'static,
         anyhow::Result<howdah::dcs::Store>,
     > { Box::pin(async move { howdah::dcs::open_client(&config, &identity) }) };
-    let status = runtime.block_on(ctl::run(
-        arguments,
-        &ProcessEnvironment,
-        &opener,
-        &mut ctl::Screen::process(),
-    ));
-    runtime.shutdown_background();
-    ExitCode::from(status)
+    let mut screen = ctl::Screen::process();
+    let command = ctl::run(arguments, &ProcessEnvironment, &opener, &mut screen);
+    daemon::in_runtime(command).map_or_else(|error| fail(&error), ExitCode::from)
 }
 
 /// A member or router that runs beside this process, and the configuration file that it was started with.
@@ -429,10 +410,7 @@ fn health_check(arguments: &[OsString]) -> ExitCode {
     let loaded = load(file).or_else(|faults| load(None).map_err(|_| faults));
     let loaded = match loaded {
         Ok(loaded) => loaded,
-        Err(faults) => {
-            complain(&faults.to_string());
-            return ExitCode::FAILURE;
-        }
+        Err(faults) => return fail(&faults.to_string()),
     };
     let settings = if is_router {
         howdah::api::Settings {
@@ -458,10 +436,7 @@ fn health_check(arguments: &[OsString]) -> ExitCode {
     };
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            complain(&error);
-            ExitCode::FAILURE
-        }
+        Err(error) => fail(&error),
     }
 }
 
@@ -503,10 +478,7 @@ fn conclude(outcome: anyhow::Result<()>) -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => match error.downcast_ref::<Faults>() {
             Some(faults) => refuse(faults),
-            None => {
-                complain(&causes::line(&error));
-                ExitCode::FAILURE
-            }
+            None => fail(&causes::line(&error)),
         },
     }
 }

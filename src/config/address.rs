@@ -21,6 +21,15 @@ pub struct HostPort {
     pub port: Option<u16>,
 }
 
+/// The host at which this machine reaches its own listener: loopback, if that listens everywhere.
+pub(crate) fn local_host(listen: &str) -> &str {
+    match listen {
+        "" | "*" | "0.0.0.0" => "127.0.0.1",
+        "::" => "::1",
+        host => host,
+    }
+}
+
 impl HostPort {
     /// This address, with `port` if it has none.
     #[must_use]

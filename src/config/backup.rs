@@ -176,21 +176,12 @@ pub(super) fn section(
             "is inside the data directory and would be lost with it",
         );
     }
-    let stanza = match plain(reader, "backup.stanza").map(|text| text.parse::<Stanza>()) {
-        None => Stanza::of_cluster(cluster.0, cluster.1),
-        Some(Ok(stanza)) => stanza,
-        Some(Err(error)) => {
-            reader.fault("backup.stanza", error.to_string());
-            return None;
-        }
-    };
-    let number = |number: Option<u32>| number.unwrap_or(1);
     Some(Backup {
         repository,
-        stanza,
+        stanza: stanza(reader, "backup.stanza", cluster)?,
         schedule: schedule(reader, "backup.schedule"),
         full_schedule: schedule(reader, "backup.full_schedule"),
-        keep: number(at_least_one(reader, "backup.keep")),
+        keep: reader.positive("backup.keep", 10_000).unwrap_or(1),
         keep_days: reader
             .unsigned("backup.keep_days", 36_500)
             .unwrap_or_default(),
@@ -220,9 +211,16 @@ fn replica_wal(reader: &mut Reader<'_>) -> u64 {
     megabytes.unwrap_or_default() << 20
 }
 
-fn at_least_one(reader: &mut Reader<'_>, key: &str) -> Option<u32> {
-    let number = reader.integer(key, 1, 10_000)?;
-    u32::try_from(number).ok()
+/// Reads the stanza that `key` names. The default is that of the cluster with this scope and Citus group.
+pub(super) fn stanza(
+    reader: &mut Reader<'_>,
+    key: &str,
+    (scope, group): (&str, Option<u32>),
+) -> Option<Stanza> {
+    match plain(reader, key) {
+        Some(text) => reader.accept(key, text.parse()),
+        None => Some(Stanza::of_cluster(scope, group)),
+    }
 }
 
 fn schedule(reader: &mut Reader<'_>, key: &str) -> Option<Schedule> {
@@ -230,13 +228,7 @@ fn schedule(reader: &mut Reader<'_>, key: &str) -> Option<Schedule> {
     if text.eq_ignore_ascii_case("off") {
         return None;
     }
-    match text.parse() {
-        Ok(schedule) => Some(schedule),
-        Err(reason) => {
-            reader.fault(key, reason);
-            None
-        }
-    }
+    reader.accept(key, text.parse())
 }
 
 /// Reads the repository that `key` names, with the connection settings from the section `backup`.

@@ -42,6 +42,14 @@ pub const CONTROLLED_PARAMETERS: [&str; 15] = [
     "wal_log_hints",
 ];
 
+/// The keys of `postgresql` that hold parameters.
+pub(super) const PARAMETER_KEYS: [&str; 4] = [
+    "parameters",
+    "parameters_primary",
+    "parameters_replica",
+    "parameters_standby_leader",
+];
+
 /// The key of a permanent slot that records who made it.
 pub const MADE_BY: &str = "made_by";
 /// The value of [`MADE_BY`] for a slot that a user made.
@@ -192,43 +200,7 @@ pub struct Dynamic {
 impl Default for Dynamic {
     /// What an empty document means: Patroni's defaults.
     fn default() -> Self {
-        Dynamic {
-            ttl: crate::lease::DEFAULT_TTL,
-            loop_wait: Duration::from_secs(10),
-            retry_timeout: Duration::from_secs(10),
-            maximum_lag_on_failover: 1_048_576,
-            maximum_lag_on_syncnode: None,
-            max_timelines_history: 0,
-            check_timeline: false,
-            primary_start_timeout: Duration::from_secs(300),
-            primary_stop_timeout: None,
-            drain_timeout: Duration::from_secs(2),
-            shutdown_checkpoint_timeout: Duration::from_secs(6),
-            prewarm_rate: 100,
-            primary_answer_timeout: Duration::from_secs(120),
-            disk_timeout: Some(DEFAULT_DISK_TIMEOUT),
-            candidate_checks: true,
-            candidate_free_space: DEFAULT_CANDIDATE_FREE_SPACE,
-            primary_race_backoff: Duration::ZERO,
-            failsafe_mode: false,
-            isolation_hold: true,
-            fast_failover: true,
-            fast_failover_timeout: DEFAULT_FAST_FAILOVER_TIMEOUT,
-            silence_failover_timeout: None,
-            pause: false,
-            synchronous_mode: SynchronousMode::Off,
-            synchronous_mode_strict: false,
-            synchronous_node_count: 1,
-            synchronous_cross_site: CrossSite::Any,
-            manage_synchronized_standby_slots: false,
-            member_slots_ttl: Duration::from_secs(1800),
-            slots: BTreeMap::new(),
-            ignore_slots: Vec::new(),
-            keep_user_slots: None,
-            standby_cluster: None,
-            postgresql: Map::new(),
-            document: Map::new(),
-        }
+        Dynamic::of_checked(Map::new()).0
     }
 }
 
@@ -260,8 +232,12 @@ impl Dynamic {
         if let Some((key, reason)) = check(document).into_iter().next() {
             return Err(InvalidDocument(format!("{key} {reason}")));
         }
+        Ok(Dynamic::of_checked(document.clone()))
+    }
+
+    /// Reads a document in which [`check`] finds no fault.
+    fn of_checked(mut document: Map<String, Value>) -> (Dynamic, Vec<String>) {
         let mut warnings = Vec::new();
-        let mut document = document.clone();
         adjust_timings(&mut document, &mut warnings);
         let mut read = LenientReader {
             document: &document,
@@ -276,10 +252,7 @@ impl Dynamic {
             ttl: read.seconds("ttl", DEFAULT_TTL_SECONDS),
             loop_wait: read.seconds("loop_wait", 10),
             retry_timeout: read.seconds("retry_timeout", 10),
-            maximum_lag_on_failover: u64::try_from(
-                read.integer("maximum_lag_on_failover", 1_048_576),
-            )
-            .unwrap_or(0),
+            maximum_lag_on_failover: read.unsigned("maximum_lag_on_failover", 1_048_576),
             maximum_lag_on_syncnode: u64::try_from(read.integer("maximum_lag_on_syncnode", -1))
                 .ok()
                 .filter(|lag| *lag > 0),
@@ -304,10 +277,8 @@ impl Dynamic {
             primary_answer_timeout: read.seconds("primary_answer_timeout", 120),
             disk_timeout: read.disk_timeout(),
             candidate_checks: read.boolean_or("candidate_checks", true),
-            candidate_free_space: u64::try_from(
-                read.integer("candidate_free_space", DEFAULT_CANDIDATE_FREE_SPACE as i64),
-            )
-            .unwrap_or(0),
+            candidate_free_space: read
+                .unsigned("candidate_free_space", DEFAULT_CANDIDATE_FREE_SPACE as i64),
             primary_race_backoff: read.seconds("primary_race_backoff", 0),
             failsafe_mode: read.boolean("failsafe_mode"),
             isolation_hold: read.boolean_or("isolation_hold", true),
@@ -337,20 +308,11 @@ impl Dynamic {
                 .and_then(Value::as_object)
                 .cloned()
                 .unwrap_or_default(),
-            document: Map::new(),
+            document: document.clone(),
         };
-        let warnings = read.warnings;
-        Ok((
-            Dynamic {
-                document,
-                ..dynamic
-            },
-            warnings,
-        ))
+        (dynamic, read.warnings)
     }
-}
 
-impl Dynamic {
     /// Warnings about settings that lack what they need. `site` is this member's, and `use_slots` is the effective setting.
     #[must_use]
     pub fn unmet_needs(&self, site: Option<&str>, use_slots: bool) -> Vec<String> {
@@ -390,12 +352,7 @@ pub(crate) fn check(document: &Map<String, Value>) -> Vec<(String, String)> {
     match document.get("postgresql") {
         None | Some(Value::Null) => {}
         Some(Value::Object(postgresql)) => {
-            for key in [
-                "parameters",
-                "parameters_primary",
-                "parameters_replica",
-                "parameters_standby_leader",
-            ] {
+            for key in PARAMETER_KEYS {
                 if postgresql
                     .get(key)
                     .is_some_and(|parameters| !parameters.is_object() && !parameters.is_null())
@@ -494,8 +451,13 @@ impl<'a> LenientReader<'a> {
         }
     }
 
+    /// Reads an integer, and takes a negative one as zero.
+    fn unsigned(&mut self, key: &str, preset: i64) -> u64 {
+        u64::try_from(self.integer(key, preset)).unwrap_or(0)
+    }
+
     fn seconds(&mut self, key: &str, preset: i64) -> Duration {
-        Duration::from_secs(u64::try_from(self.integer(key, preset)).unwrap_or(0))
+        Duration::from_secs(self.unsigned(key, preset))
     }
 
     fn seconds_alias(&mut self, key: &str, old: &str, preset: i64) -> Duration {
@@ -667,18 +629,10 @@ impl<'a> LenientReader<'a> {
 
     fn standby_cluster(&mut self) -> Option<StandbyCluster> {
         let given = self.get("standby_cluster")?.as_object()?.clone();
-        if !["host", "port", "restore_command"]
-            .iter()
-            .any(|key| given.get(*key).is_some_and(value::is_truthy))
-        {
+        let text = |key: &str| given_text(&given, key);
+        if text("host").is_none() && text("port").is_none() && text("restore_command").is_none() {
             return None;
         }
-        let text = |key: &str| {
-            given
-                .get(key)
-                .filter(|value| value::is_truthy(value))
-                .map(value::text)
-        };
         let slot = text("primary_slot_name")
             .and_then(|name| crate::types::MemberName::new(name).ok())
             .map(|name| name.slot_name());
@@ -703,6 +657,12 @@ impl<'a> LenientReader<'a> {
     }
 }
 
+/// The text of a key whose value is neither empty nor false.
+fn given_text(map: &Map<String, Value>, key: &str) -> Option<String> {
+    let given = map.get(key)?;
+    value::is_truthy(given).then(|| value::text(given))
+}
+
 fn permanent_slot(name: &str, spec: &Value) -> Result<PermanentSlot, String> {
     let valid = (1..=63).contains(&name.len())
         && name
@@ -718,11 +678,7 @@ fn permanent_slot(name: &str, spec: &Value) -> Result<PermanentSlot, String> {
         other if !value::is_truthy(other) => &empty,
         other => return Err(format!("{} is not a dictionary", value::text(other))),
     };
-    let text = |key: &str| {
-        spec.get(key)
-            .filter(|value| value::is_truthy(value))
-            .map(value::text)
-    };
+    let text = |key: &str| given_text(spec, key);
     let cluster_type = match text("cluster_type").as_deref() {
         None => None,
         Some("primary") => Some(ClusterType::Primary),
@@ -774,7 +730,45 @@ mod tests {
     #[test]
     fn nothing_means_patronis_defaults() {
         let (dynamic, warnings) = read(json!({}));
-        assert_eq!(dynamic, Dynamic::default());
+        let defaults = Dynamic {
+            ttl: crate::lease::DEFAULT_TTL,
+            loop_wait: Duration::from_secs(10),
+            retry_timeout: Duration::from_secs(10),
+            maximum_lag_on_failover: 1_048_576,
+            maximum_lag_on_syncnode: None,
+            max_timelines_history: 0,
+            check_timeline: false,
+            primary_start_timeout: Duration::from_secs(300),
+            primary_stop_timeout: None,
+            drain_timeout: Duration::from_secs(2),
+            shutdown_checkpoint_timeout: Duration::from_secs(6),
+            prewarm_rate: 100,
+            primary_answer_timeout: Duration::from_secs(120),
+            disk_timeout: Some(DEFAULT_DISK_TIMEOUT),
+            candidate_checks: true,
+            candidate_free_space: DEFAULT_CANDIDATE_FREE_SPACE,
+            primary_race_backoff: Duration::ZERO,
+            failsafe_mode: false,
+            isolation_hold: true,
+            fast_failover: true,
+            fast_failover_timeout: DEFAULT_FAST_FAILOVER_TIMEOUT,
+            silence_failover_timeout: None,
+            pause: false,
+            synchronous_mode: SynchronousMode::Off,
+            synchronous_mode_strict: false,
+            synchronous_node_count: 1,
+            synchronous_cross_site: CrossSite::Any,
+            manage_synchronized_standby_slots: false,
+            member_slots_ttl: Duration::from_secs(1800),
+            slots: BTreeMap::new(),
+            ignore_slots: Vec::new(),
+            keep_user_slots: None,
+            standby_cluster: None,
+            postgresql: Map::new(),
+            document: Map::new(),
+        };
+        assert_eq!(dynamic, defaults);
+        assert_eq!(Dynamic::default(), defaults);
         assert!(warnings.is_empty());
     }
 

@@ -452,7 +452,7 @@ pub(crate) fn read(environment: &dyn Environment, faults: &mut Vec<Fault>) -> Pa
                     }
                     value => {
                         reading.origins.insert(row.key.clone(), name);
-                        set(&mut reading.settings, &row.key, value);
+                        put(&mut reading.settings, &row.key, value);
                     }
                 }
             }
@@ -603,22 +603,23 @@ fn hide(reason: &str) -> String {
 
 /// The map at a dotted path, which is created if it is missing.
 fn at<'a>(map: &'a mut Map<String, Value>, path: &str) -> &'a mut Map<String, Value> {
-    let mut map = map;
-    for part in path.split('.') {
-        let slot = map.entry(part).or_insert_with(|| Value::Object(Map::new()));
-        if !slot.is_object() {
-            *slot = Value::Object(Map::new());
-        }
-        map = match slot {
-            Value::Object(inner) => inner,
-            _ => unreachable!("made an object above"),
-        };
+    path.split('.').fold(map, section)
+}
+
+/// The map under one key. An empty one takes the place of any other value.
+pub(crate) fn section<'a>(
+    map: &'a mut Map<String, Value>,
+    key: &str,
+) -> &'a mut Map<String, Value> {
+    let slot = map.entry(key).or_insert(Value::Null);
+    if !slot.is_object() {
+        *slot = Value::Object(Map::new());
     }
-    map
+    slot.as_object_mut().expect("made an object above")
 }
 
 /// Sets one key. A map is merged into an existing map, which keeps what single variables have set before.
-fn set(settings: &mut Map<String, Value>, key: &str, value: Value) {
+pub(crate) fn put(settings: &mut Map<String, Value>, key: &str, value: Value) {
     let (map, last) = match key.rsplit_once('.') {
         Some((parent, last)) => (at(settings, parent), last),
         None => (settings, key),
@@ -680,11 +681,6 @@ pub(crate) fn preset(row: &Variable) -> Option<Value> {
         variables::DefaultValue::Is(text) => parse(row.kind, text).ok(),
         _ => None,
     }
-}
-
-/// Sets one key of a configuration map.
-pub(crate) fn put(settings: &mut Map<String, Value>, key: &str, value: Value) {
-    set(settings, key, value);
 }
 
 #[cfg(test)]

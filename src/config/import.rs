@@ -109,7 +109,7 @@ impl fmt::Display for Address {
 /// Reads the section `import`. Returns `None` if a new cluster is made in another way.
 pub(super) fn section(reader: &mut Reader<'_>) -> Option<Import> {
     let databases = reader.texts("import.databases").unwrap_or_default();
-    let jobs = reader.integer("import.jobs", 1, MAX_JOBS);
+    let jobs = reader.positive("import.jobs", MAX_JOBS);
     let text = reader.secret("import.from");
     let Some(text) = text else {
         if let Some(key) = ["import.databases", "import.jobs"]
@@ -125,17 +125,11 @@ pub(super) fn section(reader: &mut Reader<'_>) -> Option<Import> {
         }
         return None;
     };
-    match Address::parse(text.expose().trim()) {
-        Ok(from) => Some(Import {
-            from,
-            databases,
-            jobs: jobs.and_then(|jobs| u16::try_from(jobs).ok()),
-        }),
-        Err(reason) => {
-            reader.fault("import.from", reason);
-            None
-        }
-    }
+    Some(Import {
+        from: reader.accept("import.from", Address::parse(text.expose().trim()))?,
+        databases,
+        jobs,
+    })
 }
 
 #[cfg(test)]

@@ -106,71 +106,47 @@ impl Layers {
 
 /// Reads the files of `path`, in the order in which they are laid over each other.
 fn files(path: &Path, faults: &mut Vec<Fault>) -> Vec<Layer> {
-    let shown = path.display().to_string();
-    let metadata = match std::fs::metadata(path) {
-        Ok(metadata) => metadata,
-        Err(error) => {
-            faults.push(Fault::new(
-                &shown,
-                format!("cannot read the configuration: {error}"),
-            ));
-            return Vec::new();
-        }
-    };
-    let paths = if metadata.is_file() {
-        vec![path.to_owned()]
-    } else if metadata.is_dir() {
-        match std::fs::read_dir(path) {
-            Ok(entries) => {
-                let mut paths: Vec<PathBuf> = entries
-                    .filter_map(Result::ok)
-                    .map(|entry| entry.path())
-                    .filter(|path| {
-                        path.extension().is_some_and(|e| e == "yml" || e == "yaml")
-                            && path.is_file()
-                    })
-                    .collect();
-                paths.sort();
-                paths
-            }
-            Err(error) => {
-                faults.push(Fault::new(
-                    &shown,
-                    format!("cannot list the configuration directory: {error}"),
-                ));
-                return Vec::new();
-            }
-        }
-    } else {
-        faults.push(Fault::new(
-            &shown,
-            "config path is neither directory nor file",
-        ));
-        return Vec::new();
-    };
-    let mut layers = Vec::new();
-    for path in paths {
-        let name = path.display().to_string();
-        match text::read(&path) {
-            Err(error) => faults.push(Fault::new(
-                &name,
-                format!("cannot read the configuration: {error}"),
-            )),
-            Ok(text) => match yaml::parse_with_keys(&text) {
-                Ok((Value::Object(settings), written)) => layers.push(Layer {
-                    name,
-                    settings,
-                    written,
-                }),
-                Ok(_) => faults.push(Fault::new(
-                    &name,
-                    "invalid config file: it does not contain a map",
-                )),
-                Err(error) => faults.push(Fault::new(&name, error.to_string())),
-            },
-        }
+    let mut fault = |path: &Path, reason| faults.push(Fault::new(&path.to_string_lossy(), reason));
+    let paths = paths(path).map_err(|reason| fault(path, reason));
+    let read = |path: &PathBuf| file(path).map_err(|reason| fault(path, reason)).ok();
+    paths.iter().flatten().filter_map(read).collect()
+}
+
+/// The file itself, or the YAML files of a directory by name.
+fn paths(path: &Path) -> Result<Vec<PathBuf>, String> {
+    let metadata = std::fs::metadata(path).map_err(unreadable)?;
+    if metadata.is_file() {
+        return Ok(vec![path.to_owned()]);
     }
-    layers
+    if !metadata.is_dir() {
+        return Err("config path is neither directory nor file".to_owned());
+    }
+    let mut paths: Vec<PathBuf> = std::fs::read_dir(path)
+        .map_err(|error| format!("cannot list the configuration directory: {error}"))?
+        .filter_map(Result::ok)
+        .map(|entry| entry.path())
+        .filter(|path| {
+            path.extension().is_some_and(|e| e == "yml" || e == "yaml") && path.is_file()
+        })
+        .collect();
+    paths.sort();
+    Ok(paths)
+}
+
+fn file(path: &Path) -> Result<Layer, String> {
+    let text = text::read(path).map_err(unreadable)?;
+    match yaml::parse_with_keys(&text).map_err(|error| error.to_string())? {
+        (Value::Object(settings), written) => Ok(Layer {
+            name: path.display().to_string(),
+            settings,
+            written,
+        }),
+        _ => Err("invalid config file: it does not contain a map".to_owned()),
+    }
+}
+
+fn unreadable(error: std::io::Error) -> String {
+    format!("cannot read the configuration: {error}")
 }
 
 /// Reads the files again and merges everything.

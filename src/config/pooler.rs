@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use ring::hmac;
 use serde_json::Value;
 
+use super::cluster_secret::hexadecimal;
 use super::reader::Reader;
 use super::{HostPort, Secret, value};
 
@@ -47,10 +48,7 @@ impl Pooler {
         let derived = |secret: &Secret| {
             let key = hmac::Key::new(hmac::HMAC_SHA256, secret.expose().as_bytes());
             let tag = hmac::sign(&key, b"howdah pooler");
-            let text: String = (tag.as_ref().iter())
-                .map(|byte| format!("{byte:02x}"))
-                .collect();
-            Secret::new(text)
+            Secret::new(hexadecimal(tag.as_ref()))
         };
         (self.password.clone()).or_else(|| replication.map(derived))
     }
@@ -77,12 +75,7 @@ pub(super) fn section(reader: &mut Reader<'_>) -> Pooler {
     if (password.as_ref()).is_some_and(|password| !is_line(password.expose())) {
         reader.fault("pooler.password", "has a line break");
     }
-    let mut number = |key| {
-        let number = reader.integer(key, 1, 100_000);
-        number
-            .and_then(|number| u32::try_from(number).ok())
-            .unwrap_or(1)
-    };
+    let mut number = |key| reader.positive(key, 100_000).unwrap_or(1);
     let (size, max_connections) = (number("pooler.size"), number("pooler.max_connections"));
     let mut parameters = BTreeMap::new();
     for (name, given) in reader.map("pooler.parameters").unwrap_or_default() {

@@ -4,7 +4,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
-use std::str::FromStr;
 use std::time::Duration;
 
 use serde_json::{Map, Value};
@@ -120,9 +119,12 @@ impl<'a> Reader<'a> {
             .and_then(|number| T::try_from(number).ok())
     }
 
+    pub(crate) fn positive<T: TryFrom<i64>>(&mut self, key: &str, most: i64) -> Option<T> {
+        T::try_from(self.integer(key, 1, most)?).ok()
+    }
+
     pub(crate) fn port(&mut self, key: &str) -> Option<u16> {
-        self.integer(key, 1, 65_535)
-            .and_then(|number| u16::try_from(number).ok())
+        self.positive(key, 65_535)
     }
 
     /// A number of seconds, with fraction.
@@ -198,12 +200,11 @@ impl<'a> Reader<'a> {
 
     pub(crate) fn address(&mut self, key: &str) -> Option<HostPort> {
         let text = self.text(key)?;
-        match HostPort::from_str(&text) {
-            Ok(address) => Some(address),
-            Err(error) => {
-                self.fault(key, error.to_string());
-                None
-            }
-        }
+        self.accept(key, text.parse())
+    }
+
+    /// Takes the result of parsing a key's value. An error becomes a fault.
+    pub(crate) fn accept<T>(&mut self, key: &str, parsed: Result<T, impl ToString>) -> Option<T> {
+        parsed.map_err(|why| self.fault(key, why.to_string())).ok()
     }
 }

@@ -5,7 +5,7 @@ use std::fmt;
 use chrono::{DateTime, FixedOffset};
 
 use super::Backup;
-use super::backup::{Repository, Stanza, plain, repository};
+use super::backup::{Repository, Stanza, plain, repository, stanza};
 use super::reader::Reader;
 use crate::timestamps::{self, Parsed};
 use crate::types::Lsn;
@@ -137,14 +137,7 @@ pub(super) fn section(
         }
         return None;
     };
-    let stanza = match plain(reader, "restore.stanza").map(|text| text.parse::<Stanza>()) {
-        None => Stanza::of_cluster(cluster.0, cluster.1),
-        Some(Ok(stanza)) => stanza,
-        Some(Err(error)) => {
-            reader.fault("restore.stanza", error.to_string());
-            return None;
-        }
-    };
+    let stanza = stanza(reader, "restore.stanza", cluster)?;
     if own.is_some_and(|own| own.repository.place == from.place && own.stanza == stanza) {
         reader.fault(
             "restore.from",
@@ -191,7 +184,7 @@ pub(super) fn section(
 fn target(reader: &mut Reader<'_>, key: &str) -> Option<Target> {
     let text = plain(reader, key)?;
     let target = Target::read(key.trim_start_matches("restore."), &text);
-    target.map_err(|wrong| reader.fault(key, wrong)).ok()
+    reader.accept(key, target)
 }
 
 #[cfg(test)]

@@ -45,26 +45,13 @@ pub enum SampleError {
 /// Fails if the environment has faults or `postgres --version` gives no version.
 pub fn generate(environment: &dyn Environment) -> Result<String, SampleError> {
     let given = given(environment)?;
-    let text = |path: [&str; 2]| {
-        given
-            .get("postgresql")?
-            .get(path[0])
-            .and_then(|v| {
-                if path[1].is_empty() {
-                    Some(v)
-                } else {
-                    v.get(path[1])
-                }
-            })?
-            .as_str()
-            .map(str::to_owned)
-    };
-    let name = text(["bin_name", "postgres"]).unwrap_or_else(|| "postgres".to_owned());
-    let directory = text(["bin_dir", ""])
+    let text = |key: &str| value::at(&given, key)?.as_str();
+    let name = text("postgresql.bin_name.postgres").unwrap_or("postgres");
+    let directory = text("postgresql.bin_dir")
         .filter(|d| !d.is_empty())
         .map(PathBuf::from)
         .or_else(|| environment.postgres_bin_dir());
-    let program = directory.map_or_else(|| PathBuf::from(&name), |directory| directory.join(&name));
+    let program = directory.map_or_else(|| PathBuf::from(name), |directory| directory.join(name));
     let version = version_of(&program).map_err(SampleError::Version)?;
     render(environment, version)
 }
@@ -119,24 +106,24 @@ pub(crate) fn text(config: &Map<String, Value>) -> String {
     text.trim_end().to_owned()
 }
 
+/// This host's address as it is written before a port.
+pub(crate) fn host_address(environment: &dyn Environment) -> String {
+    match environment.host_address() {
+        Some(address) if address.is_ipv6() => format!("[{address}]"),
+        Some(address) => address.to_string(),
+        None => FIXME.to_owned(),
+    }
+}
+
 pub(crate) fn template(environment: &dyn Environment, version: PgVersion) -> Map<String, Value> {
-    let address = environment.host_address().map_or_else(
-        || FIXME.to_owned(),
-        |address| {
-            super::HostPort {
-                host: address.to_string(),
-                port: None,
-            }
-            .to_string()
-        },
-    );
+    let address = host_address(environment);
     let name = environment.host_name().unwrap_or_else(|| FIXME.to_owned());
     let log = |key: &str| {
         variables::by_key(&format!("log.{key}"))
             .and_then(env::preset)
             .unwrap_or(Value::Null)
     };
-    let template = json!({
+    let mut template = json!({
         "scope": FIXME,
         "name": name,
         "log": {"type": log("type"), "level": log("level"), "traceback_level": log("traceback_level"), "format": log("format"), "max_queue_size": log("max_queue_size")},
@@ -166,7 +153,6 @@ pub(crate) fn template(environment: &dyn Environment, version: PgVersion) -> Map
         // Patroni's sample also has `nosync`, which its own check refuses beside `sync_priority`.
         "tags": {"failover_priority": 1, "sync_priority": 1, "noloadbalance": false, "clonefrom": true, "nostream": false},
     });
-    let mut template = template.as_object().cloned().unwrap_or_default();
     let (keep, amount) = if version.at_least(13) {
         ("wal_keep_size", json!("128MB"))
     } else {
@@ -177,24 +163,14 @@ pub(crate) fn template(environment: &dyn Environment, version: PgVersion) -> Map
     } else {
         "hot_standby"
     };
-    env::put(
-        &mut template,
-        &format!("bootstrap.dcs.postgresql.parameters.{keep}"),
-        amount,
-    );
-    env::put(
-        &mut template,
-        "bootstrap.dcs.postgresql.parameters.wal_level",
-        json!(wal_level),
-    );
+    let parameters = &mut template["bootstrap"]["dcs"]["postgresql"]["parameters"];
+    parameters[keep] = amount;
+    parameters["wal_level"] = json!(wal_level);
     if version.at_least(11) {
-        env::put(
-            &mut template,
-            "postgresql.authentication.rewind",
-            json!({"username": "rewind_user", "password": FIXME}),
-        );
+        template["postgresql"]["authentication"]["rewind"] =
+            json!({"username": "rewind_user", "password": FIXME});
     }
-    template
+    template.as_object().cloned().unwrap_or_default()
 }
 
 fn encryption(version: PgVersion) -> &'static str {
@@ -256,16 +232,10 @@ fn bootstrap_text(bootstrap: &Map<String, Value>) -> String {
             .iter()
             .filter_map(|key| Some(((*key).to_owned(), dcs.get(*key)?.clone())))
             .collect();
-        sorted.extend(
-            dcs.iter()
-                .filter(|(key, _)| !first.contains(&key.as_str()))
-                .map(|(key, value)| (key.clone(), value.clone())),
-        );
-        let dcs = ordered
-            .shift_remove("dcs")
-            .map(|_| sorted)
-            .unwrap_or_default();
-        text.push_str(&indented(&yaml::emit(&json!({ "dcs": dcs }))));
+        // A key that is inserted again keeps its place.
+        sorted.extend(dcs.clone());
+        ordered.shift_remove("dcs");
+        text.push_str(&indented(&yaml::emit(&json!({ "dcs": sorted }))));
     }
     if !ordered.is_empty() {
         text.push_str("  # How the new cluster is made.\n");

@@ -8,7 +8,6 @@ mod rest_api;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::str::FromStr;
 use std::time::Duration;
 
 use serde_json::{Map, Value, json};
@@ -572,8 +571,8 @@ fn router(reader: &mut Reader<'_>) -> Router {
         wait: reader.seconds("router.wait").unwrap_or_default(),
         maximum_lag,
         read_from_primary: reader.boolean("router.read_from_primary").unwrap_or(true),
-        max_connections: (reader.integer("router.max_connections", 1, 100_000))
-            .and_then(|number| usize::try_from(number).ok())
+        max_connections: reader
+            .positive("router.max_connections", 100_000)
             .unwrap_or(1),
         members: reader.texts("router.members").unwrap_or_default(),
         status_listen: status_listen.map(|address| address.or_port(STATUS_PORT)),
@@ -594,23 +593,12 @@ fn ctl(reader: &mut Reader<'_>, restapi: Option<&RestApi>) -> Ctl {
     }
 }
 
-/// Connection options besides name and passwords (§3.3).
-const CONNECTION_OPTIONS: [&str; 9] = [
-    "sslmode",
-    "sslcert",
-    "sslkey",
-    "sslrootcert",
-    "sslcrl",
-    "sslcrldir",
-    "gssencmode",
-    "channel_binding",
-    "sslnegotiation",
-];
-
 fn credentials(reader: &mut Reader<'_>, key: &str) -> Credentials {
     let mut options = BTreeMap::new();
-    for option in CONNECTION_OPTIONS {
-        if let Some(text) = reader.text(&format!("{key}.{option}")) {
+    for (option, _) in variables::CONNECTION_OPTIONS {
+        if option != "sslpassword"
+            && let Some(text) = reader.text(&format!("{key}.{option}"))
+        {
             options.insert(option.to_owned(), text);
         }
     }
@@ -672,13 +660,7 @@ fn postgres(reader: &mut Reader<'_>, host: &super::Host) -> Option<LocalPostgres
     let own = own.filter(|_| !reader.is_given("postgresql.listen"));
     let listen = own.or_else(|| {
         let text = reader.text("postgresql.listen")?;
-        match Listen::from_str(&text) {
-            Ok(listen) => Some(listen),
-            Err(error) => {
-                reader.fault("postgresql.listen", error.to_string());
-                None
-            }
-        }
+        reader.accept("postgresql.listen", text.parse())
     });
     let connect = listen.as_ref().and_then(|listen| {
         let first = listen.addresses.first().cloned().unwrap_or_default();
@@ -691,20 +673,10 @@ fn postgres(reader: &mut Reader<'_>, host: &super::Host) -> Option<LocalPostgres
         )
     });
     let proxy_address = reader.address("postgresql.proxy_address");
-    let data_dir = reader.path("postgresql.data_dir").unwrap_or_else(|| {
-        PathBuf::from(
-            host.pgdata
-                .clone()
-                .unwrap_or_else(|| env::DATA_DIR.to_owned()),
-        )
-    });
-    let data_dir = absolute(data_dir);
-    for key in [
-        "parameters",
-        "parameters_primary",
-        "parameters_replica",
-        "parameters_standby_leader",
-    ] {
+    let data_dir = reader.path("postgresql.data_dir");
+    let default = host.pgdata.as_deref().unwrap_or(env::DATA_DIR);
+    let data_dir = absolute(data_dir.unwrap_or_else(|| default.into()));
+    for key in super::dynamic::PARAMETER_KEYS {
         let key = format!("postgresql.{key}");
         if reader
             .get(&key)
@@ -784,10 +756,7 @@ fn watchdog(reader: &mut Reader<'_>) -> Watchdog {
 
 /// Tags (§3.10); unreadable values of known tags are dropped with a warning.
 fn tags(reader: &mut Reader<'_>) -> Tags {
-    let given = reader
-        .layers
-        .local
-        .get("tags")
+    let given = value::at(&reader.layers.local, "tags")
         .and_then(Value::as_object)
         .cloned()
         .unwrap_or_default();

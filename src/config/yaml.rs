@@ -101,6 +101,13 @@ struct Size {
     bytes: usize,
 }
 
+impl Size {
+    fn of_text(text: &str) -> Size {
+        let bytes = text.len();
+        Size { nodes: 0, bytes }
+    }
+}
+
 impl<'input> Builder<'input> {
     fn next(&mut self) -> Result<(Event<'input>, Span), YamlError> {
         match self.parser.next() {
@@ -127,14 +134,7 @@ impl<'input> Builder<'input> {
         self.grow(Size { nodes: 1, bytes: 0 }, depth, span)?;
         let (value, anchor) = match event {
             Event::Scalar(text, style, anchor, tag) => {
-                self.grow(
-                    Size {
-                        nodes: 0,
-                        bytes: text.len(),
-                    },
-                    depth,
-                    span,
-                )?;
+                self.grow(Size::of_text(&text), depth, span)?;
                 (scalar(&text, style, tag.as_deref(), span)?, anchor)
             }
             Event::SequenceStart(anchor, tag) => {
@@ -217,14 +217,7 @@ impl<'input> Builder<'input> {
             let line = span.start.line();
             self.path.push(key.clone());
             let path = self.path.join(".");
-            self.grow(
-                Size {
-                    nodes: 0,
-                    bytes: path.len(),
-                },
-                depth,
-                &span,
-            )?;
+            self.grow(Size::of_text(&path), depth, &span)?;
             let (event, span) = self.next()?;
             let spelling = match &event {
                 Event::Scalar(text, ScalarStyle::Plain, _, None) => Some(text.to_string()),

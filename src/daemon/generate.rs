@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use serde_json::{Map, Value, json};
 
 use crate::config::sample::{self, FIXME};
-use crate::config::{Environment, Faults, HostPort, Secret, env, value};
+use crate::config::{Environment, Faults, Secret, env, value};
 use crate::percent;
 use crate::postgres::Credentials;
 use crate::postgres::files::conninfo::{Conninfo, Upstream};
@@ -325,16 +325,11 @@ fn render(
             superuser.insert(option.to_owned(), json!(text));
         }
     }
-    env::put(
-        &mut config,
-        "postgresql.authentication.superuser",
-        Value::Null,
-    );
-    env::put(
-        &mut config,
-        "postgresql.authentication.superuser",
-        Value::Object(superuser),
-    );
+    let mut replace = |key: &str, value: Value| {
+        env::put(&mut config, key, Value::Null);
+        env::put(&mut config, key, value);
+    };
+    replace("postgresql.authentication.superuser", superuser.into());
 
     let setting = |name: &str| instance.settings.get(name).map(String::as_str);
     let (mut local, mut shared) = (Map::new(), Map::new());
@@ -350,7 +345,7 @@ fn render(
         }
     }
     if let Some(name) = setting("cluster_name").filter(|name| !name.is_empty()) {
-        env::put(&mut config, "scope", json!(name));
+        replace("scope", json!(name));
     }
     let own_port = setting("port").unwrap_or("5432");
     let port = if login.upstream.port.is_empty() {
@@ -358,31 +353,16 @@ fn render(
     } else {
         &login.upstream.port
     };
-    let address = environment.host_address().map_or_else(
-        || FIXME.to_owned(),
-        |ip| {
-            HostPort {
-                host: ip.to_string(),
-                port: None,
-            }
-            .to_string()
-        },
-    );
+    let address = sample::host_address(environment);
     let hints = shared
         .get("wal_log_hints")
         .and_then(value::parse_bool)
         .unwrap_or(false);
-    let replace = |config: &mut Map<String, Value>, key: &str, value: Value| {
-        env::put(config, key, Value::Null);
-        env::put(config, key, value);
-    };
     replace(
-        &mut config,
         "postgresql.data_dir",
         json!(setting("data_directory").unwrap_or(FIXME)),
     );
     replace(
-        &mut config,
         "postgresql.listen",
         json!(format!(
             "{}:{own_port}",
@@ -390,34 +370,21 @@ fn render(
         )),
     );
     replace(
-        &mut config,
         "postgresql.connect_address",
         json!(format!("{address}:{port}")),
     );
-    replace(&mut config, "postgresql.parameters", Value::Object(local));
-    replace(
-        &mut config,
-        "bootstrap.dcs.postgresql.parameters",
-        Value::Object(shared),
-    );
-    replace(
-        &mut config,
-        "bootstrap.dcs.postgresql.use_pg_rewind",
-        json!(hints),
-    );
+    replace("postgresql.parameters", Value::Object(local));
+    replace("bootstrap.dcs.postgresql.parameters", Value::Object(shared));
+    replace("bootstrap.dcs.postgresql.use_pg_rewind", json!(hints));
     if let Some(directory) = &instance.bin_dir {
-        replace(
-            &mut config,
-            "postgresql.bin_dir",
-            json!(directory.display().to_string()),
-        );
+        replace("postgresql.bin_dir", json!(directory.display().to_string()));
     }
     for (key, lines) in [
         ("postgresql.pg_hba", &instance.hba),
         ("postgresql.pg_ident", &instance.ident),
     ] {
         if !lines.is_empty() {
-            replace(&mut config, key, json!(lines));
+            replace(key, json!(lines));
         }
     }
     Ok(sample::text(&config))

@@ -9,7 +9,9 @@ use std::time::Duration;
 
 use serde_json::{Map, Value};
 
+use super::in_runtime;
 use crate::agent::instance::effective::Effective;
+use crate::config::address::local_host;
 use crate::config::{Config, DcsSection, Dynamic, Environment, HostPort, Loaded, env, value, yaml};
 use crate::dcs::{self, Identity};
 use crate::postgres::directory::{self, Contents, DirectoryError};
@@ -45,11 +47,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Probes for SystemProbes {
     fn connects(&self, address: &HostPort) -> bool {
-        let host = match address.host.as_str() {
-            "" | "*" | "0.0.0.0" => "127.0.0.1",
-            "::" => "::1",
-            host => host,
-        };
+        let host = local_host(&address.host);
         let Ok(mut found) = (host, address.port.unwrap_or(0)).to_socket_addrs() else {
             return false;
         };
@@ -68,15 +66,6 @@ impl Probes for SystemProbes {
         })?
         .map_err(|error: anyhow::Error| causes::line(&error))
     }
-}
-
-fn in_runtime<T>(work: impl Future<Output = T>) -> Result<T, String> {
-    let mut runtime = tokio::runtime::Builder::new_current_thread();
-    let runtime = (runtime.enable_all().build())
-        .map_err(|error| format!("cannot start the runtime: {error}"))?;
-    let outcome = runtime.block_on(work);
-    runtime.shutdown_background();
-    Ok(outcome)
 }
 
 /// The outcome of a validation.

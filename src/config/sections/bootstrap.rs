@@ -122,12 +122,7 @@ pub(super) fn bootstrap(
     source: &Source,
     postgresql: Option<&LocalPostgres>,
 ) -> Bootstrap {
-    let from_environment = source
-        .sources
-        .environment
-        .settings
-        .get("bootstrap")
-        .and_then(|bootstrap| bootstrap.get("dcs"))
+    let from_environment = value::at(&source.sources.environment.settings, "bootstrap.dcs")
         .and_then(Value::as_object)
         .cloned()
         .unwrap_or_default();

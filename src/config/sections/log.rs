@@ -69,13 +69,8 @@ pub(super) fn log(reader: &mut Reader<'_>) -> Log {
         .word("log.type", &[("plain", false), ("json", true)])
         .unwrap_or(false);
     let format = log_format(reader, json);
-    let loggers: Vec<(String, Value)> = reader
-        .map("log.loggers")
-        .unwrap_or_default()
-        .into_iter()
-        .collect();
     let mut levels = BTreeMap::new();
-    for (module, level) in loggers {
+    for (module, level) in reader.map("log.loggers").unwrap_or_default() {
         let text = value::text(&level).to_uppercase();
         match LEVELS.iter().find(|(word, _)| *word == text) {
             Some((_, level)) => {

@@ -58,10 +58,11 @@ use axum::routing::{MethodRouter, delete, get, patch, post};
 use http_body_util::{BodyExt, Limited};
 use hyper::body::{Bytes, Incoming};
 use serde_json::{Map, Value};
-use tokio::sync::{Semaphore, SemaphorePermit, watch};
+use tokio::sync::{Semaphore, SemaphorePermit, mpsc, oneshot, watch};
 
 use crate::citus::COORDINATOR;
 use crate::cluster::{CONTRACT_VERSION, Cluster};
+pub use crate::config::VerifyClient;
 use crate::dcs::{Freshness, Store};
 use crate::mutex::lock;
 use crate::node::{CommandSender, NodeView, ViewReceiver};
@@ -69,11 +70,12 @@ use crate::router::counters::RouterCounters;
 use crate::types::Moment;
 use crate::{clock, json_text, page, peers, topology};
 use access::{AllowedMembers, Caller, Refused, Rules};
+use actions::Answer;
 use connections::{Busy, ConnectionState};
 use health::Query;
 use listener::{ConnectionLimits, Listener};
 use permits::{Permits, Waiting};
-pub use settings::{Settings, StoreSlot, TlsSettings, VerifyClient};
+pub use settings::{Settings, StoreSlot, TlsSettings};
 use tls::Tls;
 
 /// The limit on connections that have sent data. Each holds up to 20 kB, so together they stay below 25 MB.
@@ -473,11 +475,7 @@ impl Api {
             let view = self.view();
             let healthy =
                 health::is_healthy(&view, now, path, &Query::parse(request.uri().query()));
-            let status = if healthy {
-                StatusCode::OK
-            } else {
-                StatusCode::SERVICE_UNAVAILABLE
-            };
+            let status = check_status(healthy);
             return if request.method() == Method::GET
                 && path == "/"
                 && page::is_wanted(request.headers())
@@ -498,11 +496,7 @@ impl Api {
         let query = request.uri().query();
         let query = query.map_or_else(String::new, |query| format!("?{query}"));
         let Ok(uri) = Uri::try_from(format!("/{segment}{query}")) else {
-            return error_page(
-                501,
-                &format!("Unsupported method ('{}')", request.method()),
-                "Server does not support this operation",
-            );
+            return unsupported(request.method().clone()).await;
         };
         let (mut head, body) = request.into_parts();
         head.uri = uri;
@@ -555,17 +549,9 @@ impl Api {
             if let Err(reason) = &ready {
                 tracing::debug!("Readiness check failure: {reason}");
             }
-            return status_only(if ready.is_ok() {
-                StatusCode::OK
-            } else {
-                StatusCode::SERVICE_UNAVAILABLE
-            });
+            return status_only(check_status(ready.is_ok()));
         }
-        status_only(if health::is_live(&view, now) {
-            StatusCode::OK
-        } else {
-            StatusCode::SERVICE_UNAVAILABLE
-        })
+        status_only(check_status(health::is_live(&view, now)))
     }
 
     fn status_document(
@@ -659,6 +645,32 @@ async fn abandoned(mark: &ConnectionState, is_safe: bool) {
     }
 }
 
+/// The status with which a health check or a probe is answered.
+fn check_status(passes: bool) -> StatusCode {
+    if passes {
+        StatusCode::OK
+    } else {
+        StatusCode::SERVICE_UNAVAILABLE
+    }
+}
+
+/// Sends a request to the agent or one of its workers. Returns `None` if that one is gone or does not answer in time.
+async fn ask_through<R, T>(
+    queue: &mpsc::Sender<R>,
+    time_limit: Option<Duration>,
+    request: impl FnOnce(oneshot::Sender<T>) -> R,
+) -> Option<T> {
+    let (reply, answer) = oneshot::channel();
+    let exchange = async {
+        queue.send(request(reply)).await.ok()?;
+        answer.await.ok()
+    };
+    match time_limit {
+        None => exchange.await,
+        Some(time_limit) => tokio::time::timeout(time_limit, exchange).await.ok()?,
+    }
+}
+
 /// Builds a response with only a status, for HEAD, OPTIONS and the probes.
 fn status_only(status: StatusCode) -> Response<Body> {
     let mut response = Response::new(Body::empty());
@@ -730,12 +742,13 @@ async fn guard(State(api): State<Arc<Api>>, request: Request, next: Next) -> Res
     }
 }
 
-async fn unsupported(request: Request) -> Response<Body> {
-    error_page(
-        501,
-        &format!("Unsupported method ('{}')", request.method()),
-        "Server does not support this operation",
-    )
+async fn unsupported(method: Method) -> Response<Body> {
+    let message = format!("Unsupported method ('{method}')");
+    error_page(501, &message, "Server does not support this operation")
+}
+
+fn bad_request(why: &str) -> Response<Body> {
+    error_page(400, "Bad Request", why)
 }
 
 /// `GET /patroni`, which peers read in an election. The position must be current, or else be left out (spec/ha.md §6.2).
@@ -771,13 +784,13 @@ async fn metrics_page(State(api): State<Arc<Api>>) -> Response<Body> {
     )
 }
 
-async fn cluster(State(api): State<Arc<Api>>) -> Result<Response<Body>, Response<Body>> {
+async fn cluster(State(api): State<Arc<Api>>) -> Answer {
     let cluster = api.fresh_cluster().await?;
     let view = api.view();
     Ok(api.json(&topology::document(&cluster, &view.scope)))
 }
 
-async fn history(State(api): State<Arc<Api>>) -> Result<Response<Body>, Response<Body>> {
+async fn history(State(api): State<Arc<Api>>) -> Answer {
     let cached = api.view().current_cluster(clock::now()).cloned();
     let cluster = match cached {
         Some(cluster) => cluster,
@@ -825,12 +838,11 @@ async fn read_object(
             )),
         };
     }
-    let bad = |why: &str| error_page(400, "Bad Request", why);
     let collected =
         tokio::time::timeout(BODY_TIMEOUT, Limited::new(body, BODY_LIMIT).collect()).await;
     let bytes = match collected {
         Ok(Ok(collected)) => collected.to_bytes(),
-        Ok(Err(_)) => return Err(bad("The request body is incomplete or too long")),
+        Ok(Err(_)) => return Err(bad_request("The request body is incomplete or too long")),
         Err(_) => {
             return Err(error_page(
                 408,
@@ -846,10 +858,10 @@ async fn read_object(
         Ok(Value::Object(object)) if need == BodyRequirement::Optional || !object.is_empty() => {
             Ok(object)
         }
-        Ok(_) => Err(bad(
+        Ok(_) => Err(bad_request(
             "The request body must be a JSON object that is not empty",
         )),
-        Err(_) => Err(bad("The request body is not valid JSON")),
+        Err(_) => Err(bad_request("The request body is not valid JSON")),
     }
 }
 

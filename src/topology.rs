@@ -136,6 +136,24 @@ pub fn is_standby_cluster(cluster: &Cluster) -> bool {
     })
 }
 
+/// The store's document that asks for a switchover or a failover.
+#[must_use]
+pub fn failover_text(
+    leader: Option<&MemberName>,
+    candidate: Option<&MemberName>,
+    scheduled_at: Option<&str>,
+    site: Option<&str>,
+) -> String {
+    let fields = [
+        ("leader", leader.map(MemberName::as_str)),
+        ("member", candidate.map(MemberName::as_str)),
+        ("scheduled_at", scheduled_at),
+        ("site", site),
+    ];
+    let given = |(key, text): (&str, Option<&str>)| Some((key.to_owned(), text?.into()));
+    wire::config_text(&fields.into_iter().filter_map(given).collect())
+}
+
 /// Whether the dynamic configuration pauses the cluster.
 #[must_use]
 pub fn is_paused(cluster: &Cluster) -> bool {

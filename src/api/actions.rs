@@ -13,7 +13,7 @@ use axum::http::{HeaderName, HeaderValue, Response};
 use serde_json::{Map, Value};
 use tokio::sync::oneshot;
 
-use crate::cluster::{Cluster, wire};
+use crate::cluster::Cluster;
 use crate::config::value;
 use crate::dcs::{Document, Expect, Write};
 use crate::node::{
@@ -25,13 +25,17 @@ use crate::timestamps::{self, Parsed};
 use crate::types::{Lsn, MemberName};
 use crate::{clock, topology};
 
-use super::{Api, BodyRequirement, Context, PEER_STATUS_TIMEOUT, error_page, read_object};
+use super::{
+    Api, BodyRequirement, Context, PEER_STATUS_TIMEOUT, ask_through, bad_request, error_page,
+    read_object,
+};
 
 /// A handler's result. The error is the response to a refusal or failure that ends the handler early.
 pub(super) type Answer = Result<Response<Body>, Response<Body>>;
 
 /// The timeout for commands that the agent answers without long work.
 const AGENT_TIMEOUT: Duration = Duration::from_secs(10);
+const AGENT_SILENT: &str = "The node is busy or shutting down and did not answer";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Action {
@@ -85,11 +89,7 @@ pub(super) fn name_in(
                 }
             }
             Some(_) => {
-                return Err(error_page(
-                    400,
-                    "Bad Request",
-                    &format!("{key} should be a text"),
-                ));
+                return Err(bad_request(&format!("{key} should be a text")));
             }
         }
     }
@@ -101,7 +101,7 @@ fn site_in(body: &Map<String, Value>) -> Result<Option<&str>, Response<Body>> {
     match body.get("site") {
         None | Some(Value::Null) => Ok(None),
         Some(Value::String(site)) => Ok(Some(site.as_str()).filter(|it| !it.is_empty())),
-        Some(_) => Err(error_page(400, "Bad Request", "site should be a text")),
+        Some(_) => Err(bad_request("site should be a text")),
     }
 }
 
@@ -203,27 +203,10 @@ async fn change_leader(api: &Api, request: Request, asked: Action) -> Answer {
         return refuse(412, &reason);
     }
 
-    let mut document = Map::new();
-    let mut put = |key: &str, value: Option<String>| {
-        if let Some(value) = value {
-            document.insert(key.to_owned(), value.into());
-        }
-    };
-    put("leader", leader.as_ref().map(ToString::to_string));
-    put("member", candidate.as_ref().map(ToString::to_string));
-    put(
-        "scheduled_at",
-        schedule.as_ref().map(|(_, text)| text.clone()),
-    );
-    put("site", site.map(str::to_owned));
-    let written = api
-        .store()?
-        .put(
-            Document::Failover,
-            &wire::config_text(&document),
-            Expect::Anything,
-        )
-        .await;
+    let at = schedule.as_ref().map(|(_, text)| text.as_str());
+    let text = topology::failover_text(leader.as_ref(), candidate.as_ref(), at, site);
+    let store = api.store()?;
+    let written = store.put(Document::Failover, &text, Expect::Anything).await;
     if !matches!(written, Write::Done(_)) {
         tracing::warn!("the failover document was not written: {written:?}");
         return refuse(503, "failed to write failover key into DCS");
@@ -360,15 +343,8 @@ async fn await_leader(
             let Ok(cluster) = api.fresh_cluster().await else {
                 continue;
             };
-            if let Some(response) = success(
-                api,
-                action,
-                &cluster,
-                old.as_ref(),
-                candidate.as_ref(),
-                site,
-            ) {
-                return response;
+            if let Some(text) = success(action, &cluster, old.as_ref(), candidate.as_ref(), site) {
+                return api.text(200, &text);
             }
             if cluster.failover.is_none() && is_led_by_old(&cluster) {
                 return api.text(503, &format!("{} failed", action.title()));
@@ -382,13 +358,12 @@ async fn await_leader(
 }
 
 fn success(
-    api: &Api,
     action: Action,
     cluster: &Cluster,
     old: Option<&MemberName>,
     candidate: Option<&MemberName>,
     site: Option<&str>,
-) -> Option<Response<Body>> {
+) -> Option<String> {
     let new = &cluster.leader.as_ref()?.name;
     if Some(new) == old {
         return None;
@@ -402,14 +377,13 @@ fn success(
     };
     if let Some(site) = site.filter(is_elsewhere) {
         let text = format!("{plainly} over to \"{new}\" instead of a member in site {site}");
-        return Some(api.text(200, &text));
+        return Some(text);
     }
     Some(match candidate {
-        Some(candidate) if candidate != new => api.text(
-            200,
-            &format!("{plainly} over to \"{new}\" instead of \"{candidate}\""),
-        ),
-        _ => api.text(200, &format!("{successfully} over to \"{new}\"")),
+        Some(candidate) if candidate != new => {
+            format!("{plainly} over to \"{new}\" instead of \"{candidate}\"")
+        }
+        _ => format!("{successfully} over to \"{new}\""),
     })
 }
 
@@ -463,19 +437,8 @@ pub(super) async fn ask<T>(
     time_limit: Option<Duration>,
     command: impl FnOnce(oneshot::Sender<T>) -> Command,
 ) -> Result<T, Response<Body>> {
-    let (reply, answer) = oneshot::channel();
-    let exchange = async {
-        api.commands.send(command(reply)).await.ok()?;
-        answer.await.ok()
-    };
-    let answer = match time_limit {
-        None => exchange.await,
-        Some(time_limit) => tokio::time::timeout(time_limit, exchange)
-            .await
-            .ok()
-            .flatten(),
-    };
-    answer.ok_or_else(|| api.text(503, "The node is busy or shutting down and did not answer"))
+    let answer = ask_through(&api.commands, time_limit, command).await;
+    answer.ok_or_else(|| api.text(503, AGENT_SILENT))
 }
 
 pub(super) async fn restart(
@@ -546,22 +509,22 @@ pub(super) async fn delete_restart(State(api): State<Arc<Api>>) -> Answer {
     })
 }
 
-pub(super) async fn reload(State(api): State<Arc<Api>>) -> Answer {
-    match tokio::time::timeout(AGENT_TIMEOUT, api.commands.send(Command::Reload)).await {
-        Ok(Ok(())) => Ok(api.text(202, "reload scheduled")),
-        _ => Err(api.text(503, "The node is busy or shutting down and did not answer")),
+/// Queues a command that has no answer, and responds with `accepted`.
+async fn tell(api: &Api, command: Command, accepted: &str) -> Answer {
+    match tokio::time::timeout(AGENT_TIMEOUT, api.commands.send(command)).await {
+        Ok(Ok(())) => Ok(api.text(202, accepted)),
+        _ => Err(api.text(503, AGENT_SILENT)),
     }
+}
+
+pub(super) async fn reload(State(api): State<Arc<Api>>) -> Answer {
+    tell(&api, Command::Reload, "reload scheduled").await
 }
 
 /// `POST /demote` (not in Patroni): the member that is to lead asks this one to stop a primary that runs without a lease.
 pub(super) async fn demote(State(api): State<Arc<Api>>) -> Answer {
-    match tokio::time::timeout(AGENT_TIMEOUT, api.commands.send(Command::StepDown)).await {
-        Ok(Ok(())) => Ok(api.text(
-            202,
-            "PostgreSQL is stopped unless this member holds the leader key",
-        )),
-        _ => Err(api.text(503, "The node is busy or shutting down and did not answer")),
-    }
+    let accepted = "PostgreSQL is stopped unless this member holds the leader key";
+    tell(&api, Command::StepDown, accepted).await
 }
 
 pub(super) async fn reinitialize(State(api): State<Arc<Api>>, request: Request) -> Answer {
@@ -611,11 +574,7 @@ pub(super) async fn failsafe(State(api): State<Arc<Api>>, request: Request) -> A
         text("conn_url"),
         text("api_url"),
     ) else {
-        return Err(error_page(
-            400,
-            "Bad Request",
-            "name, conn_url and api_url are required",
-        ));
+        return Err(bad_request("name, conn_url and api_url are required"));
     };
     let slots: BTreeMap<String, Lsn> = body
         .get("slots")
@@ -682,7 +641,7 @@ pub(super) async fn delete_failsafe(State(api): State<Arc<Api>>, request: Reques
     let leadership = body.get("leadership").and_then(Value::as_str);
     let (Some(name), Some(leadership)) = (name_in(&body, &["name"])?, leadership) else {
         let text = "name and leadership are required";
-        return Err(error_page(400, "Bad Request", text));
+        return Err(bad_request(text));
     };
     let release = FailsafeRelease {
         name,

@@ -8,7 +8,6 @@ use axum::body::Body;
 use axum::extract::{Extension, Request, State};
 use axum::http::Response;
 use serde_json::{Map, Value, json};
-use tokio::sync::oneshot;
 
 use crate::backup::inventory::{BackupInfo, Kind};
 use crate::backup::inventory::{Inventory, Part};
@@ -22,7 +21,7 @@ use crate::timestamps::iso_utc;
 use crate::types::WallTime;
 
 use super::actions::Answer;
-use super::{Api, BodyRequirement, Context, read_object};
+use super::{Api, BodyRequirement, Context, ask_through, read_object};
 
 /// The timeout for the backup worker's answer, which may have to read the repository.
 const WORKER_TIMEOUT: Duration = Duration::from_secs(20);
@@ -147,17 +146,8 @@ pub(super) async fn get(State(api): State<Arc<Api>>) -> Answer {
     let backups = api.backups()?;
     let is_fresh = backups.report.borrow().is_fresh(clock::wall());
     if !is_fresh {
-        let (reply, answer) = oneshot::channel();
-        let looking = async {
-            backups
-                .requests
-                .send(BackupRequest::Look(reply))
-                .await
-                .ok()?;
-            answer.await.ok()
-        };
         // On a timeout, answer with the previous report. The document shows how old it is.
-        let _old = tokio::time::timeout(WORKER_TIMEOUT, looking).await.is_err();
+        ask_through(&backups.requests, Some(WORKER_TIMEOUT), BackupRequest::Look).await;
     }
     let report = backups.report.borrow().clone();
     Ok(api.json(&document(&report)))
@@ -176,10 +166,8 @@ pub(super) async fn post(State(api): State<Arc<Api>>, request: Request) -> Answe
             Some(kind.ok_or_else(wrong)?)
         }
     };
-    let taken = submit(&backups, WORKER_TIMEOUT, |reply| {
-        BackupRequest::Make(kind, reply)
-    })
-    .await;
+    let request = |reply| BackupRequest::Make(kind, reply);
+    let taken = ask_through(&backups.requests, Some(WORKER_TIMEOUT), request).await;
     Ok(answer_to(&api, taken))
 }
 
@@ -193,10 +181,8 @@ pub(super) async fn keep(State(api): State<Arc<Api>>, request: Request) -> Answe
     let (label, is_kept) = label
         .zip(is_kept)
         .ok_or_else(|| api.text(400, "backup should be a label, and keep true or false"))?;
-    let taken = submit(&api.backups()?, WORKER_TIMEOUT, |reply| {
-        BackupRequest::Keep(label.to_owned(), is_kept, reply)
-    })
-    .await;
+    let request = |reply| BackupRequest::Keep(label.to_owned(), is_kept, reply);
+    let taken = ask_through(&api.backups()?.requests, Some(WORKER_TIMEOUT), request).await;
     Ok(answer_to(&api, taken))
 }
 
@@ -206,16 +192,7 @@ pub(super) async fn post_task(State(api): State<Arc<Api>>, request: Request) -> 
     let task: Task = serde_json::from_value(Value::Object(body))
         .map_err(|error| api.text(400, &error.to_string()))?;
     let backups = api.backups()?;
-    let (reply, answer) = oneshot::channel();
-    let asking = async {
-        backups.tasks.send((task, reply)).await.ok()?;
-        answer.await.ok()
-    };
-    match tokio::time::timeout(WORKER_TIMEOUT, asking)
-        .await
-        .ok()
-        .flatten()
-    {
+    match ask_through(&backups.tasks, Some(WORKER_TIMEOUT), |reply| (task, reply)).await {
         Some(progress) => Ok(api.json(&json!(progress))),
         None => Err(api.text(503, "The backup request timed out")),
     }
@@ -232,10 +209,8 @@ pub(super) async fn restore(
     let restore_spec = parse_restore(&body).map_err(|wrong| api.text(400, &wrong))?;
     let backups = api.backups()?;
     let _long = api.long_call(&context)?;
-    let taken = submit(&backups, RESTORE_CHECK_TIMEOUT, |reply| {
-        BackupRequest::Restore(restore_spec, reply)
-    })
-    .await;
+    let request = |reply| BackupRequest::Restore(restore_spec, reply);
+    let taken = ask_through(&backups.requests, Some(RESTORE_CHECK_TIMEOUT), request).await;
     Ok(answer_to(&api, taken))
 }
 
@@ -282,20 +257,6 @@ pub(super) fn parse_restore(body: &Map<String, Value>) -> Result<RestoreSpec, St
         backup: text("backup")?,
         timeline,
     })
-}
-
-/// Sends a request to the backup worker. Returns `None` if it does not answer in time.
-async fn submit(
-    backups: &Backups,
-    time_limit: Duration,
-    worker_request: impl FnOnce(oneshot::Sender<RequestOutcome>) -> BackupRequest,
-) -> Option<RequestOutcome> {
-    let (reply, answer) = oneshot::channel();
-    let asking = async {
-        backups.requests.send(worker_request(reply)).await.ok()?;
-        answer.await.ok()
-    };
-    tokio::time::timeout(time_limit, asking).await.ok()?
 }
 
 fn answer_to(api: &Api, taken: Option<RequestOutcome>) -> Response<Body> {

@@ -19,12 +19,13 @@ use crate::config::value;
 use crate::dcs::{Document, Expect, Refusal, Write};
 use crate::node::Command;
 
+use super::actions::Answer;
 use super::{Api, BodyRequirement, error_page, read_object};
 
 /// The timeout for checking a configuration against PostgreSQL.
 const CONFIG_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(super) async fn get(State(api): State<Arc<Api>>) -> Result<Response<Body>, Response<Body>> {
+pub(super) async fn get(State(api): State<Arc<Api>>) -> Answer {
     let cached = api
         .view()
         .current_cluster(clock::now())
@@ -43,10 +44,7 @@ pub(super) async fn get(State(api): State<Arc<Api>>) -> Result<Response<Body>, R
     }
 }
 
-pub(super) async fn patch(
-    State(api): State<Arc<Api>>,
-    request: Request,
-) -> Result<Response<Body>, Response<Body>> {
+pub(super) async fn patch(State(api): State<Arc<Api>>, request: Request) -> Answer {
     let patch = read_object(request, BodyRequirement::Body).await?;
     let cluster = api.fresh_cluster().await?;
     let is_stored = cluster.config_revision.is_some();
@@ -94,10 +92,7 @@ fn refusal<T>(written: &Write<T>) -> Option<String> {
     }
 }
 
-pub(super) async fn put(
-    State(api): State<Arc<Api>>,
-    request: Request,
-) -> Result<Response<Body>, Response<Body>> {
+pub(super) async fn put(State(api): State<Arc<Api>>, request: Request) -> Answer {
     let data = read_object(request, BodyRequirement::Body).await?;
     let cluster = api.fresh_cluster().await?;
     let is_stored = cluster.config_revision.is_some();
@@ -127,10 +122,7 @@ pub(super) async fn put(
 }
 
 /// `POST /config`: reports which values of a configuration PostgreSQL would reject, without writing it.
-pub(super) async fn check(
-    State(api): State<Arc<Api>>,
-    request: Request,
-) -> Result<Response<Body>, Response<Body>> {
+pub(super) async fn check(State(api): State<Arc<Api>>, request: Request) -> Answer {
     let data = read_object(request, BodyRequirement::Body).await?;
     match objections(&api, &data).await {
         Some(refused) => Ok(api.json(&json!({ "refused": refused }))),

@@ -10,7 +10,7 @@ use tokio::sync::oneshot;
 
 use super::actions::Answer;
 use super::backups::parse_restore;
-use super::{Api, BodyRequirement, Context, read_object};
+use super::{Api, BodyRequirement, Context, ask_through, read_object};
 use crate::backup::extraction::{self, Destination, Extraction};
 use crate::clock;
 use crate::timestamps::{self, Parsed};
@@ -27,14 +27,9 @@ async fn ask<T>(
     request: impl FnOnce(oneshot::Sender<Result<T, String>>) -> extraction::Request,
 ) -> Result<T, axum::response::Response> {
     let backups = api.backups()?;
-    let (reply, answer) = oneshot::channel();
-    let asking = async {
-        backups.extractions.send(request(reply)).await.ok()?;
-        answer.await.ok()
-    };
-    match tokio::time::timeout(WORKER_TIMEOUT, asking).await {
-        Ok(Some(answer)) => answer.map_err(|reason| api.text(500, &reason)),
-        Ok(None) | Err(_) => Err(api.text(
+    match ask_through(&backups.extractions, Some(WORKER_TIMEOUT), request).await {
+        Some(answer) => answer.map_err(|reason| api.text(500, &reason)),
+        None => Err(api.text(
             503,
             "The repository did not answer in time, or this member is no longer the leader",
         )),

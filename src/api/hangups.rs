@@ -3,14 +3,10 @@
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 
-use rustix::buffer::spare_capacity;
-use rustix::event::{Timespec, epoll};
+use rustix::event::epoll;
 use tokio::io::unix::AsyncFd;
 
-use super::pending::watched;
-
-/// The maximum number of hang-ups that are reported in one batch.
-const MAX_BATCH_SIZE: usize = 64;
+use super::pending::{next_events, watched};
 
 /// The watched connections. One that is closed on this side is removed automatically.
 pub(super) struct Hangups(AsyncFd<OwnedFd>);
@@ -31,19 +27,7 @@ impl Hangups {
 
     /// Waits for clients to hang up and returns their numbers. It is cancel safe.
     pub(super) async fn next(&self) -> io::Result<Vec<u64>> {
-        loop {
-            let mut ready = self.0.readable().await?;
-            let mut events = Vec::with_capacity(MAX_BATCH_SIZE);
-            epoll::wait(
-                self.0.get_ref(),
-                spare_capacity(&mut events),
-                Some(&Timespec::default()),
-            )?;
-            if !events.is_empty() {
-                let number = |event: &epoll::Event| event.data.u64();
-                return Ok(events.iter().map(number).collect());
-            }
-            ready.clear_ready();
-        }
+        let events = next_events(&self.0).await?;
+        Ok(events.iter().map(|event| event.data.u64()).collect())
     }
 }

@@ -39,18 +39,15 @@ struct Page {
 }
 
 impl Page {
-    fn metric(&mut self, name: &str, kind: &str, help: &str, value: impl Display) {
-        self.metric_with_comment(name, kind, help, "", value);
+    fn gauge(&mut self, name: &str, help: &str, value: impl Display) {
+        self.metric(name, "gauge", help, "", value);
     }
 
-    fn metric_with_comment(
-        &mut self,
-        name: &str,
-        kind: &str,
-        help: &str,
-        comment: &str,
-        value: impl Display,
-    ) {
+    fn counter(&mut self, name: &str, help: &str, value: impl Display) {
+        self.metric(name, "counter", help, "", value);
+    }
+
+    fn metric(&mut self, name: &str, kind: &str, help: &str, comment: &str, value: impl Display) {
         let labels = &self.labels;
         // Writing to a String cannot fail.
         let _ = writeln!(
@@ -87,7 +84,7 @@ impl Page {
     }
 
     fn flag(&mut self, name: &str, help: &str, value: bool) {
-        self.metric(name, "gauge", help, u8::from(value));
+        self.gauge(name, help, u8::from(value));
     }
 }
 
@@ -121,9 +118,8 @@ pub(super) fn page(view: &NodeView, router: Option<&RouterCounters>, now: Moment
         ),
         text: String::with_capacity(8192),
     };
-    page.metric(
+    page.gauge(
         "patroni_version",
-        "gauge",
         "Version of the contract this node speaks, without dots.",
         version_number(),
     );
@@ -132,9 +128,8 @@ pub(super) fn page(view: &NodeView, router: Option<&RouterCounters>, now: Moment
         "1 if PostgreSQL is running, 0 otherwise.",
         state == Some(PgState::Running),
     );
-    page.metric(
+    page.gauge(
         "patroni_postmaster_start_time",
-        "gauge",
         "When PostgreSQL started, in seconds since the epoch.",
         seconds(postgres.map(|postgres| postgres.postmaster_start_time)),
     );
@@ -143,9 +138,8 @@ pub(super) fn page(view: &NodeView, router: Option<&RouterCounters>, now: Moment
         "1 if this node is the primary, 0 otherwise.",
         role == Role::Primary,
     );
-    page.metric(
+    page.counter(
         "patroni_xlog_location",
-        "counter",
         "Current location of the WAL, 0 if this node is not the primary.",
         location.0,
     );
@@ -169,21 +163,18 @@ pub(super) fn page(view: &NodeView, router: Option<&RouterCounters>, now: Moment
         "1 if this node is a quorum standby, 0 otherwise.",
         duty == SyncRole::Quorum,
     );
-    page.metric(
+    page.counter(
         "patroni_xlog_received_location",
-        "counter",
         "Received location of the WAL, 0 if this node is not in recovery.",
         received.0,
     );
-    page.metric(
+    page.counter(
         "patroni_xlog_replayed_location",
-        "counter",
         "Replayed location of the WAL, 0 if this node is not in recovery.",
         replayed.0,
     );
-    page.metric(
+    page.gauge(
         "patroni_xlog_replayed_timestamp",
-        "gauge",
         "Time of the last replayed transaction, 0 if unknown.",
         seconds(replayed_at),
     );
@@ -205,9 +196,8 @@ pub(super) fn page(view: &NodeView, router: Option<&RouterCounters>, now: Moment
             is(ReplicationState::InArchiveRecovery),
         );
     }
-    page.metric(
+    page.gauge(
         "patroni_postgres_server_version",
-        "gauge",
         "Version of PostgreSQL, 0 if it is not running.",
         postgres.map_or(0, |postgres| postgres.server_version.0),
     );
@@ -234,17 +224,15 @@ pub(super) fn page(view: &NodeView, router: Option<&RouterCounters>, now: Moment
         "1 if this node is part of the failsafe topology, 0 otherwise.",
         failsafe_member,
     );
-    page.metric(
+    page.gauge(
         "patroni_postgres_timeline",
-        "gauge",
         "Timeline of this node, 0 if PostgreSQL is not running.",
         postgres
             .and_then(|postgres| postgres.timeline)
             .map_or(0, |timeline| timeline.0),
     );
-    page.metric(
+    page.gauge(
         "patroni_dcs_last_seen",
-        "gauge",
         "When the store last answered, in seconds since the epoch.",
         view.dcs_last_seen.0 / 1000,
     );
@@ -263,23 +251,22 @@ pub(super) fn page(view: &NodeView, router: Option<&RouterCounters>, now: Moment
         .enumerate()
         .map(|(number, name)| format!("{number}={name}"))
         .collect();
-    page.metric_with_comment(
+    page.metric(
         "patroni_postgres_state",
         "gauge",
         "What PostgreSQL is doing, as a number.",
         &format!("# Values: {}\n", values.join(", ")),
         state.map_or(-1, |state| state as i32),
     );
-    page.metric(
+    page.gauge(
         "patroni_failover_priority",
-        "gauge",
         "Failover priority of this node.",
         view.tags.leader_priority(),
     );
 
     howdah_metrics(&mut page, view, now);
     if view.settings.standby_cluster {
-        page.metric("howdah_source_upgraded", "gauge", "Value is 1 if the cluster whose archive this one follows has been upgraded, 0 otherwise.", u8::from(view.outdated.is_some()));
+        page.gauge("howdah_source_upgraded", "Value is 1 if the cluster whose archive this one follows has been upgraded, 0 otherwise.", u8::from(view.outdated.is_some()));
     }
     let readings = view.readings.scrape();
     readings::add(&mut page, &readings);
@@ -317,33 +304,28 @@ fn backup_metrics(page: &mut Page, report: &Report) {
     let seconds = |at: Option<WallTime>| at.map_or(0, |at| at.0 / 1000);
     if let Some(inventory) = &report.inventory {
         let last = inventory.backups().pop();
-        page.metric(
+        page.gauge(
             "howdah_backup_last_timestamp_seconds",
-            "gauge",
             "When the last backup was complete, 0 if there is none.",
             seconds(last.map(|last| last.ended)),
         );
-        page.metric(
+        page.gauge(
             "howdah_backup_last_size_bytes",
-            "gauge",
             "Bytes of the database in the last backup.",
             last.map_or(0, |last| last.size),
         );
-        page.metric(
+        page.gauge(
             "howdah_backup_last_stored_bytes",
-            "gauge",
             "Bytes that the last backup has added to the repository.",
             last.map_or(0, |last| last.stored),
         );
-        page.metric(
+        page.gauge(
             "howdah_archive_gaps",
-            "gauge",
             "Gaps in the archived WAL since the oldest backup.",
             inventory.lost().len(),
         );
-        page.metric(
+        page.gauge(
             "howdah_archive_gaps_without_backup",
-            "gauge",
             "Those of them that no backup follows yet.",
             inventory
                 .lost()
@@ -353,15 +335,13 @@ fn backup_metrics(page: &mut Page, report: &Report) {
         );
     }
     let proven = report.trial().filter(|(_, failed)| failed.is_none());
-    page.metric(
+    page.gauge(
         "howdah_backup_restored_timestamp_seconds",
-        "gauge",
         "When a backup was last restored on trial, 0 if that failed or was never tried.",
         seconds(proven.map(|(at, _)| at)),
     );
-    page.metric(
+    page.counter(
         "howdah_backup_failures_total",
-        "counter",
         "Backups that this node has begun in vain.",
         report.failures,
     );
@@ -369,15 +349,13 @@ fn backup_metrics(page: &mut Page, report: &Report) {
 
 /// Adds the metrics of the WAL that waits for the archive.
 fn backlog_metrics(page: &mut Page, backlog: ArchiveBacklog) {
-    page.metric(
+    page.gauge(
         "howdah_archive_waiting_segments",
-        "gauge",
         "WAL segments that wait for the archive.",
         backlog.segments,
     );
-    page.metric(
+    page.gauge(
         "howdah_archive_waiting_since_seconds",
-        "gauge",
         "Since when the first of them waits, 0 if none does.",
         backlog.since.map_or(0, |at| at.0 / 1000),
     );
@@ -386,27 +364,23 @@ fn backlog_metrics(page: &mut Page, backlog: ArchiveBacklog) {
 /// Adds the metrics that Patroni does not have.
 fn howdah_metrics(page: &mut Page, view: &NodeView, now: Moment) {
     let counters = &view.counters;
-    page.metric(
+    page.counter(
         "howdah_loop_turns_total",
-        "counter",
         "Finished turns of the loop.",
         counters.turns,
     );
-    page.metric(
+    page.counter(
         "howdah_loop_overruns_total",
-        "counter",
         "Turns that took longer than loop_wait.",
         counters.overruns,
     );
-    page.metric(
+    page.counter(
         "howdah_dcs_failures_total",
-        "counter",
         "Calls to the store that failed or stayed unanswered.",
         counters.dcs_failures,
     );
-    page.metric(
+    page.counter(
         "howdah_postgres_failures_total",
-        "counter",
         "Status queries that failed.",
         counters.postgres_failures,
     );
@@ -414,24 +388,21 @@ fn howdah_metrics(page: &mut Page, view: &NodeView, now: Moment) {
         && !view.fails_clients
         && !view.commits_wait
         && !view.waits_for_standbys;
-    page.metric(
+    page.gauge(
         "howdah_serving",
-        "gauge",
         "1 if new clients can log in, commits are acknowledged and a standby's replay advances.",
         u8::from(serves),
     );
-    page.metric(
+    page.gauge(
         "howdah_step_failures",
-        "gauge",
         "How often in a row a start, clone or rewind has failed.",
         view.last_failure.as_ref().map_or(0, |it| it.count),
     );
     let left = view
         .leader_until
         .map_or(0.0, |until| now.until(until).as_secs_f64());
-    page.metric(
+    page.gauge(
         "howdah_lease_seconds_left",
-        "gauge",
         "Seconds this node may go on calling itself leader.",
         left,
     );
@@ -478,9 +449,8 @@ fn howdah_metrics(page: &mut Page, view: &NodeView, now: Moment) {
             );
         }
     }
-    page.metric(
+    page.counter(
         "howdah_log_lines_lost_total",
-        "counter",
         "Log lines dropped because whoever reads the log does not keep up.",
         view.log.lost,
     );

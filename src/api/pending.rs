@@ -15,7 +15,7 @@ use tokio::io::unix::AsyncFd;
 use crate::clock;
 use crate::types::Moment;
 
-/// The maximum number of readable connections that are returned in one batch.
+/// The maximum number of events that are returned in one batch.
 const MAX_BATCH_SIZE: usize = 64;
 
 /// The pending connections, in order of arrival.
@@ -62,15 +62,17 @@ impl PendingConnections {
         Ok(())
     }
 
-    /// Waits for data on pending connections and returns those that have some. It is cancel safe.
+    /// Waits until connections have data or are closed, removes them, and returns those with data. It is cancel safe.
     pub(super) async fn next_readable(&mut self) -> io::Result<Vec<(TcpStream, IpAddr)>> {
-        loop {
-            let mut ready = self.poll.readable().await?;
-            match call(self.poll.get_ref(), &mut self.waiting)? {
-                Some(speaking) => return Ok(speaking),
-                None => ready.clear_ready(),
-            }
-        }
+        let events = next_events(&self.poll).await?;
+        let readable = |event: &epoll::Event| {
+            let silent = self.waiting.remove(&event.data.u64())?;
+            let flags = event.flags;
+            let has_left = flags.contains(epoll::EventFlags::RDHUP)
+                && !matches!(silent.stream.peek(&mut [0]), Ok(1));
+            (!has_left).then_some((silent.stream, silent.peer))
+        };
+        Ok(events.iter().filter_map(readable).collect())
     }
 
     /// Closes the connection that has been silent for longest. Returns `false` if there is none.
@@ -89,25 +91,18 @@ impl PendingConnections {
     }
 }
 
-/// Removes the connections that have data or were closed, and returns those with data. Returns `None` if there was no event.
-fn call(
-    poll: &OwnedFd,
-    waiting: &mut BTreeMap<u64, PendingConnection>,
-) -> io::Result<Option<Vec<(TcpStream, IpAddr)>>> {
-    let mut events = Vec::with_capacity(MAX_BATCH_SIZE);
-    epoll::wait(
-        poll,
-        spare_capacity(&mut events),
-        Some(&Timespec::default()),
-    )?;
-    let readable = |event: &epoll::Event| {
-        let silent = waiting.remove(&event.data.u64())?;
-        let flags = event.flags;
-        let has_left = flags.contains(epoll::EventFlags::RDHUP)
-            && !matches!(silent.stream.peek(&mut [0]), Ok(1));
-        (!has_left).then_some((silent.stream, silent.peer))
-    };
-    Ok((!events.is_empty()).then(|| events.iter().filter_map(readable).collect()))
+/// Waits for the next batch of events. It is cancel safe.
+pub(super) async fn next_events(poll: &AsyncFd<OwnedFd>) -> io::Result<Vec<epoll::Event>> {
+    loop {
+        let mut ready = poll.readable().await?;
+        let mut events = Vec::with_capacity(MAX_BATCH_SIZE);
+        let at_once = Timespec::default();
+        epoll::wait(poll.get_ref(), spare_capacity(&mut events), Some(&at_once))?;
+        if !events.is_empty() {
+            return Ok(events);
+        }
+        ready.clear_ready();
+    }
 }
 
 /// Lets the runtime wait for a descriptor that becomes readable.

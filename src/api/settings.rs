@@ -1,10 +1,9 @@
 //! The settings of the REST API.
 
-use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use crate::config::{BasicAuth, Secret};
+use crate::config::{BasicAuth, Secret, VerifyClient};
 use crate::dcs::Store;
 use crate::tls::pem::Fingerprint;
 use crate::{config, peers};
@@ -72,11 +71,6 @@ impl Settings {
     #[must_use]
     pub fn from_config(config: &config::Config) -> Settings {
         let rest = &config.restapi;
-        let pairs = |map: &BTreeMap<String, String>| {
-            map.iter()
-                .map(|(name, value)| (name.clone(), value.clone()))
-                .collect()
-        };
         let tls = rest.certfile.as_ref().map(|certfile| TlsSettings {
             certfile: peers::path_text(certfile),
             keyfile: rest.keyfile.as_deref().map(peers::path_text),
@@ -84,11 +78,7 @@ impl Settings {
             cafile: rest.cafile.as_deref().map(peers::path_text),
             ciphers: rest.ciphers.clone(),
             allow_plain: rest.allow_plain,
-            verify_client: match rest.verify_client {
-                config::VerifyClient::None => VerifyClient::None,
-                config::VerifyClient::Optional => VerifyClient::Optional,
-                config::VerifyClient::Required => VerifyClient::Required,
-            },
+            verify_client: rest.verify_client,
         });
         let server_tokens = match rest.server_tokens {
             config::ServerTokens::Original => "original",
@@ -104,23 +94,13 @@ impl Settings {
             tls,
             allowlist: rest.allowlist.clone(),
             allowlist_include_members: rest.allowlist_include_members,
-            http_extra_headers: pairs(&rest.http_extra_headers),
-            https_extra_headers: pairs(&rest.https_extra_headers),
+            http_extra_headers: Vec::from_iter(rest.http_extra_headers.clone()),
+            https_extra_headers: Vec::from_iter(rest.https_extra_headers.clone()),
             request_queue_size: rest.request_queue_size,
             server_tokens: server_tokens.to_owned(),
             client: peers::ClientSettings::for_daemon(config),
             ..Settings::default()
         }
-    }
-
-    /// The `api_url` of the member document (spec §1).
-    #[must_use]
-    pub fn api_url(&self) -> String {
-        let scheme = if self.tls.is_some() { "https" } else { "http" };
-        format!(
-            "{scheme}://{}/patroni",
-            self.connect_address.as_ref().unwrap_or(&self.listen)
-        )
     }
 }
 
@@ -151,17 +131,6 @@ impl TlsSettings {
                 .chain(&self.cafile),
         )
     }
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum VerifyClient {
-    /// No client certificate is requested.
-    #[default]
-    None,
-    /// A client certificate is requested, but only guarded calls need one.
-    Optional,
-    /// Every call needs a client certificate, including health checks.
-    Required,
 }
 
 /// Holds the store once it is open. The API's port opens before that (D12).

@@ -8,14 +8,13 @@ use axum::body::Body;
 use axum::extract::{Extension, Request, State};
 use axum::http::Response;
 use serde_json::{Map, Value, json};
-use tokio::sync::oneshot;
 
 use crate::timestamps::iso_utc;
 use crate::types::PgVersion;
 use crate::upgrade::{Finding, Report, Upgrade, UpgradeRequest, Upgrades};
 
 use super::actions::Answer;
-use super::{Api, BodyRequirement, Context, read_object};
+use super::{Api, BodyRequirement, Context, ask_through, read_object};
 
 /// The timeout for listing the installed binaries.
 const LIST_BINARIES_TIMEOUT: Duration = Duration::from_secs(5);
@@ -62,19 +61,9 @@ impl Api {
 
 pub(super) async fn get(State(api): State<Arc<Api>>) -> Answer {
     let upgrades = api.upgrades()?;
-    let (reply, answer) = oneshot::channel();
-    let looking = async {
-        upgrades
-            .requests
-            .send(UpgradeRequest::Look(reply))
-            .await
-            .ok()?;
-        answer.await.ok()
-    };
+    let time_limit = Some(LIST_BINARIES_TIMEOUT);
     // On a timeout, answer with the previous report.
-    let _old = tokio::time::timeout(LIST_BINARIES_TIMEOUT, looking)
-        .await
-        .is_err();
+    ask_through(&upgrades.requests, time_limit, UpgradeRequest::Look).await;
     let report = upgrades.report.borrow().clone();
     Ok(api.json(&document(&report)))
 }
@@ -93,21 +82,14 @@ pub(super) async fn post(
     let (to, check) = parse_request(&body).map_err(|wrong| api.text(400, wrong))?;
     let upgrades = api.upgrades()?;
     let _long = api.long_call(&context)?;
-    let (reply, answer) = oneshot::channel();
-    let worker_request = UpgradeRequest::Upgrade {
+    let request = |reply| UpgradeRequest::Upgrade {
         to,
         check,
         backup,
         reply,
     };
-    let asking = async {
-        upgrades.requests.send(worker_request).await.ok()?;
-        answer.await.ok()
-    };
-    let found = tokio::time::timeout(UPGRADE_CHECK_TIMEOUT, asking).await;
-    let Ok(Some(found)) = found else {
-        return Err(api.text(503, "Checking PostgreSQL timed out"));
-    };
+    let found = ask_through(&upgrades.requests, Some(UPGRADE_CHECK_TIMEOUT), request).await;
+    let found = found.ok_or_else(|| api.text(503, "Checking PostgreSQL timed out"))?;
     let begun = !check && !found.iter().any(|finding| finding.blocks);
     let findings: Vec<Value> = found.iter().map(finding).collect();
     let mut answer = api.json(&json!({"findings": findings, "begun": begun}));
@@ -125,20 +107,12 @@ pub(super) async fn reindex(
 ) -> Answer {
     let upgrades = api.upgrades()?;
     let _long = api.long_call(&context)?;
-    let (reply, answer) = oneshot::channel();
-    let asking = async {
-        upgrades
-            .requests
-            .send(UpgradeRequest::Rebuild(reply))
-            .await
-            .ok()?;
-        answer.await.ok()
-    };
-    match tokio::time::timeout(INDEX_CHECK_TIMEOUT, asking).await {
-        Ok(Some(Ok(lines))) if lines.is_empty() => Ok(api.text(200, "There is nothing to rebuild")),
-        Ok(Some(Ok(lines))) => Ok(api.text(202, &lines.join("\n"))),
-        Ok(Some(Err(reason))) => Err(api.text(503, &reason)),
-        Ok(None) | Err(_) => Err(api.text(503, "Checking PostgreSQL timed out")),
+    let time_limit = Some(INDEX_CHECK_TIMEOUT);
+    match ask_through(&upgrades.requests, time_limit, UpgradeRequest::Rebuild).await {
+        Some(Ok(lines)) if lines.is_empty() => Ok(api.text(200, "There is nothing to rebuild")),
+        Some(Ok(lines)) => Ok(api.text(202, &lines.join("\n"))),
+        Some(Err(reason)) => Err(api.text(503, &reason)),
+        None => Err(api.text(503, "Checking PostgreSQL timed out")),
     }
 }
 

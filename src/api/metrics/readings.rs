@@ -69,28 +69,24 @@ fn volumes(page: &mut Page, volumes: &[Volume]) {
 }
 
 fn usage(page: &mut Page, server: &Usage) {
-    page.metric(
+    page.gauge(
         "howdah_postgres_connections",
-        "gauge",
         "Client sessions in PostgreSQL, including the agent's.",
         server.connections,
     );
-    page.metric(
+    page.gauge(
         "howdah_postgres_connections_limit",
-        "gauge",
         "Sessions at which ordinary users are refused: max_connections less the reserved ones.",
         server.connection_limit,
     );
-    page.metric(
+    page.gauge(
         "howdah_postgres_transaction_id_age",
-        "gauge",
         "Age of the oldest unfrozen transaction ID in any database.",
         server.transaction_id_age,
     );
     if let Some(age) = server.multixact_id_age {
-        page.metric(
+        page.gauge(
             "howdah_postgres_multixact_id_age",
-            "gauge",
             "Age of the oldest multixact ID in any database.",
             age,
         );

@@ -4,6 +4,7 @@
 
 mod actions;
 mod backups;
+mod calls;
 mod certificate;
 mod check;
 mod commands;
@@ -94,6 +95,17 @@ fn error<T>(text: impl Into<String>) -> Result<T, Failure> {
     args_override_self = true
 )]
 struct Arguments {
+    #[command(flatten)]
+    globals: Globals,
+    /// Exit with 1 when a node refused the request (recommended in scripts; Patroni exits with 0). PATRONICTL_STRICT_EXIT=1 does the same.
+    #[arg(long)]
+    strict_exit: bool,
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Debug, Args)]
+struct Globals {
     /// Configuration file or directory.
     #[arg(short = 'c', long = "config-file", value_name = "PATH")]
     config_file: Option<String>,
@@ -108,11 +120,6 @@ struct Arguments {
     /// Do not verify the REST server's certificate.
     #[arg(short = 'k', long)]
     insecure: bool,
-    /// Exit with 1 when a node refused the request (recommended in scripts; Patroni exits with 0). PATRONICTL_STRICT_EXIT=1 does the same.
-    #[arg(long)]
-    strict_exit: bool,
-    #[command(subcommand)]
-    command: Command,
 }
 
 #[derive(Debug, Subcommand)]
@@ -257,18 +264,21 @@ pub(super) enum RoleChoice {
     Any,
 }
 
+impl RoleChoice {
+    /// The role as it is written on the command line.
+    fn text(self) -> String {
+        self.to_possible_value()
+            .map(|value| value.get_name().to_owned())
+            .unwrap_or_default()
+    }
+}
+
 /// The options, environment, store opener and screen that commands work with.
 pub(super) struct Session<'a> {
     arguments: Globals,
     environment: &'a dyn Environment,
     opener: &'a StoreOpener,
     screen: &'a mut Screen,
-}
-
-struct Globals {
-    config_file: Option<String>,
-    dcs_url: Option<String>,
-    insecure: bool,
 }
 
 /// The part of a cluster that a command applies to.
@@ -329,13 +339,12 @@ impl Target {
     }
 
     async fn load(&self) -> Result<View, Failure> {
-        let mut workers = match self.part {
-            Part::Groups => self.store.load_groups().await?,
-            Part::Whole | Part::Group(_) => BTreeMap::new(),
-        };
-        let mut cluster = match self.part {
-            Part::Groups => workers.remove(&COORDINATOR).unwrap_or_default(),
-            Part::Whole | Part::Group(_) => self.store.load(Freshness::Latest).await?,
+        let mut workers = BTreeMap::new();
+        let mut cluster = if self.part == Part::Groups {
+            workers = self.store.load_groups().await?;
+            workers.remove(&COORDINATOR).unwrap_or_default()
+        } else {
+            self.store.load(Freshness::Latest).await?
         };
         if cluster.config.is_none()
             && let Ok(peers) = self.peers(cluster.system_ids())
@@ -441,13 +450,9 @@ pub async fn run(
     };
     let variables = environment.variables();
     let named = |name: &str| variables.get(name).filter(|text| !text.is_empty()).cloned();
-    let globals = Globals {
-        config_file: parsed
-            .config_file
-            .or_else(|| named("PATRONICTL_CONFIG_FILE")),
-        dcs_url: parsed.dcs_url.or_else(|| named("DCS_URL")),
-        insecure: parsed.insecure,
-    };
+    let mut globals = parsed.globals;
+    globals.config_file = globals.config_file.or(named("PATRONICTL_CONFIG_FILE"));
+    globals.dcs_url = globals.dcs_url.or(named("DCS_URL"));
     let strict_exit = parsed.strict_exit
         || named("PATRONICTL_STRICT_EXIT")
             .and_then(|text| crate::config::value::parse_bool(&text.into()))
@@ -536,12 +541,7 @@ impl Session<'_> {
                     .await
             }
             Command::Topology(topology) => {
-                let options = members::Options {
-                    format: Format::Topology,
-                    extended: false,
-                    timestamp: false,
-                    colours: self.screen.colours,
-                };
+                let options = self.table_options(Format::Topology);
                 self.list(
                     topology.clusters,
                     topology.group,

@@ -13,8 +13,9 @@ use crate::peers::{Answer, CallError, Members};
 use crate::topology;
 use crate::types::{Moment, Role};
 
-use super::leader::{in_an_hour, leader_role, parse_schedule};
-use super::members::local_time;
+use super::calls::{call, leader_first};
+use super::leader::{in_an_hour, leader_role};
+use super::members::{local_time, names_of};
 use super::{Done, Failure, RoleChoice, Session, Target, View, error};
 
 /// The timeout for requests that a node answers at once.
@@ -135,31 +136,33 @@ async fn request(
     body: Option<&Value>,
     time_limit: Duration,
 ) -> Result<Answer, CallError> {
-    let Some(api_url) = &member.api_url else {
-        return Err(CallError::NotSent(
-            "no REST address in its member document".to_owned(),
-        ));
-    };
-    let client = peers.member(&member.name);
-    let body = body.map(Value::to_string);
     let mut left = 3;
     loop {
         left -= 1;
-        match client
-            .call(
-                method.clone(),
-                api_url,
-                endpoint,
-                body.as_deref(),
-                time_limit,
-            )
-            .await
-        {
-            Err(CallError::NotSent(_)) if left > 0 => {
+        match call(peers, member, method.clone(), endpoint, body, time_limit).await {
+            Err(CallError::NotSent(_)) if left > 0 && member.api_url.is_some() => {
                 tokio::time::sleep(Duration::from_millis(100)).await
             }
             other => return other,
         }
+    }
+}
+
+/// Sends a [`request`] that has no body and is answered at once.
+async fn ask(
+    peers: &Members,
+    member: &Member,
+    method: Method,
+    endpoint: &str,
+) -> Result<Answer, CallError> {
+    request(peers, member, method, endpoint, None, REQUEST_TIMEOUT).await
+}
+
+fn refused_if(refused: bool) -> Done {
+    if refused {
+        Err(Failure::Refused)
+    } else {
+        Ok(())
     }
 }
 
@@ -189,12 +192,7 @@ impl Session<'_> {
         }
         self.print_members(target, view)?;
         let role_text = match role {
-            Some(role) => format!(
-                "'{}'",
-                role.to_possible_value()
-                    .map(|value| value.get_name().to_owned())
-                    .unwrap_or_default()
-            ),
+            Some(role) => format!("'{}'", role.text()),
             None => "replica".to_owned(),
         };
         let mut names: Vec<String> = selection.members.clone();
@@ -205,18 +203,10 @@ impl Session<'_> {
                 .collect();
         }
         if names.is_empty() && !selection.force {
-            let known: Vec<&str> = candidates
-                .iter()
-                .map(|member| member.name.as_str())
-                .collect();
-            let answer = self.screen.ask(
-                &format!(
-                    "Which member do you want to {action} [{}]?",
-                    known.join(", ")
-                ),
-                Some(""),
-            )?;
-            if !known.contains(&answer.as_str()) {
+            let known = names_of(candidates.iter().copied());
+            let question = format!("Which member do you want to {action} [{known}]?");
+            let answer = self.screen.ask(&question, Some(""))?;
+            if !candidates.iter().any(|it| it.name.as_str() == answer) {
                 return error(format!("{answer} is not a member of cluster"));
             }
             names = vec![answer];
@@ -245,15 +235,10 @@ impl Session<'_> {
         if force {
             return Ok(());
         }
-        let names: Vec<&str> = members.iter().map(|member| member.name.as_str()).collect();
-        if self.screen.confirm(&format!(
-            "Are you sure you want to {action} members {}?",
-            names.join(", ")
-        ))? {
-            Ok(())
-        } else {
-            error(format!("Aborted {action}"))
-        }
+        let names = names_of(members);
+        let question = format!("Are you sure you want to {action} members {names}?");
+        self.screen
+            .confirm_or(&question, &format!("Aborted {action}"))
     }
 
     fn print_failure(
@@ -273,34 +258,16 @@ impl Session<'_> {
     }
 
     pub(super) async fn reload(&mut self, arguments: Reload) -> Done {
-        let target = self
-            .open(
-                Some(&arguments.selection.cluster),
-                arguments.selection.group,
-            )
-            .await?;
+        let selection = &arguments.selection;
+        let target = self.open(Some(&selection.cluster), selection.group).await?;
         let view = target.load().await?;
         let peers = target.peers(view.system_ids())?;
-        let members = self.select(
-            &target,
-            &view,
-            &arguments.selection,
-            Some(arguments.role),
-            "reload",
-        )?;
-        self.confirm_members(&members, "reload", arguments.selection.force)?;
+        let members = self.select(&target, &view, selection, Some(arguments.role), "reload")?;
+        self.confirm_members(&members, "reload", selection.force)?;
         let mut unreached = Vec::new();
         let mut refused = false;
         for member in &members {
-            let answer = request(
-                &peers,
-                member,
-                Method::POST,
-                "reload",
-                None,
-                REQUEST_TIMEOUT,
-            )
-            .await;
+            let answer = ask(&peers, member, Method::POST, "reload").await;
             match &answer {
                 Ok(Answer { status: 202, .. }) => {
                     let loop_wait = Target::loop_wait(&view.cluster);
@@ -324,42 +291,20 @@ impl Session<'_> {
                 unreached.join(", ")
             ));
         }
-        if refused {
-            Err(Failure::Refused)
-        } else {
-            Ok(())
-        }
+        refused_if(refused)
     }
 
     pub(super) async fn restart(&mut self, arguments: Restart) -> Done {
         let force = arguments.selection.force;
-        let target = self
-            .open(
-                Some(&arguments.selection.cluster),
-                arguments.selection.group,
-            )
-            .await?;
+        let selection = &arguments.selection;
+        let target = self.open(Some(&selection.cluster), selection.group).await?;
         let view = target.load().await?;
         let peers = target.peers(view.system_ids())?;
-        let mut members = self.select(
-            &target,
-            &view,
-            &arguments.selection,
-            Some(arguments.role),
-            "restart",
-        )?;
-        let text = match arguments.scheduled {
-            Some(text) => text,
-            None if force => String::new(),
-            None => {
-                let question = format!(
-                    "When should the restart take place (e.g. {}) ",
-                    in_an_hour()
-                );
-                self.screen.ask(&question, Some("now"))?
-            }
-        };
-        let schedule = parse_schedule(&text)?;
+        let mut members =
+            self.select(&target, &view, selection, Some(arguments.role), "restart")?;
+        let example = in_an_hour();
+        let question = format!("When should the restart take place (e.g. {example}) ");
+        let schedule = self.schedule(arguments.scheduled, force, &question)?;
         if arguments.pending && schedule.is_none() {
             members.retain(|member| member.pending_restart.is_some());
         }
@@ -370,20 +315,16 @@ impl Session<'_> {
         match &schedule {
             None => self.confirm_members(&members, "restart", force)?,
             Some(at) if !force => {
-                let names: Vec<&str> = members.iter().map(|member| member.name.as_str()).collect();
+                let names = names_of(&members);
                 let question = if arguments.pending {
                     "The nodes needing a restart will be identified at the scheduled time, and might be different from the ones showing pending restart \
                      right now. Is this fine?"
                         .to_owned()
                 } else {
-                    format!(
-                        "Are you sure you want to schedule restart of members {} at {at}?",
-                        names.join(", ")
-                    )
+                    format!("Are you sure you want to schedule restart of members {names} at {at}?")
                 };
-                if !self.screen.confirm(&question)? {
-                    return error("Aborted scheduled restart");
-                }
+                self.screen
+                    .confirm_or(&question, "Aborted scheduled restart")?;
             }
             Some(_) => {}
         }
@@ -416,15 +357,7 @@ impl Session<'_> {
         let mut refused = false;
         for (at, member) in members.iter().enumerate() {
             if force && schedule.is_some() && member.scheduled_restart.is_some() {
-                let _ = request(
-                    &peers,
-                    member,
-                    Method::DELETE,
-                    "restart",
-                    None,
-                    REQUEST_TIMEOUT,
-                )
-                .await;
+                let _ = ask(&peers, member, Method::DELETE, "restart").await;
             }
             let time_limit = if schedule.is_some() {
                 REQUEST_TIMEOUT
@@ -457,37 +390,25 @@ impl Session<'_> {
                 _ => {
                     refused = true;
                     self.print_failure("restart", member, &answer)?;
-                    let rest: Vec<&str> = members[at + 1..]
-                        .iter()
-                        .map(|it| it.name.as_str())
-                        .collect();
+                    let rest = names_of(&members[at + 1..]);
                     if schedule.is_none() && may_be_down(&answer) && !rest.is_empty() {
                         return error(format!(
-                            "{} not restarted, because {name} may be down and the cause could affect every member; `patronictl explain` shows it",
-                            rest.join(", ")
+                            "{rest} not restarted, because {name} may be down and the cause could affect every member; `patronictl explain` shows it"
                         ));
                     }
                 }
             }
         }
-        if refused {
-            Err(Failure::Refused)
-        } else {
-            Ok(())
-        }
+        refused_if(refused)
     }
 
     pub(super) async fn reinit(&mut self, arguments: Reinit) -> Done {
-        let target = self
-            .open(
-                Some(&arguments.selection.cluster),
-                arguments.selection.group,
-            )
-            .await?;
+        let selection = &arguments.selection;
+        let target = self.open(Some(&selection.cluster), selection.group).await?;
         let view = target.load().await?;
         let peers = target.peers(view.system_ids())?;
-        let members = self.select(&target, &view, &arguments.selection, None, "reinitialize")?;
-        self.confirm_members(&members, "reinitialize", arguments.selection.force)?;
+        let members = self.select(&target, &view, selection, None, "reinitialize")?;
+        self.confirm_members(&members, "reinitialize", selection.force)?;
         let mut refused = false;
         let mut started: Vec<Member> = Vec::new();
         for member in members {
@@ -525,19 +446,13 @@ impl Session<'_> {
             }
         }
         if arguments.wait && !started.is_empty() {
-            let names: Vec<&str> = started.iter().map(|member| member.name.as_str()).collect();
-            self.screen.line(&format!(
-                "Waiting for reinitialize to complete on: {}",
-                names.join(", ")
-            ))?;
+            let names = names_of(&started);
+            self.screen
+                .line(&format!("Waiting for reinitialize to complete on: {names}"))?;
             self.await_rebuilt(&peers, started, REINIT_SILENCE_TIMEOUT)
                 .await?;
         }
-        if refused {
-            Err(Failure::Refused)
-        } else {
-            Ok(())
-        }
+        refused_if(refused)
     }
 
     /// Waits until every member has been seen creating its replica, or at least not running, and then runs again. Returns `Refused` if one of
@@ -560,15 +475,7 @@ impl Session<'_> {
             let mut still = Vec::new();
             for (member, mut looks, mut begun, mut down, silent_since) in waiting {
                 let asked = clock::now();
-                let answer = request(
-                    peers,
-                    &member,
-                    Method::GET,
-                    "patroni",
-                    None,
-                    REQUEST_TIMEOUT,
-                )
-                .await;
+                let answer = ask(peers, &member, Method::GET, "patroni").await;
                 let state = answer
                     .as_ref()
                     .ok()
@@ -610,7 +517,7 @@ impl Session<'_> {
             }
             waiting = still;
         }
-        if lost { Err(Failure::Refused) } else { Ok(()) }
+        refused_if(lost)
     }
 
     pub(super) async fn flush(&mut self, mut arguments: Flush) -> Done {
@@ -619,12 +526,8 @@ impl Session<'_> {
             let text = "the last argument must be restart or switchover";
             return Err(Failure::Usage("flush", text.to_owned()));
         };
-        let target = self
-            .open(
-                Some(&arguments.selection.cluster),
-                arguments.selection.group,
-            )
-            .await?;
+        let selection = &arguments.selection;
+        let target = self.open(Some(&selection.cluster), selection.group).await?;
         let view = target.load().await?;
         match what {
             FlushTarget::Restart => self.flush_restart(&target, &view, &arguments).await,
@@ -633,14 +536,9 @@ impl Session<'_> {
     }
 
     async fn flush_restart(&mut self, target: &Target, view: &View, arguments: &Flush) -> Done {
-        let members = self.select(
-            target,
-            view,
-            &arguments.selection,
-            Some(arguments.role),
-            "flush",
-        )?;
-        self.confirm_members(&members, "flush", arguments.selection.force)?;
+        let Flush { selection, role } = arguments;
+        let members = self.select(target, view, selection, Some(*role), "flush")?;
+        self.confirm_members(&members, "flush", selection.force)?;
         let peers = target.peers(view.system_ids())?;
         let mut refused = false;
         for member in &members {
@@ -649,15 +547,7 @@ impl Session<'_> {
                     .line(&format!("No scheduled restart for member {}", member.name))?;
                 continue;
             }
-            let answer = request(
-                &peers,
-                member,
-                Method::DELETE,
-                "restart",
-                None,
-                REQUEST_TIMEOUT,
-            )
-            .await;
+            let answer = ask(&peers, member, Method::DELETE, "restart").await;
             match &answer {
                 Ok(Answer {
                     status: 200 | 404, ..
@@ -671,11 +561,7 @@ impl Session<'_> {
                 }
             }
         }
-        if refused {
-            Err(Failure::Refused)
-        } else {
-            Ok(())
-        }
+        refused_if(refused)
     }
 
     async fn flush_switchover(&mut self, target: &Target, cluster: &Cluster) -> Done {
@@ -687,22 +573,8 @@ impl Session<'_> {
             return self.screen.line("No pending scheduled switchover");
         };
         let peers = target.peers(cluster.system_ids())?;
-        let leader = cluster.leader_member();
-        let others = cluster
-            .members
-            .values()
-            .filter(|member| leader.is_none_or(|leader| leader.name != member.name));
-        for member in leader.into_iter().chain(others) {
-            match request(
-                &peers,
-                member,
-                Method::DELETE,
-                "switchover",
-                None,
-                REQUEST_TIMEOUT,
-            )
-            .await
-            {
+        for member in leader_first(cluster) {
+            match ask(&peers, member, Method::DELETE, "switchover").await {
                 Ok(Answer {
                     status: 200, body, ..
                 }) => return self.screen.line(&format!("Success: {body}")),

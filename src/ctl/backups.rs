@@ -6,11 +6,12 @@ use clap::{Args, Subcommand, ValueEnum};
 use hyper::Method;
 use serde_json::{Value, json};
 
-use crate::cluster::{Cluster, Member};
+use crate::cluster::Cluster;
 use crate::json_text;
-use crate::peers::Client;
+use crate::peers::{Answer, CallError, Client, Members};
 use crate::types::MemberName;
 
+use super::calls::leader_first;
 use super::table::{self, Format, column, numbers};
 use super::{ClusterArgument, Done, Failure, Session, Target, error, yaml};
 
@@ -70,29 +71,42 @@ struct Drops {
 /// The leader, as a command that has work for it sees it.
 pub(super) struct Leader {
     pub(super) name: MemberName,
-    pub(super) api_url: String,
-    pub(super) client: Client,
+    api_url: String,
+    client: Client,
 }
 
 impl Leader {
-    /// `duty` completes the sentence "only that one …".
+    /// `duty` completes the sentence "only the leader …".
     pub(super) async fn of(target: &Target, duty: &str) -> Result<Leader, Failure> {
         let view = target.load().await?;
-        let peers = target.peers(view.system_ids())?;
-        match view
-            .cluster
-            .leader_member()
-            .and_then(|it| Some((it.name.clone(), it.api_url.clone()?)))
-        {
+        Leader::among(&target.peers(view.system_ids())?, &view.cluster, duty)
+    }
+
+    pub(super) fn among(peers: &Members, cluster: &Cluster, duty: &str) -> Result<Leader, Failure> {
+        let leader = cluster.leader_member();
+        match leader.and_then(|it| Some((it.name.clone(), it.api_url.clone()?))) {
             Some((name, api_url)) => Ok(Leader {
                 client: peers.member(&name),
                 name,
                 api_url,
             }),
-            None => Err(Failure::Error(format!(
+            None => error(format!(
                 "the cluster has no leader, and only the leader {duty}"
-            ))),
+            )),
         }
+    }
+
+    /// Sends a POST, and returns the answer whatever its status.
+    pub(super) async fn send(
+        &self,
+        endpoint: &str,
+        body: Option<&Value>,
+        time_limit: Duration,
+    ) -> Result<Answer, CallError> {
+        let (url, body) = (&self.api_url, body.map(Value::to_string));
+        self.client
+            .call(Method::POST, url, endpoint, body.as_deref(), time_limit)
+            .await
     }
 
     /// Sends a request, and returns the answer if the leader has accepted it.
@@ -102,23 +116,47 @@ impl Leader {
         body: &Value,
         time_limit: Duration,
     ) -> Result<String, Failure> {
-        let body = body.to_string();
-        let answer = self
-            .client
-            .call(
-                Method::POST,
-                &self.api_url,
-                endpoint,
-                Some(&body),
-                time_limit,
-            )
-            .await;
-        let answer = answer
-            .map_err(|error| Failure::Error(format!("{} does not answer: {error}", self.name)))?;
-        match answer.status {
-            200 | 202 => Ok(answer.body),
-            _ => Err(Failure::Error(answer.body)),
+        match self.send(endpoint, Some(body), time_limit).await {
+            Ok(answer) if matches!(answer.status, 200 | 202) => Ok(answer.body),
+            Ok(answer) => error(answer.body),
+            Err(why) => error(format!("{} does not answer: {why}", self.name)),
         }
+    }
+
+    /// Polls an endpoint until `is_over` accepts the response, and returns that response.
+    async fn follow(
+        &self,
+        endpoint: &str,
+        is_over: impl Fn(&Value) -> bool,
+    ) -> Result<Value, Failure> {
+        let mut silences = 0;
+        loop {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            match get_json(&self.client, &self.api_url, endpoint).await {
+                Ok(reported) if is_over(&reported) => return Ok(reported),
+                Ok(_) => silences = 0,
+                Err(_) if silences < MAX_FAILED_POLLS => silences += 1,
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    /// Waits for the work that `endpoint` reports under `key`, and returns its report or why it failed. `forgotten` is the reason if the
+    /// leader no longer reports it.
+    pub(super) async fn outcome(
+        &self,
+        endpoint: &str,
+        key: &str,
+        is_done: fn(&Value) -> bool,
+        forgotten: &str,
+    ) -> Result<Result<Value, String>, Failure> {
+        let is_over = |work: &Value| is_done(work) || work["failed"].is_string() || work.is_null();
+        let reported = self.follow(endpoint, |it| is_over(&it[key])).await?;
+        let work = &reported[key];
+        Ok(match is_done(work) {
+            true => Ok(work.clone()),
+            false => Err(work["failed"].as_str().unwrap_or(forgotten).to_owned()),
+        })
     }
 }
 
@@ -213,7 +251,7 @@ impl Session<'_> {
         let rows: Vec<Vec<Value>> = items(&reported["drops"]).map(row).collect();
         self.screen
             .text(&table::render(&columns, &rows, arguments.format, "\t"))?;
-        for warning in items(&reported["warnings"]).filter_map(Value::as_str) {
+        for warning in texts(&reported["warnings"]) {
             self.screen.line(&format!("Warning: {warning}"))?;
         }
         match rows.is_empty() || arguments.format == Format::Tsv {
@@ -286,64 +324,24 @@ impl Session<'_> {
                 .post("backup", &json!({ "type": kind }), REQUEST_TIMEOUT)
                 .await?,
         )?;
-        let made = follow(&leader.client, &leader.api_url, "backups", |reported| {
-            if reported["running"].is_object() {
-                return None;
-            }
-            let made = newest(reported).filter(|made| Some(made) != before.as_ref());
-            let is_damaged = items(&reported["backups"])
-                .last()
-                .is_some_and(|last| last["damaged"] == true);
-            let trouble = reported["trouble"].as_str().map(str::to_owned);
-            Some(made.map(|label| (label, is_damaged)).ok_or_else(|| {
-                trouble.unwrap_or_else(|| {
-                    format!("{name} cancelled the backup: it is no longer the leader")
-                })
-            }))
-        });
-        let (label, is_damaged) = made.await?.map_err(Failure::Error)?;
-        if is_damaged {
+        let is_over = |reported: &Value| !reported["running"].is_object();
+        let reported = leader.follow("backups", is_over).await?;
+        let Some(label) = newest(&reported).filter(|made| Some(made) != before.as_ref()) else {
+            let cancelled = format!("{name} cancelled the backup: it is no longer the leader");
+            return error(reported["trouble"].as_str().unwrap_or(&cancelled));
+        };
+        let last = items(&reported["backups"]).last();
+        if last.is_some_and(|last| last["damaged"] == true) {
             return error(format!(
                 "Backup {label} is complete, but has damaged pages: the log of {name} names the files. A restore starts from an earlier backup if it can"
             ));
         }
         self.screen.line(&format!("Backup {label} is complete"))?;
-        match arguments.keep {
-            true => {
-                self.keep_backup(
-                    &Labelled {
-                        label,
-                        cluster: arguments.cluster,
-                    },
-                    true,
-                )
-                .await
-            }
-            false => Ok(()),
+        if arguments.keep {
+            let cluster = arguments.cluster;
+            self.keep_backup(&Labelled { label, cluster }, true).await?;
         }
-    }
-}
-
-/// Polls a member's endpoint until `end` finds a result in the response.
-pub(super) async fn follow<T>(
-    client: &Client,
-    api_url: &str,
-    endpoint: &str,
-    end: impl Fn(&Value) -> Option<T>,
-) -> Result<T, Failure> {
-    let mut silences = 0;
-    loop {
-        tokio::time::sleep(POLL_INTERVAL).await;
-        match get_json(client, api_url, endpoint).await {
-            Ok(reported) => {
-                silences = 0;
-                if let Some(end) = end(&reported) {
-                    return Ok(end);
-                }
-            }
-            Err(_) if silences < MAX_FAILED_POLLS => silences += 1,
-            Err(error) => return Err(error),
-        }
+        Ok(())
     }
 }
 
@@ -358,23 +356,16 @@ pub(super) async fn ask(target: &Target) -> Result<Value, Failure> {
     let peers = target.peers(view.system_ids())?;
     let cluster = view.cluster;
     let mut failure = Failure::Error("the cluster has no members to ask".to_owned());
-    for (name, api_url) in leader_first(&cluster) {
-        match get_json(&peers.member(name), api_url, "backups").await {
+    for member in leader_first(&cluster) {
+        let Some(api_url) = &member.api_url else {
+            continue;
+        };
+        match get_json(&peers.member(&member.name), api_url, "backups").await {
             Ok(reported) => return Ok(reported),
             Err(error) => failure = error,
         }
     }
     Err(failure)
-}
-
-fn leader_first(cluster: &Cluster) -> impl Iterator<Item = (&MemberName, &str)> {
-    let leader = cluster.leader_member();
-    let is_leader = move |member: &&Member| leader.is_some_and(|it| it.name == member.name);
-    let others = cluster.members.values().filter(move |it| !is_leader(it));
-    leader
-        .into_iter()
-        .chain(others)
-        .filter_map(|member| Some((&member.name, member.api_url.as_deref()?)))
 }
 
 async fn get_json(client: &Client, api_url: &str, endpoint: &str) -> Result<Value, Failure> {
@@ -394,6 +385,10 @@ async fn get_json(client: &Client, api_url: &str, endpoint: &str) -> Result<Valu
 
 pub(super) fn items(list: &Value) -> impl Iterator<Item = &Value> + Clone {
     list.as_array().into_iter().flatten()
+}
+
+pub(super) fn texts(list: &Value) -> impl Iterator<Item = &str> {
+    items(list).filter_map(Value::as_str)
 }
 
 /// `version` is the major version of a backup from before an upgrade.
@@ -495,9 +490,7 @@ fn remarks(reported: &Value) -> Vec<String> {
             Some(reason) => format!("The trial restore on {at} failed: {reason}"),
         });
     }
-    let warnings = reported["warnings"].as_array().into_iter().flatten();
-    let warnings = warnings.filter_map(Value::as_str);
-    lines.extend(warnings.map(|warning| format!("Warning: {warning}")));
+    lines.extend(texts(&reported["warnings"]).map(|warning| format!("Warning: {warning}")));
     if let Some(trouble) = reported["trouble"].as_str() {
         lines.push(format!("Trouble: {trouble}"));
     }

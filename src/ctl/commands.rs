@@ -11,6 +11,7 @@ use crate::dcs::Write;
 use crate::topology;
 
 use super::actions::members_of;
+use super::calls::call;
 use super::table::{self, Format, column, numbers};
 use super::{
     ClusterArgument, Done, Failure, GROUP_MISSING, Part, RoleChoice, Session, error, yaml,
@@ -103,19 +104,11 @@ impl Session<'_> {
                     .members
                     .iter()
                     .any(|name| name == member.name.as_str());
-            let (true, Some(api_url)) = (wanted, &member.api_url) else {
+            if !wanted || member.api_url.is_none() {
                 continue;
-            };
-            let answer = peers
-                .member(&member.name)
-                .call(
-                    Method::GET,
-                    api_url,
-                    "patroni",
-                    None,
-                    Duration::from_secs(10),
-                )
-                .await;
+            }
+            let time_limit = Duration::from_secs(10);
+            let answer = call(&peers, member, Method::GET, "patroni", None, time_limit).await;
             let line = match answer
                 .map_err(|error| error.to_string())
                 .and_then(|answer| versions(&answer.body))
@@ -134,12 +127,7 @@ impl Session<'_> {
             return error(GROUP_MISSING);
         }
         let view = target.load().await?;
-        let options = super::members::Options {
-            format: arguments.format,
-            extended: false,
-            timestamp: false,
-            colours: self.screen.colours,
-        };
+        let options = self.table_options(arguments.format);
         let text = super::members::render(&target, &view, options);
         self.screen.text(&text)?;
         if self

@@ -16,8 +16,10 @@ use crate::printable::on_terminal;
 use crate::topology;
 use crate::types::{PgState, Role};
 
+use super::backups::texts;
+use super::calls::{call, leader_first};
 use super::leader::leader_role;
-use super::members::local_time;
+use super::members::{local_time, names_of};
 use super::{ClusterArgument, Done, Failure, Session, Target, error, interrupt, yaml};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -93,15 +95,6 @@ pub(super) struct PromoteCluster {
     timeout: Option<u64>,
 }
 
-fn leader_first(cluster: &Cluster) -> impl Iterator<Item = &Member> {
-    let leader = cluster.leader_member();
-    let others = cluster
-        .members
-        .values()
-        .filter(move |member| leader.is_none_or(|leader| leader.name != member.name));
-    leader.into_iter().chain(others)
-}
-
 /// Sends the PATCH to the first member that answers, starting with the leader. A member without a configuration (503) is skipped.
 async fn patch_config(peers: &Members, cluster: &Cluster, patch: &Value) -> Option<Answer> {
     let mut last = None;
@@ -118,19 +111,22 @@ async fn patch_config(peers: &Members, cluster: &Cluster, patch: &Value) -> Opti
 /// Fetches the configuration in force from the first member that has it, starting with the leader. It is used when the store has lost its copy.
 pub(super) async fn in_force(peers: &Members, cluster: &Cluster) -> Option<Map<String, Value>> {
     for member in leader_first(cluster) {
-        let Some(api_url) = &member.api_url else {
-            continue;
-        };
-        let client = peers.member(&member.name);
-        let asking = client.call(Method::GET, api_url, "config", None, CONFIG_QUERY_TIMEOUT);
-        if let Ok(answer) = asking.await
-            && answer.status == 200
-            && let Ok(Value::Object(data)) = serde_json::from_str(&answer.body)
-        {
+        if let Some(Value::Object(data)) = query_config(peers, member, Method::GET, None).await {
             return Some(data);
         }
     }
     None
+}
+
+/// Asks a member to return or check a configuration. Returns `None` unless it does.
+async fn query_config(
+    peers: &Members,
+    member: &Member,
+    method: Method,
+    body: Option<&Value>,
+) -> Option<Value> {
+    let answer = call(peers, member, method, "config", body, CONFIG_QUERY_TIMEOUT).await;
+    serde_json::from_str(&answer.ok().filter(|it| it.status == 200)?.body).ok()
 }
 
 async fn patch_member(
@@ -138,21 +134,15 @@ async fn patch_member(
     member: &Member,
     patch: &Value,
 ) -> Result<Answer, CallError> {
-    let Some(api_url) = &member.api_url else {
-        return Err(CallError::NotSent(
-            "no REST address in its member document".to_owned(),
-        ));
-    };
-    peers
-        .member(&member.name)
-        .call(
-            Method::PATCH,
-            api_url,
-            "config",
-            Some(&patch.to_string()),
-            REQUEST_TIMEOUT,
-        )
-        .await
+    call(
+        peers,
+        member,
+        Method::PATCH,
+        "config",
+        Some(patch),
+        REQUEST_TIMEOUT,
+    )
+    .await
 }
 
 /// Returns a line for each value that PostgreSQL would reject. The first member that can check this is used, starting with the leader.
@@ -164,28 +154,12 @@ async fn refused_by_postgresql(
     let Ok(peers) = target.peers(cluster.system_ids()) else {
         return Vec::new();
     };
-    let body = Value::Object(data.clone()).to_string();
+    let body = Value::Object(data.clone());
     for member in leader_first(cluster) {
-        let Some(api_url) = &member.api_url else {
-            continue;
-        };
-        let answer = peers
-            .member(&member.name)
-            .call(
-                Method::POST,
-                api_url,
-                "config",
-                Some(&body),
-                CONFIG_QUERY_TIMEOUT,
-            )
-            .await;
-        if let Ok(answer) = answer
-            && answer.status == 200
-            && let Ok(answer) = serde_json::from_str::<Value>(&answer.body)
-            && let Some(lines) = answer["refused"].as_array()
+        if let Some(answer) = query_config(&peers, member, Method::POST, Some(&body)).await
+            && answer["refused"].is_array()
         {
-            let lines = lines.iter().filter_map(Value::as_str);
-            return lines.map(str::to_owned).collect();
+            return texts(&answer["refused"]).map(str::to_owned).collect();
         }
     }
     Vec::new()
@@ -258,13 +232,9 @@ impl Session<'_> {
         if stragglers.is_empty() {
             return Ok(());
         }
-        let names: Vec<&str> = stragglers
-            .iter()
-            .map(|member| member.name.as_str())
-            .collect();
         self.screen.line(&format!(
             "{} members didn't recognized pause state after {loop_wait} seconds",
-            names.join(", ")
+            names_of(&stragglers)
         ))?;
         Err(Failure::Refused)
     }
@@ -471,36 +441,24 @@ impl Session<'_> {
         {
             return error("At least --host, --port or --restore-command should be specified");
         }
-        let mut section = Map::new();
-        for (key, value) in [
-            ("host", arguments.host.map(Value::from)),
-            ("port", arguments.port.map(Value::from)),
-            (
-                "primary_slot_name",
-                arguments.primary_slot_name.map(Value::from),
-            ),
-            (
-                "restore_command",
-                arguments.restore_command.map(Value::from),
-            ),
-        ] {
-            if let Some(value) = value {
-                section.insert(key.to_owned(), value);
-            }
+        let mut section = json!({
+            "host": arguments.host,
+            "port": arguments.port,
+            "primary_slot_name": arguments.primary_slot_name,
+            "restore_command": arguments.restore_command,
+        });
+        if let Value::Object(keys) = &mut section {
+            keys.retain(|_, value| !value.is_null());
         }
-        self.change_kind(
-            arguments.cluster,
-            section.into(),
-            arguments.force,
-            Kind {
-                verb: "demote",
-                noun: "demotion",
-                past: "demoted",
-                role: Role::StandbyLeader,
-                timeout: arguments.timeout,
-            },
-        )
-        .await
+        let kind = Kind {
+            verb: "demote",
+            noun: "demotion",
+            past: "demoted",
+            role: Role::StandbyLeader,
+            timeout: arguments.timeout,
+        };
+        self.change_kind(arguments.cluster, section, arguments.force, kind)
+            .await
     }
 
     pub(super) async fn promote_cluster(&mut self, arguments: PromoteCluster) -> Done {
@@ -541,13 +499,10 @@ impl Session<'_> {
         }
         self.screen.line("Current cluster topology")?;
         self.print_members(&target, &view)?;
-        if !force
-            && !self.screen.confirm(&format!(
-                "Are you sure you want to {verb} {} cluster?",
-                target.name
-            ))?
-        {
-            return error(format!("Aborted cluster {noun}"));
+        if !force {
+            let question = format!("Are you sure you want to {verb} {} cluster?", target.name);
+            self.screen
+                .confirm_or(&question, &format!("Aborted cluster {noun}"))?;
         }
         let failed = match patch_member(&peers, leader, &json!({"standby_cluster": section})).await
         {
@@ -672,17 +627,10 @@ fn set_path(data: &mut Map<String, Value>, keys: &[&str], new: Value) {
         }
         return;
     }
-    let child = data
-        .entry(key.to_owned())
-        .or_insert_with(|| Value::Object(Map::new()));
-    if !child.is_object() {
-        *child = Value::Object(Map::new());
-    }
-    if let Value::Object(map) = child {
-        set_path(map, rest, new);
-        if map.is_empty() {
-            data.shift_remove(key);
-        }
+    let child = config::env::section(data, key);
+    set_path(child, rest, new);
+    if child.is_empty() {
+        data.shift_remove(key);
     }
 }
 

@@ -5,9 +5,9 @@ use std::time::Duration;
 use chrono::{Local, TimeZone};
 use clap::Args;
 use hyper::Method;
-use serde_json::{Map, Value};
+use serde_json::{Value, json};
 
-use crate::cluster::{Cluster, Member, wire};
+use crate::cluster::{Cluster, Member};
 use crate::dcs::{Document, Expect, Write};
 use crate::node::SynchronousMode;
 use crate::peers::{Answer, CallError, Members};
@@ -15,6 +15,7 @@ use crate::timestamps::{self, Parsed};
 use crate::topology;
 use crate::types::{MemberName, Role};
 
+use super::calls::call;
 use super::members::local_time;
 use super::{ClusterArgument, Done, Failure, GROUP_MISSING, Part, Session, Target, error};
 
@@ -60,22 +61,12 @@ pub(super) struct Failover {
     force: bool,
 }
 
-/// The arguments of a switchover or a failover.
-struct Change {
-    action: &'static str,
-    cluster: ClusterArgument,
-    leader: Option<String>,
-    candidate: Option<String>,
+/// A change of leader that the user has confirmed. It names a site only in place of a candidate.
+struct Request {
+    leader: Option<MemberName>,
+    candidate: Option<MemberName>,
     site: Option<String>,
-    scheduled: Option<String>,
-    force: bool,
-}
-
-/// Who is to lead.
-enum Successor {
-    Any,
-    Member(MemberName),
-    InSite(String),
+    scheduled_at: Option<String>,
 }
 
 /// Parses a time that the user typed, and returns `None` for "now". A time without a zone is local time.
@@ -110,47 +101,38 @@ pub(super) fn in_an_hour() -> String {
 }
 
 impl Session<'_> {
+    /// The time that was given, or else the answer to `question`. `None` means at once.
+    pub(super) fn schedule(
+        &mut self,
+        given: Option<String>,
+        force: bool,
+        question: &str,
+    ) -> Result<Option<String>, Failure> {
+        match given {
+            Some(text) => parse_schedule(&text),
+            None if force => Ok(None),
+            None => parse_schedule(&self.screen.ask(question, Some("now"))?),
+        }
+    }
+
     pub(super) async fn switchover(&mut self, arguments: Switchover) -> Done {
-        let Switchover {
-            cluster,
-            leader,
-            candidate,
-            site,
-            scheduled,
-            force,
-        } = arguments;
-        self.change_leader(Change {
-            action: "switchover",
-            cluster,
-            leader,
-            candidate,
-            site,
-            scheduled,
-            force,
-        })
-        .await
+        self.change_leader("switchover", arguments).await
     }
 
     pub(super) async fn failover(&mut self, arguments: Failover) -> Done {
-        let Failover {
-            cluster,
-            candidate,
-            force,
-        } = arguments;
-        self.change_leader(Change {
-            action: "failover",
-            cluster,
+        let change = Switchover {
+            cluster: arguments.cluster,
             leader: None,
-            candidate,
+            candidate: arguments.candidate,
             site: None,
             scheduled: None,
-            force,
-        })
-        .await
+            force: arguments.force,
+        };
+        self.change_leader("failover", change).await
     }
 
-    async fn change_leader(&mut self, change: Change) -> Done {
-        let Change { action, force, .. } = change;
+    async fn change_leader(&mut self, action: &str, change: Switchover) -> Done {
+        let force = change.force;
         let is_switchover = action == "switchover";
         let named = &change.cluster;
         let mut target = self.open(named.cluster.as_deref(), named.group).await?;
@@ -193,7 +175,7 @@ impl Session<'_> {
             }
             leader = Some(current.clone());
         }
-        let candidate = self.choose_candidate(&target, &cluster, &change, current.as_ref())?;
+        let candidate = self.choose_candidate(&target, &cluster, action, &change)?;
         if !is_switchover && candidate.is_none() {
             return error("Failover could be performed only to a specific candidate");
         }
@@ -208,25 +190,14 @@ impl Session<'_> {
                 let question = format!(
                     "Are you sure you want to failover to the asynchronous node {candidate}?"
                 );
-                if !self.screen.confirm(&question)? {
-                    return error("Aborting failover");
-                }
+                self.screen.confirm_or(&question, "Aborting failover")?;
             }
         }
         let mut scheduled_at = None;
         if is_switchover {
-            let text = match change.scheduled {
-                Some(text) => text,
-                None if force => String::new(),
-                None => {
-                    let question = format!(
-                        "When should the switchover take place (e.g. {} ) ",
-                        in_an_hour()
-                    );
-                    self.screen.ask(&question, Some("now"))?
-                }
-            };
-            scheduled_at = parse_schedule(&text)?;
+            let example = in_an_hour();
+            let question = format!("When should the switchover take place (e.g. {example} ) ");
+            scheduled_at = self.schedule(change.scheduled, force, &question)?;
             if scheduled_at.is_some() && topology::is_paused(&cluster) {
                 return error("Can't schedule switchover in the paused state");
             }
@@ -252,16 +223,15 @@ impl Session<'_> {
                     format!("Aborting {action}"),
                 ),
             };
-            if !self.screen.confirm(&question)? {
-                return error(refusal);
-            }
+            self.screen.confirm_or(&question, &refusal)?;
         }
-        let successor = match (candidate, change.site) {
-            (Some(candidate), _) => Successor::Member(candidate),
-            (None, Some(site)) => Successor::InSite(site),
-            (None, None) => Successor::Any,
+        let request = Request {
+            leader,
+            site: change.site.filter(|_| candidate.is_none()),
+            candidate,
+            scheduled_at,
         };
-        self.request_change(&target, &cluster, action, leader, successor, scheduled_at)
+        self.request_change(&target, &cluster, action, request)
             .await
     }
 
@@ -269,10 +239,10 @@ impl Session<'_> {
         &mut self,
         target: &Target,
         cluster: &Cluster,
-        change: &Change,
-        leader: Option<&MemberName>,
+        action: &str,
+        change: &Switchover,
     ) -> Result<Option<MemberName>, Failure> {
-        let Change { action, force, .. } = *change;
+        let leader = cluster.leader.as_ref().map(|leader| &leader.name);
         let is_in_site = |member: &&Member| change.site.is_none() || member.site == change.site;
         if let Some(site) = &change.site
             && !cluster.members.values().any(|member| is_in_site(&member))
@@ -294,7 +264,7 @@ impl Session<'_> {
         }
         let answer = match change.candidate.clone() {
             Some(given) => given,
-            None if force => String::new(),
+            None if change.force => String::new(),
             None => {
                 let names: Vec<String> = possible.iter().map(|name| format!("'{name}'")).collect();
                 self.screen
@@ -310,20 +280,13 @@ impl Session<'_> {
                 target.name
             ));
         }
-        if let Some(site) = change
-            .site
-            .as_ref()
-            .filter(|_| !possible.contains(&&candidate))
-        {
-            return error(format!(
-                "Member {candidate} does not exist in site {site} of cluster {} or is tagged as nofailover",
-                target.name
-            ));
-        }
         if !possible.contains(&&candidate) {
+            let place = match &change.site {
+                Some(site) => format!("site {site} of cluster {}", target.name),
+                None => format!("cluster {}", target.name),
+            };
             return error(format!(
-                "Member {candidate} does not exist in cluster {} or is tagged as nofailover",
-                target.name
+                "Member {candidate} does not exist in {place} or is tagged as nofailover"
             ));
         }
         Ok(Some(candidate))
@@ -334,40 +297,28 @@ impl Session<'_> {
         target: &Target,
         cluster: &Cluster,
         action: &str,
-        leader: Option<MemberName>,
-        successor: Successor,
-        scheduled_at: Option<String>,
+        request: Request,
     ) -> Done {
-        let (candidate, site) = match successor {
-            Successor::Any => (None, None),
-            Successor::Member(name) => (Some(name), None),
-            Successor::InSite(site) => (None, Some(site)),
-        };
+        let (leader, candidate) = (request.leader.as_ref(), request.candidate.as_ref());
+        let (scheduled_at, site) = (request.scheduled_at.as_deref(), request.site.as_deref());
         let title = if action == "switchover" {
             "Switchover"
         } else {
             "Failover"
         };
-        let mut body = Map::new();
-        body.insert(
-            "candidate".to_owned(),
-            candidate.as_ref().map(MemberName::as_str).into(),
-        );
-        if let Some(leader) = &leader {
-            body.insert("leader".to_owned(), leader.as_str().into());
+        let mut body = json!({"candidate": candidate.map(MemberName::as_str)});
+        if let Some(leader) = leader {
+            body["leader"] = leader.as_str().into();
         }
-        if let Some(at) = &scheduled_at {
-            body.insert("scheduled_at".to_owned(), at.as_str().into());
+        if let Some(at) = scheduled_at {
+            body["scheduled_at"] = at.into();
         }
-        if let Some(site) = &site {
-            body.insert("site".to_owned(), site.as_str().into());
+        if let Some(site) = site {
+            body["site"] = site.into();
         }
-        let receiver = cluster.leader_member().or_else(|| {
-            candidate
-                .as_ref()
-                .and_then(|name| cluster.members.get(name))
-        });
-        let body = Value::Object(body);
+        let receiver = cluster
+            .leader_member()
+            .or_else(|| cluster.members.get(candidate?));
         let peers = target.peers(cluster.system_ids())?;
         match post(&peers, receiver, action, &body, time_limit(cluster)).await {
             Ok(answer) if matches!(answer.status, 200 | 202) => {
@@ -400,26 +351,9 @@ impl Session<'_> {
                     "{} Could not {action} using Patroni api, falling back to DCS",
                     local_time(5)
                 ))?;
-                let mut document = Map::new();
-                for (key, value) in [
-                    ("leader", leader.map(|name| name.to_string())),
-                    ("member", candidate.map(|name| name.to_string())),
-                    ("scheduled_at", scheduled_at),
-                    ("site", site),
-                ] {
-                    if let Some(value) = value {
-                        document.insert(key.to_owned(), value.into());
-                    }
-                }
-                match target
-                    .store
-                    .put(
-                        Document::Failover,
-                        &wire::config_text(&document),
-                        Expect::Anything,
-                    )
-                    .await
-                {
+                let text = topology::failover_text(leader, candidate, scheduled_at, site);
+                let store = &target.store;
+                match store.put(Document::Failover, &text, Expect::Anything).await {
                     Write::Done(_) => {}
                     failed => {
                         return error(format!(
@@ -441,25 +375,28 @@ async fn post(
     body: &Value,
     time_limit: Duration,
 ) -> Result<Answer, CallError> {
-    let receiver = receiver.and_then(|it| Some((&it.name, it.api_url.as_deref()?)));
-    let Some((name, api_url)) = receiver else {
+    let Some(member) = receiver.filter(|it| it.api_url.is_some()) else {
         return Err(CallError::NotSent(
             "no member with a REST address".to_owned(),
         ));
     };
-    let client = peers.member(name);
-    let body = body.to_string();
-    let answer = client
-        .call(Method::POST, api_url, action, Some(&body), time_limit)
-        .await?;
+    let post = |endpoint| {
+        call(
+            peers,
+            member,
+            Method::POST,
+            endpoint,
+            Some(body),
+            time_limit,
+        )
+    };
+    let answer = post(action).await?;
     if answer.status == 501
         && answer
             .body
             .contains("Server does not support this operation")
     {
-        return client
-            .call(Method::POST, api_url, "failover", Some(&body), time_limit)
-            .await;
+        return post("failover").await;
     }
     Ok(answer)
 }

@@ -7,7 +7,7 @@ use chrono::{DateTime, Local};
 use serde_json::{Map, Value};
 
 use crate::clock;
-use crate::cluster::{Cluster, Initialize, PendingChange};
+use crate::cluster::{Cluster, Initialize, Member, PendingChange};
 use crate::printable::{in_log, on_terminal};
 use crate::topology::{self, PositionAndLag, Row};
 use crate::types::MemberName;
@@ -80,16 +80,26 @@ impl Session<'_> {
         }
     }
 
-    pub(super) fn print_members(&mut self, target: &Target, view: &View) -> Done {
-        let options = Options {
-            format: Format::Pretty,
+    /// The options of a table with only the usual columns.
+    pub(super) fn table_options(&self, format: Format) -> Options {
+        Options {
+            format,
             extended: false,
             timestamp: false,
             colours: self.screen.colours,
-        };
-        let text = render(target, view, options);
+        }
+    }
+
+    pub(super) fn print_members(&mut self, target: &Target, view: &View) -> Done {
+        let text = render(target, view, self.table_options(Format::Pretty));
         self.screen.text(&text)
     }
+}
+
+/// The members' names, separated by commas.
+pub(super) fn names_of<'a>(members: impl IntoIterator<Item = &'a Member>) -> String {
+    let names: Vec<&str> = members.into_iter().map(|it| it.name.as_str()).collect();
+    names.join(", ")
 }
 
 /// Local time with this many digits of its fraction.
@@ -127,30 +137,27 @@ fn colour(heading: &str, text: &str) -> Option<&'static str> {
     }
 }
 
+/// A member with its Citus group and its label in the table.
+type Line = (u32, String, Row);
+
 /// The table and its footer.
 pub(super) fn render(target: &Target, view: &View, options: Options) -> String {
     let name = target.name.as_str();
     let boxed = matches!(options.format, Format::Pretty | Format::Topology);
-    let mut rows: Vec<(u32, String, Row)> = Vec::new();
+    let mut rows: Vec<Line> = Vec::new();
     for (group, cluster) in view.groups() {
         let group = match target.part {
             Part::Group(group) => group,
             Part::Whole | Part::Groups => group,
         };
         let members = topology::rows(cluster);
-        if options.format == Format::Topology {
-            rows.extend(
-                as_tree(members)
-                    .into_iter()
-                    .map(|(label, row)| (group, label, row)),
-            );
+        let labelled = if options.format == Format::Topology {
+            as_tree(members)
         } else {
-            rows.extend(
-                members
-                    .into_iter()
-                    .map(|row| (group, row.name.to_string(), row)),
-            );
-        }
+            let by_name = |row: Row| (row.name.to_string(), row);
+            members.into_iter().map(by_name).collect()
+        };
+        rows.extend(labelled.into_iter().map(|(label, row)| (group, label, row)));
     }
     let with_group = match target.part {
         Part::Whole => false,
@@ -170,113 +177,77 @@ pub(super) fn render(target: &Target, view: &View, options: Options) -> String {
         hosts.len() < with_host().count()
             || with_host().any(|row| row.address.as_ref().is_some_and(|(_, port)| *port != 5432))
     };
+    let is_shown = |has: fn(&Row) -> bool| options.extended || with_host().any(has);
+
     let mut columns: Vec<Column> = Vec::new();
+    let mut cells: Vec<Vec<Value>> = vec![Vec::new(); rows.len()];
+    let mut add = |column: Column, cell: &dyn Fn(&Line) -> Value| {
+        columns.push(column);
+        for (cells, line) in cells.iter_mut().zip(&rows) {
+            cells.push(cell(line));
+        }
+    };
+    let or_empty = |text: Option<&str>| Value::from(text.unwrap_or_default());
     if !boxed {
-        columns.push(column("Cluster"));
+        add(column("Cluster"), &|_| name.into());
     }
-    let with_site = rows.iter().any(|(_, _, row)| row.site.is_some());
-    if with_site {
-        columns.push(column("Site"));
+    if rows.iter().any(|(.., row)| row.site.is_some()) {
+        add(column("Site"), &|(.., row)| or_empty(row.site.as_deref()));
     }
     if with_group {
-        columns.push(numbers("Group"));
+        add(numbers("Group"), &|(group, ..)| (*group).into());
     }
-    let lag = |heading| numbers(if boxed { "Lag" } else { heading });
-    columns.extend([
-        column("Member"),
-        column("Host"),
-        column("Role"),
-        column("State"),
-        numbers("TL"),
-    ]);
-    columns.extend([
-        numbers("Receive LSN"),
+    add(column("Member"), &|(_, label, _)| label.as_str().into());
+    add(column("Host"), &|(.., row)| match &row.address {
+        Some((host, port)) if show_ports => format!("{host}:{port}").into(),
+        Some((host, _)) => host.as_str().into(),
+        None => "".into(),
+    });
+    add(column("Role"), &|(.., row)| row.place.title().into());
+    add(column("State"), &|(.., row)| row.state.as_str().into());
+    add(numbers("TL"), &|(.., row)| {
+        row.timeline.map_or_else(|| "".into(), |it| it.0.into())
+    });
+    let lag = |heading| if boxed { "Lag" } else { heading };
+    let positions = [
+        "Receive LSN",
         lag("Receive Lag"),
-        numbers("Replay LSN"),
+        "Replay LSN",
         lag("Replay Lag"),
-    ]);
-    let pending = options.extended || with_host().any(|row| row.pending_restart.is_some());
-    let reasons = options.extended
-        || with_host().any(|row| {
-            row.pending_restart
-                .as_ref()
-                .is_some_and(|reasons| !reasons.is_empty())
-        });
-    let scheduled = options.extended || with_host().any(|row| row.scheduled_restart.is_some());
-    // The boxed table has the problems below it, because they are long. Scripts split a TSV line into Patroni's fields.
-    let problems = matches!(options.format, Format::Json | Format::Yaml);
-    let tags = options.extended || with_host().any(|row| !row.tags.is_empty());
-    for (shown, heading) in [
-        (pending, "Pending restart"),
-        (reasons, "Pending restart reason"),
-        (scheduled, "Scheduled restart"),
-        (tags, "Tags"),
-        (problems, "Problem"),
-    ] {
-        if shown {
-            columns.push(column(heading));
-        }
+    ];
+    for (at, heading) in positions.into_iter().enumerate() {
+        add(numbers(heading), &|(.., row)| lag_cells(row)[at].take());
     }
-    let cells: Vec<Vec<Value>> = rows
-        .iter()
-        .map(|(group, label, row)| {
-            let mut cells: Vec<Value> = Vec::new();
-            if !boxed {
-                cells.push(name.into());
-            }
-            if with_site {
-                cells.push(row.site.as_deref().unwrap_or_default().into());
-            }
-            if with_group {
-                cells.push((*group).into());
-            }
-            cells.push(label.as_str().into());
-            cells.push(match &row.address {
-                Some((host, port)) if show_ports => format!("{host}:{port}").into(),
-                Some((host, _)) => host.as_str().into(),
-                None => "".into(),
-            });
-            cells.push(row.place.title().into());
-            cells.push(row.state.as_str().into());
-            cells.push(
-                row.timeline
-                    .map_or_else(|| "".into(), |timeline| timeline.0.into()),
-            );
-            cells.extend(lag_cells(row));
-            if pending {
-                cells.push(if row.pending_restart.is_some() {
-                    "*".into()
-                } else {
-                    "".into()
-                });
-            }
-            if reasons {
-                cells.push(reasons_text(row, boxed).into());
-            }
-            if scheduled {
-                cells.push(
-                    row.scheduled_restart
-                        .as_ref()
-                        .map(scheduled_text)
-                        .unwrap_or_default()
-                        .into(),
-                );
-            }
-            if tags {
-                cells.push(tags_cell(&row.tags, options.format));
-            }
-            if problems {
-                cells.push(row.problem.as_deref().unwrap_or_default().into());
-            }
-            cells
-        })
-        .collect();
+    if is_shown(|row| row.pending_restart.is_some()) {
+        add(column("Pending restart"), &|(.., row)| {
+            or_empty(row.pending_restart.is_some().then_some("*"))
+        });
+    }
+    if is_shown(|row| row.pending_restart.iter().any(|it| !it.is_empty())) {
+        add(column("Pending restart reason"), &|(.., row)| {
+            reasons_text(row, boxed).into()
+        });
+    }
+    if is_shown(|row| row.scheduled_restart.is_some()) {
+        add(column("Scheduled restart"), &|(.., row)| {
+            let text = row.scheduled_restart.as_ref().map(scheduled_text);
+            text.unwrap_or_default().into()
+        });
+    }
+    if is_shown(|row| !row.tags.is_empty()) {
+        add(column("Tags"), &|(.., row)| {
+            tags_cell(&row.tags, options.format)
+        });
+    }
+    // The boxed table has the problems below it, because they are long. Scripts split a TSV line into Patroni's fields.
+    if matches!(options.format, Format::Json | Format::Yaml) {
+        add(column("Problem"), &|(.., row)| {
+            or_empty(row.problem.as_deref())
+        });
+    }
+
     match options.format {
         Format::Pretty | Format::Topology => {
-            let texts: Vec<Vec<String>> = cells
-                .iter()
-                .map(|row| row.iter().map(table::plain).collect())
-                .collect();
             let paint = if options.colours {
                 colour
             } else {
@@ -284,23 +255,16 @@ pub(super) fn render(target: &Target, view: &View, options: Options) -> String {
             };
             let title = title(name, target.part, &view.cluster);
             let footers = footers(target.part, view);
-            table::boxed(&columns, &texts, Some(&title), paint) + &on_terminal(&footers)
+            table::boxed(&columns, &cells, Some(&title), paint) + &on_terminal(&footers)
         }
         Format::Tsv => table::render(&columns, &cells, Format::Tsv, "\t"),
         format => {
             // Only JSON and YAML omit empty strings.
-            let objects = cells.iter().map(|row| {
-                let pairs = columns
-                    .iter()
-                    .zip(row)
-                    .filter(|(_, value)| value.as_str() != Some(""));
-                Value::Object(
-                    pairs
-                        .map(|(column, value)| (column.heading.clone().into_owned(), value.clone()))
-                        .collect::<Map<_, _>>(),
-                )
-            });
-            let array: Value = objects.collect();
+            let mut objects = table::objects(&columns, &cells);
+            for object in objects.iter_mut().filter_map(Value::as_object_mut) {
+                object.retain(|_, value| value.as_str() != Some(""));
+            }
+            let array = Value::from(objects);
             if format == Format::Json {
                 crate::json_text::render(&array) + "\n"
             } else {

@@ -24,17 +24,8 @@ use super::{Done, Failure, RoleChoice, Session, View, Watch, error, passfile};
 
 #[derive(Debug, Args)]
 pub(super) struct Query {
-    /// Name of the cluster.
-    cluster: Option<String>,
-    /// Citus group.
-    #[arg(long)]
-    group: Option<u32>,
-    /// A member of this role; leader by default.
-    #[arg(short, long, value_enum)]
-    role: Option<RoleChoice>,
-    /// This member.
-    #[arg(short, long)]
-    member: Option<String>,
+    #[command(flatten)]
+    server: Dsn,
     /// SQL; - for standard input.
     #[arg(short, long, allow_hyphen_values = true)]
     command: Option<String>,
@@ -76,11 +67,8 @@ pub(super) struct Dsn {
 }
 
 /// Returns the member selected by role or name, if there is one.
-fn choose<'a>(
-    view: &'a View,
-    role: Option<RoleChoice>,
-    member: Option<&str>,
-) -> Result<Option<&'a Member>, Failure> {
+fn choose<'a>(view: &'a View, server: &Dsn) -> Result<Option<&'a Member>, Failure> {
+    let (role, member) = (server.role, server.member.as_deref());
     if role.is_some() && member.is_some() {
         return error("--role and --member are mutually exclusive options");
     }
@@ -95,12 +83,10 @@ fn choose<'a>(
 }
 
 impl Session<'_> {
-    pub(super) async fn dsn(&mut self, arguments: Dsn) -> Done {
-        let target = self
-            .open(arguments.cluster.as_deref(), arguments.group)
-            .await?;
+    pub(super) async fn dsn(&mut self, server: Dsn) -> Done {
+        let target = self.open(server.cluster.as_deref(), server.group).await?;
         let view = target.load().await?;
-        let member = choose(&view, arguments.role, arguments.member.as_deref())?;
+        let member = choose(&view, &server)?;
         match member.and_then(|member| postgres_address(member.conn_url.as_deref()?)) {
             Some((host, port)) => self.screen.line(&format!("host={host} port={port}")),
             None => error("Can not find a suitable member"),
@@ -108,6 +94,7 @@ impl Session<'_> {
     }
 
     pub(super) async fn query(&mut self, arguments: Query) -> Done {
+        let server = &arguments.server;
         let sql = match (&arguments.command, &arguments.file) {
             (Some(_), Some(_)) => {
                 return error("--file and --command are mutually exclusive options");
@@ -127,9 +114,7 @@ impl Session<'_> {
         } else {
             variables.get("PGPASSWORD").cloned()
         };
-        let target = self
-            .open(arguments.cluster.as_deref(), arguments.group)
-            .await?;
+        let target = self.open(server.cluster.as_deref(), server.group).await?;
         let format = match arguments.format.as_str() {
             "tsv" => Some(Format::Tsv),
             "pretty" => Some(Format::Pretty),
@@ -166,7 +151,7 @@ impl Session<'_> {
                 .as_ref()
                 .is_none_or(postgres::sql::Session::is_closed)
             {
-                connection = match choose(&view, arguments.role, arguments.member.as_deref())? {
+                connection = match choose(&view, server)? {
                     Some(member) => {
                         let ids = view.system_ids();
                         connect(member, &ids, &credentials, &database, &variables).await
@@ -174,25 +159,17 @@ impl Session<'_> {
                     None => None,
                 };
             }
-            if let (Some(client), Some(wanted)) = (&connection, arguments.role.and_then(recovers))
+            if let (Some(client), Some(wanted)) = (&connection, server.role.and_then(recovers))
                 && in_recovery(client.client()).await != Some(wanted)
             {
                 connection = None;
             }
             let text = match &connection {
                 None => {
-                    let whom = match (&arguments.member, arguments.role) {
-                        (Some(member), _) => format!("member {member}"),
-                        (None, Some(role)) if role != RoleChoice::Any => {
-                            format!("role '{}'", role_text(role))
-                        }
-                        (None, None) => "role 'leader'".to_owned(),
-                        (None, Some(_)) => String::new(),
-                    };
-                    let to = if whom.is_empty() {
-                        String::new()
-                    } else {
-                        format!(" to {whom}")
+                    let to = match (&server.member, server.role.unwrap_or(RoleChoice::Leader)) {
+                        (Some(member), _) => format!(" to member {member}"),
+                        (None, RoleChoice::Any) => String::new(),
+                        (None, role) => format!(" to role '{}'", role.text()),
                     };
                     failure(
                         &format!("No connection{to} is available"),
@@ -234,12 +211,6 @@ fn recovers(role: RoleChoice) -> Option<bool> {
         RoleChoice::Replica | RoleChoice::Standby | RoleChoice::StandbyLeader => Some(true),
         RoleChoice::Leader | RoleChoice::Any => None,
     }
-}
-
-fn role_text(role: RoleChoice) -> String {
-    clap::ValueEnum::to_possible_value(&role)
-        .map(|value| value.get_name().to_owned())
-        .unwrap_or_default()
 }
 
 /// Builds the user's credentials, with the TLS settings from libpq's environment variables.
@@ -339,7 +310,7 @@ fn failure(text: &str, format: Option<Format>, delimiter: &str) -> String {
         None => String::new(),
         Some(Format::Pretty) => table::boxed(
             &[column(""), column("")],
-            &[vec![time, text.to_owned()]],
+            &[vec![time.into(), text.into()]],
             None,
             table::PLAIN,
         ),

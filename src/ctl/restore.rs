@@ -7,8 +7,8 @@ use clap::Args;
 
 use serde_json::{Map, Value, json};
 
-use super::backups::{Leader, SEARCH_TIMEOUT, ask, follow, items, time};
-use super::{ClusterArgument, Done, Failure, Session, error};
+use super::backups::{Leader, SEARCH_TIMEOUT, ask, texts, time};
+use super::{ClusterArgument, Done, Failure, Session};
 
 /// The timeout for the request. The leader archives its WAL and queries the repository before it answers.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(90);
@@ -136,24 +136,11 @@ impl Session<'_> {
         self.screen.line(&format!(
             "{name} is restoring into a separate directory; the cluster keeps running"
         ))?;
-        let done = follow(&leader.client, &leader.api_url, "backups", |reported| {
-            let end = &reported["extraction"];
-            let forgotten = end
-                .is_null()
-                .then(|| format!("{name} was restarted, which cancelled the extraction"));
-            match end["done"].is_array() {
-                true => Some(Ok(end["done"].clone())),
-                false => end["failed"]
-                    .as_str()
-                    .map(str::to_owned)
-                    .or(forgotten)
-                    .map(Err),
-            }
-        });
-        let lines = done.await?.map_err(Failure::Error)?;
-        items(&lines)
-            .filter_map(Value::as_str)
-            .try_for_each(|line| self.screen.line(line))
+        let is_done = |it: &Value| it["done"].is_array();
+        let forgotten = format!("{name} was restarted, which cancelled the extraction");
+        let end = leader.outcome("backups", "extraction", is_done, &forgotten);
+        let end = end.await?.map_err(Failure::Error)?;
+        texts(&end["done"]).try_for_each(|line| self.screen.line(line))
     }
 
     pub(super) async fn restore(&mut self, arguments: Restore) -> Done {
@@ -173,9 +160,7 @@ impl Session<'_> {
                 "Everything that was committed after that will be lost on all members of {}. Restore it to {shown}?",
                 target.name
             );
-            if !self.screen.confirm(&question)? {
-                return error("Aborted restore");
-            }
+            self.screen.confirm_or(&question, "Aborted restore")?;
         }
         leader
             .post("restore", &request_body, REQUEST_TIMEOUT)
@@ -183,28 +168,14 @@ impl Session<'_> {
         self.screen.line(&format!(
             "{name} is restoring into a separate directory; clients are served until that is done"
         ))?;
-        let kept = follow(&leader.client, &leader.api_url, "backups", |reported| {
-            let end = &reported["restore"];
-            if let Some(kept) = end["kept"].as_str() {
-                let disabled = end["disabled_subscriptions"].as_array();
-                let disabled = disabled.into_iter().flatten().filter_map(Value::as_str);
-                let disabled: Vec<&str> = disabled.collect();
-                return Some(Ok((
-                    kept.to_owned(),
-                    disabled.join(", "),
-                    end["warnings"].clone(),
-                )));
-            }
-            let failed = end["failed"].as_str().map(str::to_owned);
-            let forgotten = end.is_null().then(|| {
-                format!(
-                    "{name} was restarted and no longer tracks the restore: check patronictl list"
-                )
-            });
-            failed.or(forgotten).map(Err)
-        });
-        let (kept, disabled, warnings) = kept.await?.map_err(Failure::Error)?;
-        for warning in items(&warnings).filter_map(Value::as_str) {
+        let is_done = |it: &Value| it["kept"].is_string();
+        let forgotten =
+            format!("{name} was restarted and no longer tracks the restore: check patronictl list");
+        let end = leader.outcome("backups", "restore", is_done, &forgotten);
+        let end = end.await?.map_err(Failure::Error)?;
+        let kept = end["kept"].as_str().unwrap_or_default();
+        let disabled = Vec::from_iter(texts(&end["disabled_subscriptions"])).join(", ");
+        for warning in texts(&end["warnings"]) {
             self.screen.line(&format!("Warning: {warning}"))?;
         }
         if !disabled.is_empty() {

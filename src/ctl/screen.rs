@@ -105,6 +105,14 @@ impl Screen {
         }
     }
 
+    /// Asks a yes-or-no question, and fails with `refusal` unless the answer is yes.
+    pub fn confirm_or(&mut self, question: &str, refusal: &str) -> Result<(), Failure> {
+        match self.confirm(question)? {
+            true => Ok(()),
+            false => Err(Failure::Error(refusal.to_owned())),
+        }
+    }
+
     /// Everything up to the end of standard input.
     pub fn read_all(&mut self) -> Result<String, Failure> {
         crate::config::text::read_from(&mut self.input)

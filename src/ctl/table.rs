@@ -58,12 +58,8 @@ pub(super) const PLAIN: CellColour = |_, _| None;
 /// Text of a value in tsv and in a box.
 pub(super) fn plain(value: &Value) -> String {
     match value {
-        Value::Null => "None".to_owned(),
-        Value::Bool(true) => "True".to_owned(),
-        Value::Bool(false) => "False".to_owned(),
-        Value::String(text) => text.clone(),
         Value::Object(_) | Value::Array(_) => yaml::flow(value),
-        Value::Number(number) => number.to_string(),
+        scalar => crate::config::value::text(scalar),
     }
 }
 
@@ -75,13 +71,7 @@ pub(super) fn render(
     delimiter: &str,
 ) -> String {
     match format {
-        Format::Pretty | Format::Topology => {
-            let texts: Vec<Vec<String>> = rows
-                .iter()
-                .map(|row| row.iter().map(plain).collect())
-                .collect();
-            boxed(columns, &texts, None, PLAIN)
-        }
+        Format::Pretty | Format::Topology => boxed(columns, rows, None, PLAIN),
         Format::Tsv => {
             let mut out = columns
                 .iter()
@@ -100,7 +90,7 @@ pub(super) fn render(
     }
 }
 
-fn objects(columns: &[Column], rows: &[Vec<Value>]) -> Vec<Value> {
+pub(super) fn objects(columns: &[Column], rows: &[Vec<Value>]) -> Vec<Value> {
     let object = |row: &Vec<Value>| -> Value {
         let pairs = columns
             .iter()
@@ -114,7 +104,7 @@ fn objects(columns: &[Column], rows: &[Vec<Value>]) -> Vec<Value> {
 /// The boxed table, for people. The title overwrites the top rule from its second character.
 pub(super) fn boxed(
     columns: &[Column],
-    rows: &[Vec<String>],
+    rows: &[Vec<Value>],
     title: Option<&str>,
     paint: CellColour,
 ) -> String {
@@ -127,7 +117,7 @@ pub(super) fn boxed(
         .collect();
     let rows: Vec<Vec<String>> = rows
         .iter()
-        .map(|row| row.iter().map(|text| cell(text)).collect())
+        .map(|row| row.iter().map(|value| cell(&plain(value))).collect())
         .collect();
     let title = title.map(cell);
     let mut widths: Vec<usize> = columns

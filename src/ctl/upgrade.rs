@@ -6,12 +6,9 @@ mod undo;
 use std::time::Duration;
 
 use clap::Args;
-use hyper::Method;
 use serde_json::{Value, json};
 
-use crate::peers::Client;
-
-use super::backups::{follow, items};
+use super::backups::{Leader, items, texts};
 use super::{ClusterArgument, Done, Failure, Session, error};
 
 /// The timeout for the request. The leader runs `pg_upgrade`'s checks against the running server before it answers.
@@ -53,16 +50,11 @@ impl Session<'_> {
         let view = target.load().await?;
         // Accept any system identifier, because the leader's changes during the upgrade.
         let peers = target.peers(Vec::new())?;
-        let cluster = view.cluster;
-        let leader = cluster.leader_member();
-        let Some((name, api_url)) = leader.and_then(|it| Some((&it.name, it.api_url.as_deref()?)))
-        else {
-            return error("the cluster has no leader, and only the leader can upgrade it");
-        };
-        let client = peers.member(name);
-        let found = ask(&client, api_url, to, true, arguments.no_backup).await?;
+        let leader = Leader::among(&peers, &view.cluster, "can upgrade it")?;
+        let name = &leader.name;
+        let found = ask(&leader, to, true, arguments.no_backup).await?;
         self.show(&found)?;
-        if is_blocked(&found) {
+        if items(&found["findings"]).any(|finding| finding["blocks"] == true) {
             return error(format!("{} stays as it is until that is done", target.name));
         }
         if arguments.check {
@@ -75,33 +67,23 @@ impl Session<'_> {
                 "Writes to {} will be unavailable for a few seconds. Upgrade it to PostgreSQL {to}?",
                 target.name
             );
-            if !self.screen.confirm(&question)? {
-                return error("Aborted upgrade");
-            }
+            self.screen.confirm_or(&question, "Aborted upgrade")?;
         }
-        let found = ask(&client, api_url, to, false, arguments.no_backup).await?;
+        let found = ask(&leader, to, false, arguments.no_backup).await?;
         if found["begun"] != true {
             self.show(&found)?;
             return error(format!("{} stays as it is", target.name));
         }
         self.screen.line(&format!("{name} upgrades its data"))?;
-        let without = follow(&client, api_url, "upgrade", |reported| {
-            let upgrade = &reported["upgrade"];
-            if let Some(seconds) = upgrade["seconds_without_writes"].as_f64() {
-                return Some(Ok((seconds, upgrade["notes"].clone())));
-            }
-            let failed = upgrade["failed"].as_str().map(str::to_owned);
-            let forgotten = upgrade.is_null().then(|| {
-                format!(
-                    "{name} was restarted and no longer tracks the upgrade: check patronictl list"
-                )
-            });
-            failed.or(forgotten).map(Err)
-        });
-        let (seconds, notes) = without.await?.map_err(|reason| {
+        let is_done = |it: &Value| it["seconds_without_writes"].is_number();
+        let forgotten =
+            format!("{name} was restarted and no longer tracks the upgrade: check patronictl list");
+        let end = leader.outcome("upgrade", "upgrade", is_done, &forgotten);
+        let end = end.await?.map_err(|reason| {
             Failure::Error(format!("{} stays as it is: {reason}", target.name))
         })?;
-        for note in items(&notes).filter_map(Value::as_str) {
+        let seconds = end["seconds_without_writes"].as_f64().unwrap_or_default();
+        for note in texts(&end["notes"]) {
             self.screen.line(&format!("Note: {note}"))?;
         }
         self.screen.line(&format!(
@@ -111,7 +93,7 @@ impl Session<'_> {
     }
 
     fn show(&mut self, found: &Value) -> Done {
-        for finding in found["findings"].as_array().into_iter().flatten() {
+        for finding in items(&found["findings"]) {
             let mark = if finding["blocks"] == true {
                 "To do: "
             } else {
@@ -124,36 +106,18 @@ impl Session<'_> {
     }
 }
 
-async fn ask(
-    client: &Client,
-    api_url: &str,
-    to: &str,
-    check: bool,
-    no_backup: bool,
-) -> Result<Value, Failure> {
+async fn ask(leader: &Leader, to: &str, check: bool, no_backup: bool) -> Result<Value, Failure> {
     let mut body = json!({"to": to, "check": check});
     // A member of an older release refuses a key that it does not know.
     if no_backup {
         body["backup"] = false.into();
     }
-    let body = body.to_string();
-    let asking = client.call(
-        Method::POST,
-        api_url,
-        "upgrade",
-        Some(&body),
-        REQUEST_TIMEOUT,
-    );
-    let answer = asking
+    let answer = leader
+        .send("upgrade", Some(&body), REQUEST_TIMEOUT)
         .await
         .map_err(|error| Failure::Error(format!("the leader does not answer: {error}")))?;
     match serde_json::from_str(&answer.body) {
         Ok(found) if matches!(answer.status, 200 | 202) => Ok(found),
         Ok(_) | Err(_) => Err(Failure::Error(answer.body)),
     }
-}
-
-fn is_blocked(found: &Value) -> bool {
-    let mut findings = found["findings"].as_array().into_iter().flatten();
-    findings.any(|finding| finding["blocks"] == true)
 }

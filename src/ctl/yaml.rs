@@ -85,8 +85,6 @@ fn sequence(out: &mut String, items: &[Value], indent: usize) {
 fn block_scalar(value: &Value, indent: usize) -> String {
     match value {
         Value::String(string) if folds(string) => folded(string, indent + 2),
-        Value::Object(_) => "{}".to_owned(),
-        Value::Array(_) => "[]".to_owned(),
         other => scalar(other, false),
     }
 }
@@ -126,8 +124,6 @@ fn folded(string: &str, indent: usize) -> String {
 
 fn scalar(value: &Value, in_flow: bool) -> String {
     match value {
-        Value::Null => "null".to_owned(),
-        Value::Bool(flag) => flag.to_string(),
         Value::String(string) => text(string, in_flow),
         other => other.to_string(),
     }

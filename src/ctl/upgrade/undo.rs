@@ -7,6 +7,7 @@ use serde_json::Value;
 
 use super::Upgrade;
 use crate::cluster::{Cluster, History, HistoryEntry, Status, SyncState, wire};
+use crate::ctl::calls::call;
 use crate::ctl::{Done, Failure, Session, Target, error};
 use crate::dcs::{Document, Expect, Refusal, Write};
 use crate::timestamps::iso_utc;
@@ -26,18 +27,9 @@ struct Data {
 async fn survey(target: &Target, cluster: &Cluster) -> Result<Vec<Data>, Failure> {
     let peers = target.peers(Vec::new())?;
     let asking = cluster.members.values().map(async |member| {
-        let client = peers.member(&member.name);
         let identifier = async |endpoint: &str, key: &str| {
-            let answer = client
-                .call(
-                    Method::GET,
-                    member.api_url.as_deref()?,
-                    endpoint,
-                    None,
-                    REQUEST_TIMEOUT,
-                )
-                .await
-                .ok()?;
+            let asking = call(&peers, member, Method::GET, endpoint, None, REQUEST_TIMEOUT);
+            let answer = asking.await.ok()?;
             serde_json::from_str::<Value>(&answer.body).ok()?[key]
                 .as_str()?
                 .parse()

@@ -98,9 +98,7 @@ fn changed(version: PgVersion) -> String {
 /// # Errors
 /// A database could not be queried.
 pub async fn survey(settings: &Settings) -> Result<Vec<StaleObjects>, SqlError> {
-    let target = Target::local(settings)
-        .named("Patroni")
-        .statement_limit(Some(STATEMENT_TIMEOUT));
+    let target = Target::local(settings).statement_limit(Some(STATEMENT_TIMEOUT));
     let session = target.connect().await?;
     let version = session.version().await?;
     // Before PostgreSQL 10, no collation versions are recorded.
@@ -126,7 +124,7 @@ pub async fn survey(settings: &Settings) -> Result<Vec<StaleObjects>, SqlError> 
 /// # Errors
 /// A connection or a statement failed. Some databases may still have their old version.
 pub async fn refresh_unused(settings: &Settings, found: &[StaleObjects]) -> Result<(), SqlError> {
-    let session = Target::local(settings).named("Patroni").connect().await?;
+    let session = Target::local(settings).connect().await?;
     if !session.version().await?.at_least(15) {
         return Ok(());
     }
@@ -151,9 +149,7 @@ fn refresh(database: &str) -> String {
 /// # Errors
 /// A database could not be queried.
 pub async fn rules(settings: &Settings) -> Result<Vec<CollationVersion>, SqlError> {
-    let target = Target::local(settings)
-        .named("Patroni")
-        .statement_limit(Some(STATEMENT_TIMEOUT));
+    let target = Target::local(settings).statement_limit(Some(STATEMENT_TIMEOUT));
     let session = target.connect().await?;
     let version = session.version().await?;
     if !version.at_least(10) {
@@ -306,9 +302,7 @@ fn statement(index: &Index, version: PgVersion) -> String {
 /// # Errors
 /// The server could not be queried, or an index could not be rebuilt. Such an index stays as it is and still counts as stale.
 pub async fn rebuild(settings: &Settings, found: &[StaleObjects]) -> Result<(), RebuildError> {
-    let target = Target::local(settings)
-        .named("Patroni")
-        .statement_limit(None);
+    let target = Target::local(settings).statement_limit(None);
     let mut refused = Vec::new();
     for stale in found {
         let session = target.clone().database(&stale.database).connect().await?;

@@ -132,7 +132,6 @@ fn failed(name: &str, source: SqlError) -> BootstrapError {
 /// Opens a superuser session whose commits do not wait for standbys, because there are none yet.
 pub(crate) async fn session(settings: &Settings, database: &str) -> Result<Session, SqlError> {
     let target = Target::local(settings)
-        .named("Patroni")
         .database(database)
         .statement_limit(None);
     let session = target.connect().await?;

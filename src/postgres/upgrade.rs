@@ -228,10 +228,7 @@ impl Preparation {
     pub async fn prepare(&self) -> Result<PredictedProblems, UpgradeError> {
         let data_dir = &self.settings.data_dir;
         let (new, work) = (begin(data_dir).await?, work_dir(data_dir));
-        let session = Target::local(&self.settings)
-            .named("Patroni")
-            .connect()
-            .await?;
+        let session = Target::local(&self.settings).connect().await?;
         let founder: String = session
             .query_one(BOOTSTRAP_SUPERUSER_SQL, &[])
             .await?

@@ -237,9 +237,7 @@ async fn beside<T: Send + 'static>(
 
 /// A session for commits of Howdah's own, in a database whose changes no logical slot has to deliver.
 async fn aside(settings: &Settings) -> Result<Session, SqlError> {
-    let target = Target::local(settings)
-        .named("Patroni")
-        .statement_limit(None);
+    let target = Target::local(settings).statement_limit(None);
     match target.clone().database("template1").connect().await {
         Err(_) => target.connect().await,
         connected => connected,
@@ -267,7 +265,7 @@ async fn upgrade_now(
     })?;
     // WAL that is not yet archived would be lost with the old data directory.
     let archived = async {
-        let session = Target::local(&settings).named("Patroni").connect().await?;
+        let session = Target::local(&settings).connect().await?;
         archiver::catch_up(&session, ARCHIVE_PROGRESS_TIMEOUT).await?;
         // The moment before the upgrade is the one that users will want back. The stop archives this commit.
         Ok::<_, CatchUpError>(archiver::mark_time(&aside(&settings).await?).await?)

@@ -56,7 +56,7 @@ pub(super) async fn rehearse(
     founder: &str,
 ) -> Result<RehearsalResult, UpgradeError> {
     let rules = collations::rules(old).await?;
-    let session = Target::local(old).named("Patroni").connect().await?;
+    let session = Target::local(old).connect().await?;
     let databases: Vec<String> = session
         .query(DATABASES_SQL, &[])
         .await?
@@ -108,7 +108,7 @@ pub(super) async fn rehearse(
             )
             .await?,
         );
-        let (target, mut stuck_extensions) = (Target::local(&inside).named("Patroni"), Vec::new());
+        let (target, mut stuck_extensions) = (Target::local(&inside), Vec::new());
         for database in databases
             .iter()
             .filter(|_| refused.is_empty())
@@ -158,7 +158,7 @@ async fn copy_schema(
     version: PgVersion,
 ) -> Result<String, UpgradeError> {
     let until = clock::now() + START_TIMEOUT;
-    let target = Target::local(inside).named("Patroni");
+    let target = Target::local(inside);
     while let Err(error) = target.connect().await {
         if clock::now() > until {
             return Err(error.into());

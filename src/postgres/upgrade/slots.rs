@@ -104,7 +104,7 @@ fn record(data_dir: &Path) -> PathBuf {
 /// # Errors
 /// The server cannot be asked, or the record cannot be written.
 pub async fn settle(settings: &Settings) -> anyhow::Result<()> {
-    let session = Target::local(settings).named("Patroni").connect().await?;
+    let session = Target::local(settings).connect().await?;
     let mut slots = read(&session).await?;
     if let (false, Found::Postmaster(postmaster)) = (slots.is_empty(), pidfile::find(settings)) {
         // A smart shutdown admits nobody, and goes on serving this session and the consumers.

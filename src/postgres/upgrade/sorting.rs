@@ -44,7 +44,7 @@ pub(super) async fn predict(
     inside: &Settings,
     rules: &[CollationVersion],
 ) -> Result<(Vec<CollationReindex>, Vec<StaleObjects>), SqlError> {
-    let target = Target::local(inside).named("Patroni");
+    let target = Target::local(inside);
     let version = target.connect().await?.version().await?;
     for rule in rules {
         let Some(recall) = rule.recall(version) else {

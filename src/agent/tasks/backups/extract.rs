@@ -162,7 +162,6 @@ struct Task<'a> {
 
 async fn connect(settings: &Settings, database: &str) -> anyhow::Result<Session> {
     let target = Target::local(settings)
-        .named("Patroni")
         .database(database)
         .statement_limit(None);
     target

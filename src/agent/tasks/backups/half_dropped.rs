@@ -20,10 +20,7 @@ const QUERY: &str = "SELECT datname::text FROM pg_catalog.pg_database WHERE datc
 
 /// A warning for each database of a recovered server that is partly dropped.
 pub(in crate::agent) async fn find(restored: &Settings) -> Result<Vec<String>, SqlError> {
-    let session = sql::Target::local(restored)
-        .named("Patroni")
-        .connect()
-        .await?;
+    let session = sql::Target::local(restored).connect().await?;
     let rows = session.query(QUERY, &[]).await?;
     let warning = |name: String| {
         format!(

@@ -197,7 +197,7 @@ impl BackupWorker {
 /// Commits once more on the timeline that is about to be left, and notes the time in the restored data ([`timelines::with_last_commit`]).
 async fn mark_last_commit(settings: &Settings) -> anyhow::Result<()> {
     let at = clock::wall();
-    let session = Target::local(settings).named("Patroni").connect().await?;
+    let session = Target::local(settings).connect().await?;
     archiver::mark_time(&session).await?;
     let wal =
         crate::postgres::wal::directory_of(&Replacement::Restore.staging_path(&settings.data_dir));
@@ -275,7 +275,6 @@ async fn examine(
     restore_spec: &RestoreSpec,
 ) -> anyhow::Result<Task> {
     let session = Target::local(settings)
-        .named("Patroni")
         .connect()
         .await
         .context("cannot ask PostgreSQL")?;
@@ -355,7 +354,6 @@ fn edit_history(wal: &Path, edit: impl Fn(&str) -> Option<String>) -> std::io::R
 /// changes in case the restore is undone.
 async fn finish(settings: &Settings) -> anyhow::Result<Vec<String>> {
     let session = Target::local(settings)
-        .named("Patroni")
         .statement_limit(None)
         .connect()
         .await?;

@@ -33,7 +33,7 @@ pub(super) async fn search(
     period: RangeInclusive<WallTime>,
 ) -> anyhow::Result<Removals> {
     let mut warnings = Vec::new();
-    let session = Target::local(settings).named("Patroni").connect().await?;
+    let session = Target::local(settings).connect().await?;
     if let Err(error) = recovery::archive_everything(&session).await {
         warnings.push(format!(
             "The last commits are not searched: {}",
@@ -106,7 +106,7 @@ async fn describe(settings: &Settings, commits: Vec<Commit>) -> Result<Vec<Remov
         "SELECT oid, CASE WHEN relkind IN ('r', 'p', 'm') THEN oid::pg_catalog.regclass::text END
         FROM pg_catalog.pg_class WHERE oid = ANY ($1)";
 
-    let target = Target::local(settings).named("Patroni");
+    let target = Target::local(settings);
     let mut databases: BTreeMap<u32, (String, Relations)> = BTreeMap::new();
     for row in target.connect().await?.query(DATABASES, &[]).await? {
         let (oid, name): (u32, String) = (row.get(0), row.get(1));

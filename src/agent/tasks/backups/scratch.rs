@@ -119,10 +119,7 @@ impl ScratchServer {
     pub(super) async fn recovered(&self) -> Result<(), String> {
         let until = clock::now() + RECOVERY_TIMEOUT;
         while clock::now() < until {
-            if let Ok(session) = Target::local(&self.settings)
-                .named("Patroni")
-                .connect()
-                .await
+            if let Ok(session) = Target::local(&self.settings).connect().await
                 && let Ok(false) = session.is_in_recovery().await
             {
                 return Ok(());

@@ -146,7 +146,7 @@ impl ReplicaBackupWorker {
             return Err(Refusal::Stranger(task.leader.clone()));
         }
         let settings = self.settings.borrow().clone();
-        let session = Target::local(&settings).named("Patroni").connect().await?;
+        let session = Target::local(&settings).connect().await?;
         if session.query_one(REPLAY_DELAYED_QUERY, &[]).await?.get(0) {
             return Err(Refusal::Lags);
         }

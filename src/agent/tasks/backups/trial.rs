@@ -142,7 +142,7 @@ async fn restore_and_read(
 /// Disables event triggers. Installing the extension for the check would fire them, and their actions are meant for the original. From PostgreSQL 17
 /// on, the setting `event_triggers` does this instead.
 async fn silence_triggers(settings: &Settings) -> Result<(), SqlError> {
-    let target = Target::local(settings).named("Patroni");
+    let target = Target::local(settings);
     let session = target.connect().await?;
     if session.version().await?.at_least(17) {
         return Ok(());

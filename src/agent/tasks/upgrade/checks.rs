@@ -184,7 +184,7 @@ async fn check_server(
     to: PgVersion,
     only_ask: bool,
 ) -> anyhow::Result<Vec<Finding>> {
-    let session = Target::local(settings).named("Patroni").connect().await?;
+    let session = Target::local(settings).connect().await?;
     let version = session.version().await?;
     if to.first_of_major() <= version.first_of_major() {
         let text = format!("PostgreSQL {} runs already", version.major());

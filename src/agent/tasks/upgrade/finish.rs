@@ -66,9 +66,7 @@ pub(super) async fn finish(context: Context) {
 pub(super) async fn update_extensions(settings: &Settings) -> Vec<String> {
     let mut notes = Vec::new();
     let updating = async {
-        let target = Target::local(settings)
-            .named("Patroni")
-            .statement_limit(None);
+        let target = Target::local(settings).statement_limit(None);
         let databases = target.connect().await?.query(DATABASES_QUERY, &[]).await?;
         for database in &databases {
             let database: String = database.get(0);
@@ -127,7 +125,7 @@ async fn update(session: &Session, extension: &str) -> Result<Option<String>, Sq
 
 /// Collects planner statistics, without which queries are slow. From PostgreSQL 18 on, an upgrade keeps most of them.
 async fn analyze(settings: &Settings) -> anyhow::Result<()> {
-    let session = Target::local(settings).named("Patroni").connect().await?;
+    let session = Target::local(settings).connect().await?;
     let version: PgVersion = session.version().await?;
     drop(session);
     let mut analyze = settings.client("maintenance-db", "vacuumdb", "postgres", version);

@@ -131,20 +131,12 @@ pub fn alone(path: Option<&Path>, environment: &dyn Environment) -> anyhow::Resu
     }
     if settings.members.is_empty() && config.scope.is_empty() {
         let reason = "is required: the name of the cluster, or set PATRONI_ROUTER_MEMBERS";
-        return Err(Faults(vec![Fault {
-            name: "PATRONI_SCOPE".to_owned(),
-            reason: reason.to_owned(),
-        }])
-        .into());
+        return Err(Faults(vec![Fault::new("PATRONI_SCOPE", reason)]).into());
     }
     let replication = &config.postgresql.authentication.replication.password;
     if config.pooler.listen.is_some() && config.pooler.password(replication.as_ref()).is_none() {
         let reason = "is required: set it as on the members, which use it to create the role that looks up users";
-        return Err(Faults(vec![Fault {
-            name: "PATRONI_POOLER_PASSWORD".to_owned(),
-            reason: reason.to_owned(),
-        }])
-        .into());
+        return Err(Faults(vec![Fault::new("PATRONI_POOLER_PASSWORD", reason)]).into());
     }
     let seeds = settings.members.iter().map(|member| api_url(member));
     run(&config, &settings, seeds.collect(), None, loaded)

@@ -76,7 +76,11 @@ impl Follower {
         let mut routing = RoutingState::new(&self.scope, authority, &self.seeds);
         let mut misdirected = BTreeMap::new();
         let mut listeners: BTreeMap<String, AbortHandle> = BTreeMap::new();
-        let mut names = DnsCache::new(sender.clone());
+        let mut names = DnsCache {
+            known: BTreeMap::new(),
+            asked: BTreeSet::new(),
+            updates: sender.clone(),
+        };
         let mut last_sent = Routes::default();
         if let Some(store) = self.store.take() {
             tokio::spawn(watch(store, sender.clone()));
@@ -326,14 +330,6 @@ struct DnsCache {
 }
 
 impl DnsCache {
-    fn new(updates: mpsc::UnboundedSender<FollowerEvent>) -> DnsCache {
-        DnsCache {
-            known: BTreeMap::new(),
-            asked: BTreeSet::new(),
-            updates,
-        }
-    }
-
     fn fill_in(&mut self, backend: &mut Backend) {
         if let Ok(address) = backend.host.parse::<IpAddr>() {
             backend.addresses = vec![SocketAddr::new(address, backend.port)];

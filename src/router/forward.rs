@@ -212,17 +212,11 @@ impl Forwarder {
     ) -> io::Result<(Forwarder, RouteSender)> {
         let poll = epoll::create(epoll::CreateFlags::CLOEXEC)?;
         let waker = Arc::new(eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?);
-        epoll::add(
-            &poll,
-            &waker,
-            Source::Waker.data(),
-            epoll::EventFlags::IN | epoll::EventFlags::ET,
-        )?;
+        let flags = epoll::EventFlags::IN | epoll::EventFlags::ET;
+        epoll::add(&poll, &waker, Source::Waker.data(), flags)?;
         for (at, (_, listener)) in listeners.iter().enumerate() {
             listener.set_nonblocking(true)?;
-            let source = Source::Listener(at).data();
-            let flags = epoll::EventFlags::IN | epoll::EventFlags::ET;
-            epoll::add(&poll, listener, source, flags)?;
+            epoll::add(&poll, listener, Source::Listener(at).data(), flags)?;
         }
         let (sender, updates) = mpsc::channel();
         let route_sender = RouteSender {
@@ -620,19 +614,11 @@ impl Forwarder {
             Ok(ForwardOutcome::All) if session.is_dismissed => self.say_farewell(key),
             Ok(ForwardOutcome::All) => self.dismiss_if_drained(key),
             Ok(ForwardOutcome::Some) => self.busy.push((key, from)),
-            Ok(ForwardOutcome::Finished) => {
-                let client_left = session.client.has_finished;
-                if from == Side::Server {
-                    self.end(
-                        key,
-                        if client_left {
-                            CloseReason::Client
-                        } else {
-                            CloseReason::Server
-                        },
-                    );
-                }
+            Ok(ForwardOutcome::Finished) if from == Side::Client => {}
+            Ok(ForwardOutcome::Finished) if session.client.has_finished => {
+                self.end(key, CloseReason::Client);
             }
+            Ok(ForwardOutcome::Finished) => self.end(key, CloseReason::Server),
             Err(_) => self.end(key, CloseReason::Broken),
         }
     }

@@ -176,19 +176,14 @@ impl ProtocolState {
                     _ => ProtocolState::Opaque,
                 };
             }
-            ProtocolState::Plaintext(PlaintextSession {
-                client,
-                owed,
-                awaits_sync,
-                ..
-            }) => client.pass(bytes, |kind, _| match kind {
+            ProtocolState::Plaintext(session) => session.client.pass(bytes, |kind, _| match kind {
                 // Query, FunctionCall and Sync are each answered with a ReadyForQuery.
                 b'Q' | b'F' | b'S' => {
-                    *owed = owed.saturating_add(1);
-                    *awaits_sync = false;
+                    session.owed = session.owed.saturating_add(1);
+                    session.awaits_sync = false;
                 }
                 // Parse, Bind, Describe, Execute and Close.
-                b'P' | b'B' | b'D' | b'E' | b'C' => *awaits_sync = true,
+                b'P' | b'B' | b'D' | b'E' | b'C' => session.awaits_sync = true,
                 _ => {}
             }),
             ProtocolState::Asked | ProtocolState::Opaque => {}
@@ -198,24 +193,19 @@ impl ProtocolState {
     /// Updates the state with bytes from the server.
     pub(super) fn on_server_bytes(&mut self, bytes: &[u8]) {
         match self {
-            ProtocolState::Plaintext(PlaintextSession {
-                server,
-                owed,
-                status,
-                doing,
-                done,
-                ..
-            }) => server.pass(bytes, |kind, body| match kind {
-                b'C' => *doing = doing.after(body),
-                b'Z' => {
-                    *owed = owed.saturating_sub(1);
-                    *status = body.first().copied().unwrap_or_default();
-                    if *status == b'I' {
-                        *done = std::mem::take(doing);
+            ProtocolState::Plaintext(session) => {
+                session.server.pass(bytes, |kind, body| match kind {
+                    b'C' => session.doing = session.doing.after(body),
+                    b'Z' => {
+                        session.owed = session.owed.saturating_sub(1);
+                        session.status = body.first().copied().unwrap_or_default();
+                        if session.status == b'I' {
+                            session.done = std::mem::take(&mut session.doing);
+                        }
                     }
-                }
-                _ => {}
-            }),
+                    _ => {}
+                })
+            }
             ProtocolState::Asked => {
                 *self = match bytes {
                     b"N" => ProtocolState::Opening,

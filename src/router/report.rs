@@ -28,7 +28,7 @@ pub struct Report {
 }
 
 /// Which connections a member can take.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Availability {
     /// The member leads, and its PostgreSQL takes writes.
     pub primary: bool,
@@ -37,8 +37,10 @@ pub struct Availability {
     /// The member's PostgreSQL answers queries, in any role.
     pub runs: bool,
     /// PostgreSQL is about to stop as planned, and its sessions are being ended between transactions.
+    #[serde(default)]
     pub draining: bool,
     /// The member leads, hears nobody, and may have been replaced.
+    #[serde(default)]
     pub isolated: bool,
     /// The bytes of WAL that the member has not replayed.
     pub lag: u64,
@@ -121,22 +123,10 @@ struct Document {
     #[serde(default)]
     system_id: Option<String>,
     #[serde(flatten)]
-    itself: AvailabilityDocument,
+    itself: Availability,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     spared_ports: Option<Vec<u16>>,
     cluster: Option<SeenDocument>,
-}
-
-#[derive(Serialize, Deserialize)]
-struct AvailabilityDocument {
-    primary: bool,
-    replica: bool,
-    runs: bool,
-    #[serde(default)]
-    draining: bool,
-    #[serde(default)]
-    isolated: bool,
-    lag: u64,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -157,49 +147,7 @@ struct ListedDocument {
     port: Option<u16>,
     api_url: Option<String>,
     #[serde(flatten)]
-    availability: AvailabilityDocument,
-}
-
-impl From<Availability> for AvailabilityDocument {
-    fn from(availability: Availability) -> Self {
-        let Availability {
-            primary,
-            replica,
-            runs,
-            draining,
-            isolated,
-            lag,
-        } = availability;
-        AvailabilityDocument {
-            primary,
-            replica,
-            runs,
-            draining,
-            isolated,
-            lag,
-        }
-    }
-}
-
-impl From<AvailabilityDocument> for Availability {
-    fn from(document: AvailabilityDocument) -> Self {
-        let AvailabilityDocument {
-            primary,
-            replica,
-            runs,
-            draining,
-            isolated,
-            lag,
-        } = document;
-        Availability {
-            primary,
-            replica,
-            runs,
-            draining,
-            isolated,
-            lag,
-        }
-    }
+    availability: Availability,
 }
 
 impl Report {
@@ -211,13 +159,13 @@ impl Report {
             host: member.address.as_ref().map(|(host, _)| host.clone()),
             port: member.address.as_ref().map(|(_, port)| *port),
             api_url: member.api_url.clone(),
-            availability: member.availability.into(),
+            availability: member.availability,
         };
         let document = Document {
             scope: self.scope.clone(),
             member: self.member.to_string(),
             system_id: self.system_id.as_ref().map(SystemId::to_string),
-            itself: self.itself.into(),
+            itself: self.itself,
             spared_ports: self.spared_ports.clone(),
             cluster: self.cluster.as_ref().map(|seen| SeenDocument {
                 leader: seen.leader.as_ref().map(|(name, _)| name.to_string()),
@@ -240,14 +188,14 @@ impl Report {
                 name: MemberName::new(member.name).ok()?,
                 address: member.host.zip(member.port),
                 api_url: member.api_url,
-                availability: member.availability.into(),
+                availability: member.availability,
             })
         };
         Some(Report {
             scope: document.scope,
             member: MemberName::new(document.member).ok()?,
             system_id: document.system_id.and_then(|id| id.parse().ok()),
-            itself: document.itself.into(),
+            itself: document.itself,
             spared_ports: document.spared_ports,
             cluster: document.cluster.map(|seen| ClusterSnapshot {
                 leader: (seen.leader.and_then(|name| MemberName::new(name).ok()))

@@ -221,13 +221,10 @@ impl RoutingState {
         let before =
             (self.reports.remove(url)).filter(|before| before.cluster_id.agrees(&cluster_id));
         let rank = before.as_ref().map_or((Revision(0), true), |it| it.rank);
-        let rank = match &cluster {
+        let rank = match cluster.as_ref().map(|seen| &seen.leader) {
             None => rank,
-            Some(ClusterSnapshot {
-                leader: Some((_, revision)),
-                ..
-            }) => (*revision, false),
-            Some(ClusterSnapshot { leader: None, .. }) => (rank.0, true),
+            Some(Some((_, revision))) => (*revision, false),
+            Some(None) => (rank.0, true),
         };
         let received = ReceivedReport {
             itself,

@@ -234,21 +234,19 @@ impl Session {
         let Some(server) = &mut self.server else {
             return Ok(ForwardOutcome::All);
         };
-        let (dialogue, unanswered) = (&mut self.protocol, &mut self.unanswered);
-        let (answered, is_clients_turn) = (&mut self.answered, &mut self.is_clients_turn);
         self.idle_rounds = 0;
         self.client.forward_to(server, buffer, |said| {
-            (*answered, *is_clients_turn) = (None, false);
-            let begins = *dialogue == ProtocolState::Opening;
-            dialogue.on_client_bytes(said);
+            (self.answered, self.is_clients_turn) = (None, false);
+            let begins = self.protocol == ProtocolState::Opening;
+            self.protocol.on_client_bytes(said);
             if begins {
                 let is_for_any = protocol::opening(said) == Opening::Cancel;
-                if is_for_any || *dialogue != ProtocolState::Opaque {
-                    *unanswered = said.to_vec();
+                if is_for_any || self.protocol != ProtocolState::Opaque {
+                    self.unanswered = said.to_vec();
                 }
-            } else if !unanswered.is_empty() {
+            } else if !self.unanswered.is_empty() {
                 // The client sends more without waiting for an answer, so the opening can no longer be repeated to another server.
-                *unanswered = Vec::new();
+                self.unanswered = Vec::new();
             }
         })
     }
@@ -258,14 +256,12 @@ impl Session {
         let Some(server) = &mut self.server else {
             return Ok(ForwardOutcome::All);
         };
-        let (dialogue, is_clients_turn) = (&mut self.protocol, &mut self.is_clients_turn);
-        let answers = &mut self.answers;
         self.last_answer = clock::now();
         server.forward_to(&mut self.client, buffer, |said| {
-            if !std::mem::replace(is_clients_turn, true) {
-                *answers = answers.saturating_add(1);
+            if !std::mem::replace(&mut self.is_clients_turn, true) {
+                self.answers = self.answers.saturating_add(1);
             }
-            dialogue.on_server_bytes(said);
+            self.protocol.on_server_bytes(said);
         })
     }
 }

@@ -9,7 +9,8 @@ use std::time::Duration;
 
 use axum::body::Body;
 use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE};
-use axum::http::{HeaderValue, Method, Request, Response, StatusCode};
+use axum::http::{Method, Request, Response, StatusCode};
+use axum::response::IntoResponse;
 use futures_util::stream;
 use hyper::body::{Bytes, Incoming};
 use hyper::server::conn::http1;
@@ -116,10 +117,7 @@ impl Status {
             if let Ok(answer) = call.await
                 && answer.status == 200
             {
-                let mut response = plain(StatusCode::OK, answer.body);
-                let json = HeaderValue::from_static("application/json");
-                response.headers_mut().insert(CONTENT_TYPE, json);
-                return response;
+                return ([(CONTENT_TYPE, "application/json")], answer.body).into_response();
             }
         }
         let text = "No member of the cluster answers this router.\n";
@@ -140,24 +138,16 @@ impl Status {
             let event = feed.next().await?;
             Some((Ok::<_, Infallible>(Bytes::from(event)), feed))
         });
-        let mut response = Response::new(Body::from_stream(events));
-        for (name, value) in [
+        let headers = [
             (CONTENT_TYPE, "text/event-stream"),
             (CACHE_CONTROL, "no-store"),
-        ] {
-            let value = HeaderValue::from_static(value);
-            response.headers_mut().insert(name, value);
-        }
-        response
+        ];
+        (headers, Body::from_stream(events)).into_response()
     }
 }
 
-fn plain(status: StatusCode, text: impl Into<Body>) -> Response<Body> {
-    let mut response = Response::new(text.into());
-    *response.status_mut() = status;
-    let kind = HeaderValue::from_static("text/plain; charset=utf-8");
-    response.headers_mut().insert(CONTENT_TYPE, kind);
-    response
+fn plain(status: StatusCode, text: impl Into<String>) -> Response<Body> {
+    (status, text.into()).into_response()
 }
 
 /// Serves one request on a connection.

@@ -130,20 +130,13 @@ impl Forwarder {
             else {
                 continue;
             };
+            if side == Side::Server && server.stream.peek(&mut [0]).is_err() {
+                continue;
+            }
+            let held = by_member.entry(member.clone()).or_default();
             match side {
-                Side::Client => by_member
-                    .entry(member.clone())
-                    .or_default()
-                    .direct
-                    .push(address),
-                Side::Server if server.stream.peek(&mut [0]).is_ok() => {
-                    by_member
-                        .entry(member.clone())
-                        .or_default()
-                        .pooled
-                        .push(address);
-                }
-                Side::Server => continue,
+                Side::Client => held.direct.push(address),
+                Side::Server => held.pooled.push(address),
             }
             named.push((key, side));
         }

@@ -66,8 +66,7 @@ impl Forwarder {
                 // First forward any request that the client has just sent.
                 self.carry(*key, Side::Client);
             } else {
-                let server = session.server.as_ref();
-                encrypted.extend(server.and_then(|server| server.stream.local_addr().ok()));
+                encrypted.extend(session.address());
             }
         }
         if let Some(primary) = &self.routes.primary

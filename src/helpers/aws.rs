@@ -7,14 +7,15 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use hmac::{Hmac, Mac as _};
 use http_body_util::Full;
+use hyper::Request;
 use hyper::body::Bytes;
-use hyper::{Method, Request};
+use ring::hmac;
 use serde_json::Value;
 use sha2::{Digest as _, Sha256};
 
 use crate::clock;
+use crate::config::cluster_secret::hexadecimal;
 use crate::peers::{Client, ClientSettings, Verify};
 use crate::percent;
 
@@ -28,6 +29,7 @@ const METADATA_URL: &str = "http://169.254.169.254";
 const API_VERSION: &str = "2016-11-15";
 const TOKEN_SERVICE_VERSION: &str = "2011-06-15";
 const FORM_CONTENT_TYPE: &str = "application/x-www-form-urlencoded; charset=utf-8";
+const ACTIONS: [&str; 3] = ["on_start", "on_stop", "on_role_change"];
 
 type Variables = BTreeMap<String, String>;
 
@@ -38,14 +40,13 @@ pub(super) async fn run(
     say: &mut LogFn<'_>,
     time_limit: Duration,
 ) -> u8 {
-    let [action, role, cluster] = arguments else {
-        say("Usage: patroni_aws {on_start|on_stop|on_role_change} ROLE CLUSTER");
-        return 1;
+    let (role, cluster) = match arguments {
+        [action, role, cluster] if ACTIONS.contains(&action.as_str()) => (role, cluster),
+        _ => {
+            say("Usage: patroni_aws {on_start|on_stop|on_role_change} ROLE CLUSTER");
+            return 1;
+        }
     };
-    if !matches!(action.as_str(), "on_start" | "on_stop" | "on_role_change") {
-        say("Usage: patroni_aws {on_start|on_stop|on_role_change} ROLE CLUSTER");
-        return 1;
-    }
     let settings = ClientSettings {
         cacert: variables.get("AWS_CA_BUNDLE").cloned(),
         verify: Verify::Full,
@@ -106,38 +107,17 @@ async fn tag(
         region: &host.region,
         keys: &keys,
     };
-    let tags = |tags: &[(&str, &str)]| {
-        let numbered = tags.iter().enumerate().flat_map(|(at, (key, value))| {
-            [
-                (format!("Tag.{}.Key", at + 1), (*key).to_owned()),
-                (format!("Tag.{}.Value", at + 1), (*value).to_owned()),
-            ]
-        });
-        numbered.collect::<Vec<_>>()
-    };
-    let mut form = vec![("ResourceId.1".to_owned(), host.id.clone())];
-    form.extend(tags(&[("Role", role)]));
-    api.call("CreateTags", form).await?;
+    api.create_tags(std::slice::from_ref(&host.id), &[("Role", role)])
+        .await?;
     let filter = vec![
-        (
-            "Filter.1.Name".to_owned(),
-            "attachment.instance-id".to_owned(),
-        ),
-        ("Filter.1.Value.1".to_owned(), host.id.clone()),
+        ("Filter.1.Name".to_owned(), "attachment.instance-id"),
+        ("Filter.1.Value.1".to_owned(), host.id.as_str()),
     ];
     let volumes = volumes(&api.call("DescribeVolumes", filter).await?);
     if !volumes.is_empty() {
-        let mut form: Vec<(String, String)> = volumes
-            .iter()
-            .enumerate()
-            .map(|(at, volume)| (format!("ResourceId.{}", at + 1), volume.clone()))
-            .collect();
-        form.extend(tags(&[
-            ("Name", &format!("spilo_{cluster}")),
-            ("Role", role),
-            ("Instance", &host.id),
-        ]));
-        api.call("CreateTags", form).await?;
+        let name = format!("spilo_{cluster}");
+        let tags = [("Name", &*name), ("Role", role), ("Instance", &host.id)];
+        api.create_tags(&volumes, &tags).await?;
     }
     Ok(volumes.len())
 }
@@ -169,12 +149,9 @@ impl Instance {
             .map_or(METADATA_URL, String::as_str)
             .trim_end_matches('/')
             .to_owned();
-        let request = Request::builder()
-            .method(Method::PUT)
-            .uri("/latest/api/token")
+        let request = Request::put("/latest/api/token")
             .header("x-aws-ec2-metadata-token-ttl-seconds", "21600")
-            .body(Full::default())
-            .map_err(|error| error.to_string())?;
+            .body(Full::default());
         let token = answer(client, &metadata, request).await?;
         let mut instance = Instance {
             id: String::new(),
@@ -198,11 +175,9 @@ impl Instance {
     }
 
     async fn look_up(&self, client: &Client, path: &str) -> Result<String, String> {
-        let request = Request::builder()
-            .uri(path)
+        let request = Request::get(path)
             .header("x-aws-ec2-metadata-token", &self.token)
-            .body(Full::default())
-            .map_err(|error| error.to_string())?;
+            .body(Full::default());
         answer(client, &self.metadata, request).await
     }
 
@@ -239,12 +214,9 @@ impl Instance {
             percent::encoded(session.map_or("patroni_aws", String::as_str)),
             percent::encoded(token.trim())
         );
-        let request = Request::builder()
-            .method(Method::POST)
-            .uri("/")
+        let request = Request::post("/")
             .header("content-type", FORM_CONTENT_TYPE)
-            .body(Full::new(Bytes::from(form)))
-            .map_err(|error| error.to_string())?;
+            .body(Full::new(Bytes::from(form)));
         let answer = answer(client, &self.endpoint(variables, "sts"), request)
             .await
             .map_err(|why| format!("AssumeRoleWithWebIdentity: {why}"))?;
@@ -306,8 +278,9 @@ impl Instance {
 async fn answer(
     client: &Client,
     url: &str,
-    request: Request<Full<Bytes>>,
+    request: hyper::http::Result<Request<Full<Bytes>>>,
 ) -> Result<String, String> {
+    let request = request.map_err(|error| error.to_string())?;
     let path = request.uri().path().to_owned();
     let answer = client
         .request(url, request, REQUEST_TIMEOUT)
@@ -335,10 +308,22 @@ struct Api<'a> {
 }
 
 impl Api<'_> {
-    async fn call(&self, action: &str, fields: Vec<(String, String)>) -> Result<String, String> {
+    async fn create_tags(&self, resources: &[String], tags: &[(&str, &str)]) -> Result<(), String> {
+        let mut fields = Vec::new();
+        for (number, id) in (1..).zip(resources) {
+            fields.push((format!("ResourceId.{number}"), id.as_str()));
+        }
+        for (number, &(key, value)) in (1..).zip(tags) {
+            fields.push((format!("Tag.{number}.Key"), key));
+            fields.push((format!("Tag.{number}.Value"), value));
+        }
+        self.call("CreateTags", fields).await.map(drop)
+    }
+
+    async fn call(&self, action: &str, fields: Vec<(String, &str)>) -> Result<String, String> {
         let mut form = format!("Action={action}&Version={API_VERSION}");
         for (name, value) in fields {
-            form.push_str(&format!("&{name}={}", percent::encoded(&value)));
+            form.push_str(&format!("&{name}={}", percent::encoded(value)));
         }
         let at = chrono::DateTime::from_timestamp_millis(clock::wall().0).unwrap_or_default();
         let at = at.format("%Y%m%dT%H%M%SZ").to_string();
@@ -352,18 +337,14 @@ impl Api<'_> {
             service: "ec2",
             body: &form,
         };
-        let mut request = Request::builder()
-            .method(Method::POST)
-            .uri("/")
+        let mut request = Request::post("/")
             .header("content-type", FORM_CONTENT_TYPE)
             .header("x-amz-date", &at)
             .header("authorization", signed.authorization(self.keys));
         if let Some(token) = &self.keys.token {
             request = request.header("x-amz-security-token", token);
         }
-        let request = request
-            .body(Full::new(Bytes::from(form)))
-            .map_err(|error| error.to_string())?;
+        let request = request.body(Full::new(Bytes::from(form)));
         answer(self.client, &self.endpoint, request)
             .await
             .map_err(|why| format!("{action}: {why}"))
@@ -401,14 +382,14 @@ impl SigningInput<'_> {
         let names = names.join(";");
         let request = format!(
             "POST\n/\n\n{lines}\n{names}\n{}",
-            hex(&Sha256::digest(self.body))
+            hexadecimal(&Sha256::digest(self.body))
         );
         let day = self.at.split('T').next().unwrap_or_default();
         let scope = format!("{day}/{}/{}/aws4_request", self.region, self.service);
         let text = format!(
             "AWS4-HMAC-SHA256\n{}\n{scope}\n{}",
             self.at,
-            hex(&Sha256::digest(&request))
+            hexadecimal(&Sha256::digest(&request))
         );
         let secret = format!("AWS4{}", keys.secret);
         let parts = [day, self.region, self.service, "aws4_request", &text];
@@ -418,24 +399,14 @@ impl SigningInput<'_> {
         format!(
             "AWS4-HMAC-SHA256 Credential={}/{scope}, SignedHeaders={names}, Signature={}",
             keys.id,
-            hex(&signature)
+            hexadecimal(&signature)
         )
     }
 }
 
 fn mac(key: &[u8], text: &str) -> Vec<u8> {
-    match Hmac::<Sha256>::new_from_slice(key) {
-        Ok(mut mac) => {
-            mac.update(text.as_bytes());
-            mac.finalize().into_bytes().to_vec()
-        }
-        // This cannot happen, because HMAC accepts keys of any length.
-        Err(_) => Vec::new(),
-    }
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+    let key = hmac::Key::new(hmac::HMAC_SHA256, key);
+    hmac::sign(&key, text.as_bytes()).as_ref().to_vec()
 }
 
 #[cfg(test)]

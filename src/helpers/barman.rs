@@ -27,7 +27,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// The seconds between two polls of a configuration switch, unless `--loop-wait` is given.
 const SWITCH_POLL_SECONDS: u64 = 5;
 
-const KNOWN_OPTIONS: [&str; 13] = [
+const KNOWN_OPTIONS: [&str; 14] = [
     "api-url",
     "cert-file",
     "key-file",
@@ -41,11 +41,11 @@ const KNOWN_OPTIONS: [&str; 13] = [
     "backup-id",
     "loop-wait",
     "barman-model",
+    "switch-when",
 ];
 
 pub(super) async fn run(arguments: &[String], say: &mut LogFn<'_>) -> u8 {
-    let known: Vec<&str> = KNOWN_OPTIONS.into_iter().chain(["switch-when"]).collect();
-    let parsed = match ParsedArguments::new(arguments, &known, &["reset", "help"]) {
+    let parsed = match ParsedArguments::new(arguments, &KNOWN_OPTIONS, &["reset", "help"]) {
         Ok(parsed) => parsed,
         Err(why) => {
             say(&format!("{USAGE}\n{why}"));
@@ -64,82 +64,45 @@ pub(super) async fn run(arguments: &[String], say: &mut LogFn<'_>) -> u8 {
         Some(file) => drop(writeln!(file, "{line}")),
         None => say(line),
     };
-    let (command, words) = match parsed.words.split_first() {
-        Some((command, words)) => (command.as_str(), words),
-        None => ("", [].as_slice()),
-    };
-    if !matches!(command, "recover" | "config-switch") {
-        say(USAGE);
-        return EXIT_NO_COMMAND;
-    }
-    let api = match Api::new(&parsed) {
-        Ok(api) => api,
-        Err(why) => {
-            say(&format!("{USAGE}\n{why}"));
-            return EXIT_USAGE;
+    match execute(&parsed).await {
+        Ok(()) => 0,
+        Err((status, why)) => {
+            say(&why);
+            status
         }
-    };
-    if command == "config-switch" {
-        return match Switch::new(&parsed, words) {
-            Err(why) => {
-                say(&format!("{USAGE}\n{why}"));
-                4
-            }
-            Ok(switch) if !switch.is_due() => {
-                say(&format!("nothing to do when the role is {}", switch.role));
-                1
-            }
-            Ok(switch) => {
-                if let Err(why) = api.check_api_status().await {
-                    say(&why);
-                    return EXIT_API_NOT_OK;
-                }
-                let ends = [(Ok(true), 0), (Ok(false), 2), (Err(()), 3)];
-                end(
-                    api.operate(switch.server, &switch.request, switch.wait)
-                        .await,
-                    &ends,
-                    &mut say,
-                )
-            }
-        };
     }
-    let recovery = match recovery(&parsed) {
-        Ok(recovery) => recovery,
-        Err(why) => {
-            say(&format!("{USAGE}\n{why}"));
-            return EXIT_USAGE;
-        }
-    };
-    if let Err(why) = api.check_api_status().await {
-        say(&why);
-        return EXIT_API_NOT_OK;
-    }
-    let (server, request, wait) = recovery;
-    let ends = [(Ok(true), 0), (Ok(false), 1), (Err(()), 2)];
-    end(api.operate(server, &request, wait).await, &ends, &mut say)
 }
 
-/// The exit status of an outcome.
-fn end(
-    outcome: Result<bool, String>,
-    ends: &[(Result<bool, ()>, u8)],
-    say: &mut dyn FnMut(&str),
-) -> u8 {
-    let kind = match outcome {
-        Ok(true) => Ok(true),
-        Ok(false) => {
-            say("the operation has failed; Barman's log says why");
-            Ok(false)
-        }
-        Err(why) => {
-            say(&why);
-            Err(())
-        }
+/// Runs the command. An error has the exit status and the message.
+async fn execute(parsed: &ParsedArguments) -> Result<(), (u8, String)> {
+    let (is_switch, words) = match parsed.words.split_first() {
+        Some((command, words)) if command == "recover" => (false, words),
+        Some((command, words)) if command == "config-switch" => (true, words),
+        _ => return Err((EXIT_NO_COMMAND, USAGE.to_owned())),
     };
-    ends.iter()
-        .find(|(of, _)| *of == kind)
-        .map_or(1, |(_, status)| *status)
+    let usage = |status: u8, why: String| (status, format!("{USAGE}\n{why}"));
+    let api = Api::new(parsed).map_err(|why| usage(EXIT_USAGE, why))?;
+    let (server, request, wait) = if is_switch {
+        let switch = Switch::new(parsed, words).map_err(|why| usage(4, why))?;
+        if !switch.is_due() {
+            return Err((1, format!("nothing to do when the role is {}", switch.role)));
+        }
+        (switch.server, switch.request, switch.wait)
+    } else {
+        recovery(parsed).map_err(|why| usage(EXIT_USAGE, why))?
+    };
+    api.check_api_status()
+        .await
+        .map_err(|why| (EXIT_API_NOT_OK, why))?;
+    let (exit_failed, exit_unknown) = if is_switch { (2, 3) } else { (1, 2) };
+    match api.operate(server, &request, wait).await {
+        Ok(true) => Ok(()),
+        Ok(false) => Err((
+            exit_failed,
+            "the operation has failed; Barman's log says why".to_owned(),
+        )),
+        Err(why) => Err((exit_unknown, why)),
+    }
 }
 
 fn recovery(parsed: &ParsedArguments) -> Result<(&str, Value, Duration), String> {
@@ -226,10 +189,9 @@ struct Api {
 impl Api {
     fn new(parsed: &ParsedArguments) -> Result<Api, String> {
         let url = parsed.required("api-url")?.trim_end_matches('/');
-        let after_host = url
+        let base = url
             .split_once("://")
-            .and_then(|(_, rest)| rest.split_once('/'))
-            .map_or("", |(_, path)| path);
+            .and_then(|(_, rest)| rest.get(rest.find('/')?..));
         let settings = ClientSettings {
             certfile: parsed.get("cert-file").map(str::to_owned),
             keyfile: parsed.get("key-file").map(str::to_owned),
@@ -239,11 +201,7 @@ impl Api {
         Ok(Api {
             client: Client::new(&settings).map_err(|error| error.to_string())?,
             url: url.to_owned(),
-            base: if after_host.is_empty() {
-                String::new()
-            } else {
-                format!("/{after_host}")
-            },
+            base: base.unwrap_or_default().to_owned(),
             pause: Duration::from_secs(parsed.number("retry-wait", 2)?),
             attempts: parsed.number("max-retries", 5)?,
         })
@@ -253,11 +211,7 @@ impl Api {
     async fn call(&self, path: &str, body: Option<&Value>) -> Result<String, String> {
         let mut left = self.attempts;
         loop {
-            let method = if body.is_some() {
-                Method::POST
-            } else {
-                Method::GET
-            };
+            let method = body.map_or(Method::GET, |_| Method::POST);
             let text = body.map(Value::to_string).unwrap_or_default();
             let request = Request::builder()
                 .method(method)
@@ -319,12 +273,7 @@ impl Api {
                 (Some("DONE"), _) => return Ok(true),
                 (Some("FAILED"), _) => return Ok(false),
                 (Some("IN_PROGRESS"), _) => left = self.attempts,
-                (_, 0) => {
-                    return Err(seen.map_or_else(
-                        |why| why,
-                        |seen| format!("{path}/{id}: no status in {seen}"),
-                    ));
-                }
+                (_, 0) => return Err(format!("{path}/{id}: no status in {}", seen?)),
                 (_, _) => left -= 1,
             }
             tokio::time::sleep(wait).await;

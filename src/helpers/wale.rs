@@ -255,19 +255,13 @@ impl Restore {
 
 /// Runs a program and returns its standard output if it succeeds.
 fn output(mut command: Command) -> Result<String, String> {
-    let output = command
-        .stderr(Stdio::inherit())
-        .output()
-        .map_err(|why| format!("{}: {why}", command.get_program().to_string_lossy()))?;
-    if output.status.success() {
-        Ok(String::from_utf8_lossy(&output.stdout).into_owned())
-    } else {
-        Err(format!(
-            "{}: {}",
-            command.get_program().to_string_lossy(),
-            output.status
-        ))
+    let output = command.stderr(Stdio::inherit()).output();
+    let program = command.get_program().to_string_lossy();
+    let output = output.map_err(|why| format!("{program}: {why}"))?;
+    if !output.status.success() {
+        return Err(format!("{program}: {}", output.status));
     }
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
 /// Applies a directory as `envdir` does: each file sets a variable to its first line, and an empty file removes the variable.

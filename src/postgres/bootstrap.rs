@@ -205,13 +205,12 @@ const LOCAL_USERS: &str = "local_users";
 
 /// The pg_ident.conf lines of the map [`LOCAL_USERS`]. Before PostgreSQL 16 a map has no keyword for all roles, so `roles` are listed.
 fn local_names(user: &str, roles: &[&str], version: PgVersion) -> String {
-    let quoted = |name: &str| format!("\"{}\"", name.replace('"', "\"\""));
     let roles: BTreeSet<String> = if version.at_least(16) {
         BTreeSet::from(["all".to_owned()])
     } else {
-        roles.iter().map(|role| quoted(role)).collect()
+        roles.iter().map(|role| quote_identifier(role)).collect()
     };
-    let users = BTreeSet::from([quoted(user), quoted("root")]);
+    let users = BTreeSet::from([quote_identifier(user), quote_identifier("root")]);
     let mut lines = format!(
         "\n# On the Unix socket: whoever runs the server may be any of these, others the role of their own name.\n\
          {LOCAL_USERS} /^(.*)$ \\1\n"

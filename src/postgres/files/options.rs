@@ -104,19 +104,14 @@ pub fn parse(
 #[must_use]
 pub fn refused_word(word: &str) -> Option<OptionProblem> {
     let short = [("-D", "pgdata"), ("-W", "pwprompt"), ("-V", "version")];
-    let long = word
-        .strip_prefix("--")
-        .map(|word| match word.split_once('=') {
-            Some((name, _)) => name,
-            None => word,
-        });
-    let mut short = short.iter().filter(|(dash, _)| word.starts_with(dash));
-    let name = match long {
-        Some(name) => [&FORBIDDEN_INITDB[..], &["pwprompt"]]
-            .concat()
+    let name = match word.strip_prefix("--") {
+        Some(long) => long
+            .split('=')
+            .next()
+            .filter(|name| FORBIDDEN_INITDB.contains(name) || *name == "pwprompt"),
+        None => short
             .into_iter()
-            .find(|forbidden| *forbidden == name),
-        None => short.next().map(|(_, name)| *name),
+            .find_map(|(dash, name)| word.starts_with(dash).then_some(name)),
     };
     name.map(|name| OptionProblem::NotAllowed {
         tool: "initdb",
@@ -138,30 +133,21 @@ fn argument(
         Some(Value::Number(number)) => Some(number.to_string()),
         // `verbose: true` in the map form.
         Some(Value::Bool(true)) => None,
-        Some(other) => {
-            return Err(malformed(if name.is_empty() {
-                other.to_string()
-            } else {
-                format!("{name}: {other}")
-            }));
-        }
+        Some(other) if name.is_empty() => return Err(malformed(other.to_string())),
+        Some(other) => return Err(malformed(format!("{name}: {other}"))),
     };
     if name.is_empty() || name.contains(char::is_whitespace) {
         return Err(malformed(name.to_owned()));
     }
     // A name may include its value ("opt=value"). That must not bypass the check for forbidden options.
-    let bare = name
-        .trim_start_matches('-')
-        .split('=')
-        .next()
-        .unwrap_or_default();
+    let name = name.trim_start_matches('-');
+    let bare = name.split('=').next().unwrap_or_default();
     if forbidden.contains(&bare) {
         return Err(OptionProblem::NotAllowed {
             tool,
             option: bare.to_owned(),
         });
     }
-    let name = name.trim_start_matches('-');
     Ok(text.map_or_else(|| format!("--{name}"), |value| format!("--{name}={value}")))
 }
 

@@ -23,7 +23,7 @@ pub fn postgresql_conf(
     recovery: Option<&Parameters>,
 ) -> String {
     let mut text = format!("{HEADER}include '{}'\n\n", escape(include));
-    push_settings(&mut text, settings);
+    text.push_str(&self::settings(settings));
     for (name, path) in [("hba_file", hba_file), ("ident_file", ident_file)] {
         if settings.get(name).is_none() {
             push_setting(&mut text, name, path);
@@ -31,7 +31,7 @@ pub fn postgresql_conf(
     }
     if let Some(recovery) = recovery.filter(|recovery| !recovery.is_empty()) {
         text.push_str(RECOVERY_HEADING);
-        push_settings(&mut text, recovery);
+        text.push_str(&self::settings(recovery));
     }
     text
 }
@@ -40,7 +40,9 @@ pub fn postgresql_conf(
 #[must_use]
 pub fn settings(settings: &Parameters) -> String {
     let mut text = String::new();
-    push_settings(&mut text, settings);
+    for (name, value) in settings.iter() {
+        push_setting(&mut text, name, value);
+    }
     text
 }
 
@@ -151,12 +153,6 @@ pub fn pgpass(hosts: &str, ports: &str, user: &str, password: &str) -> String {
 #[must_use]
 pub fn fits_password_file(password: &str) -> bool {
     !password.contains('\n') && !password.ends_with('\r')
-}
-
-fn push_settings(text: &mut String, settings: &Parameters) {
-    for (name, value) in settings.iter() {
-        push_setting(text, name, value);
-    }
 }
 
 fn push_setting(text: &mut String, name: &str, value: &str) {

@@ -6,6 +6,7 @@ use std::path::Path;
 
 use sha2::{Digest as _, Sha256};
 
+use crate::config::cluster_secret::hexadecimal;
 use crate::config::server_files::{self, GENERATED_END_MARKER};
 use crate::postgres::Settings;
 use crate::postgres::files::atomic_write::{FileError, ManagedFiles, place_bytes};
@@ -115,9 +116,7 @@ pub(super) fn without(
 }
 
 fn digest(text: &str) -> String {
-    let digest: [u8; 32] = Sha256::digest(text.as_bytes()).into();
-    let digest = digest.iter().take(4).map(|byte| format!("{byte:02x}"));
-    digest.collect()
+    hexadecimal(&Sha256::digest(text.as_bytes())[..4])
 }
 
 #[cfg(test)]

@@ -3,7 +3,6 @@
 //! The rules are data (`parameter_rules.txt`). This module reads them and checks single values. It never writes or logs anything.
 
 use std::collections::HashMap;
-use std::fmt;
 use std::sync::OnceLock;
 
 use crate::postgres::files::quantity;
@@ -63,15 +62,20 @@ pub enum Verdict {
 }
 
 /// What was wrong with a setting; `Display` gives Patroni's log line.
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone, PartialEq, thiserror::Error)]
 pub enum Problem {
     /// The value is not of the setting's type (`bool`, `enum`, `integer`, `real`).
+    #[error("Removing {kind} parameter={name} from the config due to the invalid value={value}")]
     Invalid {
         name: String,
         value: String,
         /// The type's name, as Patroni logs it.
         kind: &'static str,
     },
+    #[error(
+        "Value={value} of parameter={name} is {} to {bound}",
+        if *.too_low { "too low, increasing" } else { "too big, decreasing" }
+    )]
     OutOfRange {
         name: String,
         value: String,
@@ -81,57 +85,16 @@ pub enum Problem {
         bound: String,
     },
     /// The server does not know the setting.
+    #[error("Removing unexpected parameter={name} value={value} from the config")]
     Unexpected { name: String, value: String },
     /// A setting that the cluster controls has a value it must not have.
+    #[error("postgresql parameter {name}={value} failed validation, defaulting to {default}")]
     Controlled {
         name: String,
         value: String,
         /// What is used instead.
         default: String,
     },
-}
-
-impl fmt::Display for Problem {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Problem::Invalid { name, value, kind } => {
-                write!(
-                    f,
-                    "Removing {kind} parameter={name} from the config due to the invalid value={value}"
-                )
-            }
-            Problem::OutOfRange {
-                name,
-                value,
-                too_low,
-                bound,
-            } => {
-                let direction = if *too_low {
-                    "too low, increasing"
-                } else {
-                    "too big, decreasing"
-                };
-                write!(
-                    f,
-                    "Value={value} of parameter={name} is {direction} to {bound}"
-                )
-            }
-            Problem::Unexpected { name, value } => write!(
-                f,
-                "Removing unexpected parameter={name} value={value} from the config"
-            ),
-            Problem::Controlled {
-                name,
-                value,
-                default,
-            } => {
-                write!(
-                    f,
-                    "postgresql parameter {name}={value} failed validation, defaulting to {default}"
-                )
-            }
-        }
-    }
 }
 
 /// Checks the value of one ordinary setting.
@@ -274,21 +237,14 @@ fn parse_kind(text: &'static str) -> Option<Kind> {
                 .collect(),
         )
     };
-    if let Some(list) = text.strip_prefix("enum{") {
-        return words(list).map(Kind::Enum);
-    }
-    if let Some(list) = text.strip_prefix("enumbool{") {
-        return words(list).map(Kind::EnumBool);
-    }
-    if let Some(range) = text.strip_prefix("int[") {
-        return parse_range(range).map(Kind::Integer);
-    }
-    if let Some(range) = text.strip_prefix("real[") {
-        return parse_range(range).map(Kind::Real);
-    }
-    match text {
-        "bool" => Some(Kind::Bool),
-        "str" => Some(Kind::Text),
+    let arguments_at = text.find(['{', '[']).map_or(text.len(), |at| at + 1);
+    match text.split_at(arguments_at) {
+        ("enum{", list) => words(list).map(Kind::Enum),
+        ("enumbool{", list) => words(list).map(Kind::EnumBool),
+        ("int[", range) => parse_range(range).map(Kind::Integer),
+        ("real[", range) => parse_range(range).map(Kind::Real),
+        ("bool", _) => Some(Kind::Bool),
+        ("str", _) => Some(Kind::Text),
         _ => None,
     }
 }

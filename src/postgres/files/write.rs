@@ -113,9 +113,11 @@ pub fn write(settings: &Settings, wanted: &DesiredFiles) -> Result<Written, File
     }
     let include = match wanted.custom_conf.as_deref() {
         Some(path) if !path.is_empty() => path.to_owned(),
-        _ => format!("{}.base.conf", settings.config_base_name),
+        _ => {
+            ensure_include(&files)?;
+            format!("{}.base.conf", settings.config_base_name)
+        }
     };
-    ensure_include(&files, wanted)?;
     let recovery = match &wanted.recovery {
         Recovery::Set(recovery) if wanted.major.at_least(12) => Some(&recovery.parameters),
         Recovery::Promoted(recovery) => Some(&recovery.parameters),
@@ -149,17 +151,13 @@ pub fn write(settings: &Settings, wanted: &DesiredFiles) -> Result<Written, File
     };
     if let Some(text) = &wanted.bootstrap_hba {
         written.hba = place(settings, &files.hba, text)?;
-    } else if let Some(lines) = wanted
-        .hba
-        .as_ref()
-        .filter(|_| ours(parameters.get("hba_file"), &files.hba))
+    } else if let Some(lines) = &wanted.hba
+        && ours(parameters.get("hba_file"), &files.hba)
     {
         written.hba = place(settings, &files.hba, &render::access_file(lines))?;
     }
-    if let Some(lines) = wanted
-        .ident
-        .as_ref()
-        .filter(|_| ours(parameters.get("ident_file"), &files.ident))
+    if let Some(lines) = &wanted.ident
+        && ours(parameters.get("ident_file"), &files.ident)
     {
         written.ident = place(settings, &files.ident, &render::access_file(lines))?;
     }
@@ -246,13 +244,8 @@ fn merged_passwords(shared: &str, old: &str, new: &str) -> String {
 
 /// Creates an empty included file if it is missing, because the server would not start otherwise. A base backup of a node with another layout lacks
 /// it.
-fn ensure_include(files: &ManagedFiles, wanted: &DesiredFiles) -> Result<(), FileError> {
-    if wanted
-        .custom_conf
-        .as_deref()
-        .is_some_and(|path| !path.is_empty())
-        || files.base_conf.exists()
-    {
+fn ensure_include(files: &ManagedFiles) -> Result<(), FileError> {
+    if files.base_conf.exists() {
         return Ok(());
     }
     let mode = file_mode(&files.data_dir);
@@ -280,12 +273,8 @@ pub(crate) fn clean_auto_conf(settings: &Settings) -> Result<bool, FileError> {
 }
 
 fn place_recovery(settings: &Settings, wanted: &DesiredFiles) -> Result<bool, FileError> {
-    let in_data = |name: &str| settings.data_dir.join(name);
-    let (standby, recovery, old) = (
-        in_data("standby.signal"),
-        in_data("recovery.signal"),
-        in_data("recovery.conf"),
-    );
+    let [standby, recovery, old] = ["standby.signal", "recovery.signal", "recovery.conf"]
+        .map(|name| settings.data_dir.join(name));
     match &wanted.recovery {
         Recovery::Untouched | Recovery::Promoted(_) => Ok(false),
         Recovery::Removed => {
@@ -326,12 +315,7 @@ pub fn back_up(
 ) -> Result<(), FileError> {
     let files = ManagedFiles::of(settings);
     for file in files.backed_up(parameters, custom_conf) {
-        let content = match fs::read(file) {
-            Ok(content) => content,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-            Err(error) => return Err(FileError::wrap("read", file)(error)),
-        };
-        place_bytes(settings, &files.backup_of(file), &content)?;
+        copy_if_exists(settings, file, &files.backup_of(file))?;
     }
     Ok(())
 }
@@ -349,10 +333,9 @@ pub fn restore(
     make_config_dir(settings)?;
     let files = ManagedFiles::of(settings);
     for file in files.backed_up(parameters, custom_conf) {
-        if file.exists() {
-            continue;
+        if !file.exists() {
+            copy_if_exists(settings, &files.backup_of(file), file)?;
         }
-        restore_from_backup(settings, file, &files.backup_of(file))?;
     }
     if parameters.get("ident_file").is_none() && !files.ident.exists() {
         place(settings, &files.ident, "")?;
@@ -388,7 +371,7 @@ pub fn copy_to_config_dir(settings: &Settings) -> Result<(), FileError> {
     ] {
         let is_there = file.exists() || (base_is_there && *file == files.postgresql_conf);
         if !is_there {
-            restore_from_backup(settings, file, &settings.data_dir.join(name))?;
+            copy_if_exists(settings, &settings.data_dir.join(name), file)?;
         }
     }
     Ok(())
@@ -422,15 +405,15 @@ pub fn supply_hba(
 /// Fails if the copy cannot be read or the file cannot be written.
 pub fn restore_hba(settings: &Settings) -> Result<(), FileError> {
     let files = ManagedFiles::of(settings);
-    restore_from_backup(settings, &files.hba, &files.backup_of(&files.hba))
+    copy_if_exists(settings, &files.backup_of(&files.hba), &files.hba)
 }
 
-/// Copies `backup` to `file`. Does nothing if `backup` does not exist.
-fn restore_from_backup(settings: &Settings, file: &Path, backup: &Path) -> Result<(), FileError> {
-    match fs::read(backup) {
-        Ok(content) => place_bytes(settings, file, &content).map(|_| ()),
+/// Copies a configuration file, with the mode and owner that its new place needs. Does nothing if `from` does not exist.
+fn copy_if_exists(settings: &Settings, from: &Path, to: &Path) -> Result<(), FileError> {
+    match fs::read(from) {
+        Ok(content) => place_bytes(settings, to, &content).map(|_| ()),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        Err(error) => Err(FileError::wrap("read", backup)(error)),
+        Err(error) => Err(FileError::wrap("read", from)(error)),
     }
 }
 

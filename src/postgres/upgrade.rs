@@ -179,12 +179,9 @@ pub fn tidy(data_dir: &Path) -> Result<(), FileError> {
 
 /// Kills the programs of an upgrade and their servers, which a killed agent may have left running.
 async fn end(data_dir: &Path) {
-    let places = [
-        work_dir(data_dir),
-        Replacement::Upgrade.staging_path(data_dir),
-    ];
+    let staging = Replacement::Upgrade.staging_path(data_dir);
     let [Ok(work), Ok(new), Ok(old)] =
-        [&places[0], &places[1], data_dir].map(|place| place.canonicalize())
+        [&work_dir(data_dir), &staging, data_dir].map(|place| place.canonicalize())
     else {
         return;
     };
@@ -411,10 +408,7 @@ impl Prepared {
     /// `pg_upgrade` or the copying fails. The current directory is intact, except that it may need [`marks::restore_control_file`].
     pub async fn link(&self, settings: &Settings) -> Result<Vec<String>, UpgradeError> {
         self.run(settings, "--link").await?;
-        let new = Settings {
-            bin_dir: Some(self.new_programs.clone()),
-            ..settings.clone()
-        };
+        let new = self.with_new_programs(settings);
         let known = introspect::known_names(&new).await?;
         let place = Replacement::Upgrade.staging_path(&settings.data_dir);
         let base = &settings.config_base_name;
@@ -431,6 +425,12 @@ impl Prepared {
     pub fn staged(&self, settings: &Settings) -> Settings {
         Settings {
             data_dir: Replacement::Upgrade.staging_path(&settings.data_dir),
+            ..self.with_new_programs(settings)
+        }
+    }
+
+    fn with_new_programs(&self, settings: &Settings) -> Settings {
+        Settings {
             bin_dir: Some(self.new_programs.clone()),
             ..settings.clone()
         }
@@ -470,10 +470,7 @@ impl Prepared {
         settings: &Settings,
         archives: bool,
     ) -> Result<(), UpgradeError> {
-        let new = Settings {
-            bin_dir: Some(self.new_programs.clone()),
-            ..settings.clone()
-        };
+        let new = self.with_new_programs(settings);
         if !self.sorting.is_empty() {
             marks::mark_started(&settings.data_dir)?;
         }
@@ -501,10 +498,7 @@ impl Prepared {
     }
 
     fn command(&self, settings: &Settings, mode: &str, work: &Path) -> Command {
-        let new = Settings {
-            bin_dir: Some(self.new_programs.clone()),
-            ..settings.clone()
-        };
+        let new = self.with_new_programs(settings);
         let path = |option: &str, path: &Path| {
             let mut argument = std::ffi::OsString::from(format!("--{option}="));
             argument.push(path);

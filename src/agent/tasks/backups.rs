@@ -35,7 +35,7 @@ use chrono::{Local, TimeZone as _};
 use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::backup::inventory::{
-    BackupInfo, Inventory, Kind, Repository, TRIAL_FAILED_ANNOTATION, TRIAL_PASSED_ANNOTATION,
+    BackupInfo, Inventory, Kind, Part, Repository, TRIAL_FAILED_ANNOTATION, TRIAL_PASSED_ANNOTATION,
 };
 use crate::backup::options::{self, Address};
 use crate::backup::planning;
@@ -121,37 +121,24 @@ pub(in crate::agent) fn start(
     context: Context,
     backup_config: watch::Receiver<Option<Arc<Backup>>>,
 ) -> Backups {
-    let Context {
-        view,
-        settings,
-        client,
-        ..
-    } = context.clone();
     let (report, reports) = watch::channel(Arc::default());
-    let watching = storage_check::watch(
-        backup_config.clone(),
-        view.clone(),
-        report.clone(),
-        client.clone(),
-    );
+    let watching = storage_check::watch(backup_config.clone(), context.clone(), report.clone());
     tokio::task::spawn_local(watching);
     let (keeper, tls_identity) = watch::channel(None);
     tokio::task::spawn_local(tls_identity::keep(
         backup_config.clone(),
-        view.clone(),
+        context.view.clone(),
         keeper,
     ));
     let (tasks, replica_requests) = mpsc::channel(4);
     let replica_worker = standby::ReplicaBackupWorker {
         backup_config: backup_config.clone(),
-        view: view.clone(),
-        settings,
+        context: context.clone(),
         tls_identity: tls_identity.clone(),
     };
     tokio::task::spawn_local(replica_worker.run(replica_requests));
     let delegate = Delegate {
-        view,
-        client,
+        context: context.clone(),
         tls_identity: tls_identity.clone(),
     };
     let (extractions, requests) = mpsc::channel(4);
@@ -437,16 +424,9 @@ impl BackupWorker {
             view.system_id.clone(),
             marks::predecessor(&settings.data_dir),
         ];
-        for there in own
-            .repositories
-            .iter_mut()
-            .filter(|_| view.system_id.is_some())
-        {
-            if !there
-                .parts
-                .iter()
-                .any(|part| part.owner.is_none() || known.contains(&part.owner))
-            {
+        let may_be_ours = |part: &Part| part.owner.is_none() || known.contains(&part.owner);
+        for there in &mut own.repositories {
+            if view.system_id.is_some() && !there.parts.iter().any(may_be_ours) {
                 there.parts.clear();
             }
         }
@@ -684,10 +664,7 @@ impl BackupWorker {
             let inventory = self.read(backup, settings).await?;
             self.save_configuration(&address, &inventory).await;
         }
-        match trouble {
-            Some(trouble) => Err(trouble),
-            None => Ok(None),
-        }
+        trouble.map_or(Ok(None), Err)
     }
 
     /// A failure is no reason to make no backup, because each backup has the configuration of its own time.
@@ -715,19 +692,13 @@ impl BackupWorker {
         let address = Address::of(backup, &settings.data_dir);
         let predecessor = marks::predecessor(&settings.data_dir);
         let (mut is_new, mut is_older) = (false, false);
+        let is_ours = |part: &Part| part.owner.as_ref() == Some(ours);
         for there in inventory.usable() {
             match there.present().and_then(|part| part.owner.as_ref()) {
                 Some(theirs) if theirs == ours => {}
                 Some(theirs) if predecessor.as_ref() == Some(theirs) => is_older = true,
                 // The cluster has returned to its data from before an upgrade.
-                Some(_)
-                    if there
-                        .parts
-                        .iter()
-                        .any(|part| part.owner.as_ref() == Some(ours)) =>
-                {
-                    is_older = true
-                }
+                Some(_) if there.parts.iter().any(is_ours) => is_older = true,
                 Some(theirs) => {
                     // Drop the WAL. Otherwise PostgreSQL would keep it for an archive that never accepts it, until the disk is full.
                     keep_wal(backup, settings, options::Archive::Dropped).await;

@@ -29,16 +29,13 @@ async fn serve(
     let mut observer = Observer::new();
     loop {
         let first = match tokio::time::timeout(IDLE_TIMEOUT, requests.recv()).await {
-            Ok(Some(request)) => request,
-            Ok(None) => return,
+            Ok(request) => request,
             Err(_) => {
                 observer.forget();
-                match requests.recv().await {
-                    Some(request) => request,
-                    None => return,
-                }
+                requests.recv().await
             }
         };
+        let Some(first) = first else { return };
         let mut waiting = vec![first];
         while let Ok(request) = requests.try_recv() {
             waiting.push(request);

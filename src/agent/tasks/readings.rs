@@ -193,28 +193,17 @@ fn certificate_files(
     settings: &Settings,
     api: Option<ApiFiles>,
 ) -> Vec<CertificateFile> {
+    use Holds::{Authorities, Chain};
     let (api, api_authorities) = api.unzip();
     let path = |name: Option<String>| name.filter(|it| !it.is_empty()).map(PathBuf::from);
     let (superuser, replication) = (&settings.superuser, &settings.replication);
     let all = [
-        ("postgresql", Holds::Chain, server.certificate.clone()),
-        (
-            "postgresql_ca",
-            Holds::Authorities,
-            server.authorities.clone(),
-        ),
-        ("restapi", Holds::Chain, path(api)),
-        (
-            "restapi_ca",
-            Holds::Authorities,
-            path(api_authorities.flatten()),
-        ),
-        ("superuser", Holds::Chain, path(superuser.sslcert.clone())),
-        (
-            "replication",
-            Holds::Chain,
-            path(replication.sslcert.clone()),
-        ),
+        ("postgresql", Chain, server.certificate.clone()),
+        ("postgresql_ca", Authorities, server.authorities.clone()),
+        ("restapi", Chain, path(api)),
+        ("restapi_ca", Authorities, path(api_authorities.flatten())),
+        ("superuser", Chain, path(superuser.sslcert.clone())),
+        ("replication", Chain, path(replication.sslcert.clone())),
     ];
     (all.into_iter())
         .filter_map(|(name, holds, file)| Some((name, holds, file?)))

@@ -16,7 +16,7 @@ use tokio::task::spawn_blocking;
 
 use crate::clock;
 use crate::ha::decision::Data;
-use crate::node::{Command, CommandSender, RestartOutcome, ViewReceiver};
+use crate::node::{Command, RestartOutcome};
 use crate::postgres::files::params::Parameters;
 use crate::postgres::majors;
 use crate::postgres::sql::{Session, SqlError, Target};
@@ -42,12 +42,7 @@ pub(in crate::agent) fn start(
     configured: watch::Receiver<Parameters>,
 ) -> Upgrades {
     let (report, reports) = watch::channel(Arc::default());
-    let watching = collations::watch(
-        context.view.clone(),
-        context.settings.clone(),
-        report.clone(),
-    );
-    tokio::task::spawn_local(watching);
+    tokio::task::spawn_local(collations::watch(context.clone(), report.clone()));
     let (sender, requests) = mpsc::channel(16);
     let worker = UpgradeWorker {
         context,
@@ -146,16 +141,15 @@ impl UpgradeWorker {
             "upgrading the cluster to PostgreSQL {}: writes are briefly unavailable",
             to.major()
         );
-        let (view, settings_now) = (self.context.view.clone(), self.context.settings.clone());
-        let commands = self.context.commands.clone();
+        let context = self.context.clone();
         let upgrading = async {
             if backup {
-                backup::make(&view).await.map_err(|reason| {
+                backup::make(&context.view).await.map_err(|reason| {
                     format!("the backup before the upgrade failed (--no-backup skips it): {reason}")
                 })?;
             }
-            let without = upgrade_now(view, settings_now.clone(), commands, to).await?;
-            let settings = settings_now.borrow().clone();
+            let without = upgrade_now(&context, to).await?;
+            let settings = context.settings();
             Ok::<_, String>((without, finish::update_extensions(&settings).await))
         };
         let end = self
@@ -251,13 +245,8 @@ async fn commit(settings: &Settings) -> Result<(), SqlError> {
 }
 
 /// Asks the loop to carry out the upgrade, and waits for the new server. Returns how long writes were unavailable.
-async fn upgrade_now(
-    mut view: ViewReceiver,
-    settings: watch::Receiver<Settings>,
-    commands: CommandSender,
-    to: PgVersion,
-) -> Result<Duration, String> {
-    let settings = settings.borrow().clone();
+async fn upgrade_now(context: &Context, to: PgVersion) -> Result<Duration, String> {
+    let (settings, mut view) = (context.settings(), context.view.clone());
     let data_dir = settings.data_dir.clone();
     // Rebuild stale indexes first, because the new version would not know that they were built with other collation rules.
     rebuild_indexes(&settings).await.map_err(|reason| {
@@ -277,7 +266,7 @@ async fn upgrade_now(
         reply,
     };
     let gone = || "this member is shutting down".to_owned();
-    commands.send(command).await.map_err(|_| gone())?;
+    context.commands.send(command).await.map_err(|_| gone())?;
     let mut outcome = std::pin::pin!(outcome);
     let mut since: Option<Moment> = None;
     let outcome = loop {

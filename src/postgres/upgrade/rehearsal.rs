@@ -98,22 +98,12 @@ pub(super) async fn rehearse(
     command.stdin(Stdio::null()).kill_on_drop(true);
     let mut server = std::pin::pin!(binaries::run(command));
     let rehearsing = async {
-        let mut refused = refusals(
-            &copy_schema(
-                &programs,
-                &inside,
-                &databases,
-                &work.join("schema"),
-                version,
-            )
-            .await?,
-        );
+        let file = work.join("schema");
+        let printed = copy_schema(&programs, &inside, &databases, &file, version).await?;
+        let mut refused = refusals(&printed);
         let (target, mut stuck_extensions) = (Target::local(&inside), Vec::new());
-        for database in databases
-            .iter()
-            .filter(|_| refused.is_empty())
-            .collect::<Vec<_>>()
-        {
+        let is_copied = refused.is_empty();
+        for database in databases.iter().filter(|_| is_copied) {
             let session = target.clone().database(database).connect().await?;
             let stuck = session.query(STUCK_EXTENSIONS_SQL, &[]).await?;
             stuck_extensions.extend(
@@ -192,13 +182,10 @@ async fn copy_schema(
         };
         let mut restore = inside.client("dbname", "pg_restore", other, version);
         restore.args(["--create", "--no-tablespaces"]);
-        restore
-            .args(
-                ["template1", "postgres"]
-                    .contains(&database.as_str())
-                    .then_some("--clean"),
-            )
-            .arg(file);
+        if database == "template1" || database == "postgres" {
+            restore.arg("--clean");
+        }
+        restore.arg(file);
         printed.push_str(&binaries::run(restore).await?.stderr);
     }
     std::fs::remove_file(file).map_err(FileError::wrap("remove", file))?;

@@ -7,13 +7,13 @@ use std::time::Duration;
 use hyper::Method;
 use tokio::sync::watch;
 
+use crate::agent::tasks::Context;
 use crate::backup::inventory::{Kind, Repository};
 use crate::backup::options::{Address, WorkDirectory};
 use crate::backup::replica::{Progress, Server, Task, TlsIdentity, candidates, listens_on};
 use crate::clock;
 use crate::config::Backup;
 use crate::config::backup::Source;
-use crate::node::ViewReceiver;
 use crate::peers::{Client, Members};
 use crate::postgres::Settings;
 
@@ -31,8 +31,7 @@ const FILE_VISIBILITY_TIMEOUT: Duration = Duration::from_secs(90);
 /// What the leader needs to find and reach the replicas.
 #[derive(Clone)]
 pub(super) struct Delegate {
-    pub(super) view: ViewReceiver,
-    pub(super) client: Client,
+    pub(super) context: Context,
     pub(super) tls_identity: watch::Receiver<Option<Arc<TlsIdentity>>>,
 }
 
@@ -78,11 +77,12 @@ impl Delegate {
     }
 
     fn replicas(&self) -> Vec<Replica> {
-        let view = self.view.borrow();
+        let view = self.context.view.borrow();
         let Some(cluster) = view.current_cluster(clock::now()) else {
             return Vec::new();
         };
-        let members = Members::new(self.client.clone(), &view.scope, cluster.system_ids());
+        let client = self.context.client.clone();
+        let members = Members::new(client, &view.scope, cluster.system_ids());
         let able = candidates(cluster, &view.name).into_iter();
         let replicas = able.filter_map(|it| {
             Some(Replica {
@@ -129,7 +129,7 @@ impl Delegate {
         Task {
             id: format!("{:016x}", rand::random::<u64>()),
             is_new: true,
-            leader: self.view.borrow().name.to_string(),
+            leader: self.context.view.borrow().name.to_string(),
             certificate: tls_identity.certificate.clone(),
             kind: spec.kind,
             repository: spec.there.number,

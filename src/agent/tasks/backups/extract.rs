@@ -301,29 +301,23 @@ impl<'a> Task<'a> {
         if *destination == Destination::Dump {
             options.extend(chosen.iter().map(|table| format!("--table={}", table.name)));
         } else if tables.is_empty() {
-            notes = reshape::run_no_code(&session, None).await?;
+            notes.extend(reshape::run_no_code(&session, None).await?);
             drop(session);
             let rename = format!(
                 "ALTER DATABASE {} RENAME TO {UNFINISHED_DATABASE}",
                 quote_identifier(database)
             );
-            connect(
-                scratch,
-                if database == "template1" {
-                    "postgres"
-                } else {
-                    "template1"
-                },
-            )
-            .await?
-            .execute(&rename)
-            .await?;
+            let other = match database.as_str() {
+                "template1" => "postgres",
+                _ => "template1",
+            };
+            connect(scratch, other).await?.execute(&rename).await?;
             source = UNFINISHED_DATABASE;
             options.push("--no-subscriptions".to_owned());
         } else {
             reshape::check_types(&session, &connect(self.settings, database).await?, &chosen)
                 .await?;
-            notes = reshape::set_apart(&session, &chosen, &self.name).await?;
+            notes.extend(reshape::set_apart(&session, &chosen, &self.name).await?);
             notes.extend(reshape::run_no_code(&session, Some(&chosen)).await?);
             options.extend([
                 format!("--schema={}", quote_identifier(&self.name)),

@@ -116,25 +116,14 @@ async fn describe(settings: &Settings, commits: Vec<Commit>) -> Result<Vec<Remov
             .filter(|it| it.0 == oid)
             .map(|it| it.1)
             .collect();
-        let rows = match locked.is_empty() {
-            true => Vec::new(),
-            false => {
-                target
-                    .clone()
-                    .database(&name)
-                    .connect()
-                    .await?
-                    .query(RELATIONS, &[&locked])
-                    .await?
+        let mut relations = Relations::new();
+        if !locked.is_empty() {
+            let inside = target.clone().database(&name).connect().await?;
+            for row in inside.query(RELATIONS, &[&locked]).await? {
+                relations.insert(row.get(0), row.get(1));
             }
-        };
-        databases.insert(
-            oid,
-            (
-                name,
-                rows.iter().map(|row| (row.get(0), row.get(1))).collect(),
-            ),
-        );
+        }
+        databases.insert(oid, (name, relations));
     }
     let removal = |commit: Commit| {
         let oid = commit

@@ -144,15 +144,11 @@ async fn find_of(
     inventory: &Inventory,
     generation: &Generation,
 ) -> Result<Found, SourceError> {
-    let of_major = |it: &Repository| {
-        parts(it)
-            .find(|(its, _)| its == generation)
-            .map(|(_, part)| part.clone())
-    };
     let mut found: Option<Found> = None;
     let mut failure: Option<SourceError> = None;
     for repository in inventory.usable() {
-        let part = of_major(repository).unwrap_or_default();
+        let part = parts(repository).find(|(its, _)| its == generation);
+        let part = part.map(|(_, part)| part.clone()).unwrap_or_default();
         match find_in(restore, address, repository.number, &part).await {
             Ok(next) => {
                 let is_better = found

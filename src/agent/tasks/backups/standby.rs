@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use tokio::sync::{mpsc, oneshot, watch};
 
+use crate::agent::tasks::Context;
 use crate::backup::options::Address;
 use crate::backup::replica::{Progress, Task, TlsIdentity};
 use crate::config::Backup;
-use crate::node::{NodeView, ViewReceiver};
-use crate::postgres::Settings;
+use crate::node::NodeView;
 use crate::postgres::sql::{SqlError, Target};
 use crate::{causes, clock};
 
@@ -32,8 +32,7 @@ pub(super) type Request = (Task, oneshot::Sender<Progress>);
 /// The task that makes backups on a replica.
 pub(super) struct ReplicaBackupWorker {
     pub(super) backup_config: watch::Receiver<Option<Arc<Backup>>>,
-    pub(super) view: ViewReceiver,
-    pub(super) settings: watch::Receiver<Settings>,
+    pub(super) context: Context,
     pub(super) tls_identity: watch::Receiver<Option<Arc<TlsIdentity>>>,
 }
 
@@ -93,7 +92,7 @@ impl ReplicaBackupWorker {
             tracing::warn!("backups: the {kind} backup is cancelled: {reason}");
             Progress::Failed(reason.to_owned())
         };
-        let mut view = self.view.clone();
+        let mut view = self.context.view.clone();
         let mut making = std::pin::pin!(self.make(task));
         let mut silence = clock::beat(LEADER_POLL_TIMEOUT);
         loop {
@@ -140,12 +139,12 @@ impl ReplicaBackupWorker {
                     && it.certificate.as_ref() == Some(&task.certificate)
             })
         };
-        let mut view = self.view.clone();
+        let mut view = self.context.view.clone();
         let known = tokio::time::timeout(CERTIFICATE_TIMEOUT, view.wait_for(is_known)).await;
         if !known.is_ok_and(|known| known.is_ok()) {
             return Err(Refusal::Stranger(task.leader.clone()));
         }
-        let settings = self.settings.borrow().clone();
+        let settings = self.context.settings();
         let session = Target::local(&settings).connect().await?;
         if session.query_one(REPLAY_DELAYED_QUERY, &[]).await?.get(0) {
             return Err(Refusal::Lags);

@@ -10,13 +10,14 @@ use serde_json::Value;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 
+use crate::agent::tasks::Context;
 use crate::backup::inventory::{self, Inventory};
 use crate::backup::report::Report;
 use crate::clock;
 use crate::config::backup::Location;
 use crate::config::env::{ChildKind, inherited};
 use crate::config::{Backup, IN_CONTAINER};
-use crate::node::{NodeView, ViewReceiver};
+use crate::node::NodeView;
 use crate::peers::{Client, Members};
 
 use super::REFRESH_INTERVAL;
@@ -29,9 +30,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// the task that answers other members, because it queries members that may be querying this one.
 pub(super) async fn watch(
     backup_config: watch::Receiver<Option<Arc<Backup>>>,
-    view: ViewReceiver,
+    context: Context,
     report: watch::Sender<Arc<Report>>,
-    client: Client,
 ) {
     let mut reports = report.subscribe();
     let mut logged = LogDedup::default();
@@ -40,7 +40,7 @@ pub(super) async fn watch(
         let seen = reports.borrow_and_update().clone();
         let backup = backup_config.borrow().clone();
         let doubts = match backup {
-            Some(backup) => directory_problems(&backup, &view, &seen, &client).await,
+            Some(backup) => directory_problems(&backup, &context, &seen).await,
             None => Vec::new(),
         };
         match doubts.join("; ") {
@@ -58,12 +58,7 @@ pub(super) async fn watch(
 }
 
 /// The problems with the backup directory, as messages for users.
-async fn directory_problems(
-    backup: &Backup,
-    view: &ViewReceiver,
-    report: &Report,
-    client: &Client,
-) -> Vec<String> {
+async fn directory_problems(backup: &Backup, context: &Context, report: &Report) -> Vec<String> {
     let Location::Directory(directory) = &backup.repository.place else {
         return Vec::new();
     };
@@ -76,8 +71,8 @@ async fn directory_problems(
             "{shown} is on the container's own file system, so the backups are lost with the container: mount a volume there that all members share"
         )];
     }
-    let view = view.borrow().clone();
-    let others = members_with_other_repository(&view, report, client).await;
+    let view = context.view.borrow().clone();
+    let others = members_with_other_repository(&view, report, &context.client).await;
     let others = others.into_iter().map(|name| {
         format!(
             "{name} and this member see different directories at {shown}, so neither can restore the other's backups: mount a volume there that all members share"

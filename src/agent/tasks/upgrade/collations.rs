@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-use crate::node::{NodeView, ViewReceiver};
-use crate::postgres::Settings;
+use crate::agent::tasks::Context;
+use crate::node::NodeView;
 use crate::postgres::collations::{self, StaleObjects};
 use crate::timestamps::PgTimestamp;
 use crate::types::PgState;
@@ -28,25 +28,21 @@ fn life(view: &NodeView) -> Option<ServerRun> {
     Some((server.postmaster_start_time, server.is_writable()))
 }
 
-pub(super) async fn watch(
-    mut view: ViewReceiver,
-    settings: watch::Receiver<Settings>,
-    report: watch::Sender<Arc<Report>>,
-) {
+pub(super) async fn watch(mut context: Context, report: watch::Sender<Arc<Report>>) {
     let mut looked: Option<ServerRun> = None;
     let mut known: Vec<String> = Vec::new();
     let mut pause = CHECK_INTERVAL;
     loop {
         let is_other = |view: &Arc<NodeView>| life(view).is_some_and(|it| looked != Some(it));
-        if let Ok(Err(_)) = tokio::time::timeout(pause, view.wait_for(is_other)).await {
+        if let Ok(Err(_)) = tokio::time::timeout(pause, context.view.wait_for(is_other)).await {
             return;
         }
-        let Some(now) = life(&view.borrow_and_update()) else {
+        let Some(now) = life(&context.view.borrow_and_update()) else {
             continue;
         };
         looked = Some(now);
         pause = RECHECK_INTERVAL;
-        let present = settings.borrow().clone();
+        let present = context.settings();
         let found = match collations::survey(&present).await {
             Ok(found) => found,
             Err(error) => {

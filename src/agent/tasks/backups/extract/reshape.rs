@@ -54,12 +54,12 @@ pub(super) async fn find(session: &Session, names: &[String]) -> anyhow::Result<
     Ok(tables)
 }
 
-/// Moves the tables into a new schema, and cuts what would tie their copies to the cluster's present tables. Returns notes for the user.
+/// Moves the tables into a new schema, and cuts what would tie their copies to the cluster's present tables. May return a note for the user.
 pub(super) async fn set_apart(
     session: &Session,
     tables: &[Table],
     schema: &str,
-) -> anyhow::Result<Vec<String>> {
+) -> anyhow::Result<Option<String>> {
     const TIES: &str = "SELECT pg_catalog.format('ALTER TABLE %s DROP CONSTRAINT IF EXISTS %I', conrelid::pg_catalog.regclass, conname)
             FROM pg_catalog.pg_constraint WHERE contype = 'f' AND conparentid = 0 AND conrelid = ANY ($1)
         UNION ALL SELECT pg_catalog.format('DROP TRIGGER IF EXISTS %I ON %s', tgname, tgrelid::pg_catalog.regclass)
@@ -72,14 +72,8 @@ pub(super) async fn set_apart(
 
     let (oids, schema) = (oids(tables), quote_identifier(schema));
     let texts = async |query| {
-        anyhow::Ok(
-            session
-                .query(query, &[&oids])
-                .await?
-                .iter()
-                .map(|row| row.get(0))
-                .collect::<Vec<String>>(),
-        )
+        let rows = session.query(query, &[&oids]).await?;
+        anyhow::Ok(rows.iter().map(|row| row.get(0)).collect::<Vec<String>>())
     };
     for statement in texts(PARENTS).await? {
         session.execute(&statement).await?;
@@ -98,19 +92,16 @@ pub(super) async fn set_apart(
             .await
             .with_context(|| statement.clone())?;
     }
-    Ok(ties
-        .first()
-        .map(|_| "Note: the copies have no foreign keys and no triggers".to_owned())
-        .into_iter()
-        .collect())
+    let note = "Note: the copies have no foreign keys and no triggers";
+    Ok((!ties.is_empty()).then(|| note.to_owned()))
 }
 
 /// Makes the dump add the checks of ordinary roles without evaluating them, and refuses what cannot be loaded that way. `tables` is `None` for the
-/// whole database. Returns notes for the user.
+/// whole database. May return a note for the user.
 pub(super) async fn run_no_code(
     session: &Session,
     tables: Option<&[Table]>,
-) -> anyhow::Result<Vec<String>> {
+) -> anyhow::Result<Option<String>> {
     let oids = tables.map(oids);
     let computing = format!(
         "SELECT c.oid::pg_catalog.regclass::text FROM pg_catalog.pg_class AS c JOIN pg_catalog.pg_depend AS d
@@ -133,13 +124,8 @@ pub(super) async fn run_no_code(
                 OR contypid IN (SELECT oid FROM pg_catalog.pg_type WHERE typowner IN {ORDINARY_ROLES})) RETURNING 1"
     );
     let note = "Note: check constraints are marked NOT VALID. They apply to new rows, and their owner can run VALIDATE CONSTRAINT";
-    Ok(session
-        .query(&postpone, &[&oids])
-        .await?
-        .first()
-        .map(|_| note.to_owned())
-        .into_iter()
-        .collect())
+    let postponed = session.query(&postpone, &[&oids]).await?;
+    Ok((!postponed.is_empty()).then(|| note.to_owned()))
 }
 
 /// Refuses tables whose rows might have to pass the check of an ordinary role's domain in the cluster, where it cannot be put off.

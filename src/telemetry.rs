@@ -25,7 +25,6 @@ use tracing_subscriber::{Registry, reload};
 
 use crate::config::{Log, LogFormat, LogLevel};
 use crate::mutex::lock;
-use crate::types::Moment;
 use form::{LineFormat, Record};
 pub use queue::Backlog;
 use queue::{Queue, Sink};
@@ -70,16 +69,7 @@ impl Settings {
     /// Builds the settings from the configuration's `log` section.
     #[must_use]
     pub fn from_config(log: &Log) -> Settings {
-        let word = |level: LogLevel| {
-            match level {
-                LogLevel::Debug => "DEBUG",
-                LogLevel::Info => "INFO",
-                LogLevel::Warning => "WARNING",
-                LogLevel::Error => "ERROR",
-                LogLevel::Critical => "CRITICAL",
-            }
-            .to_owned()
-        };
+        let word = |level| form::level_name(level).to_owned();
         Settings {
             format: log.format.clone(),
             dateformat: log.dateformat.clone(),
@@ -271,7 +261,7 @@ pub fn apply(settings: &Settings) -> anyhow::Result<()> {
 /// Logs summaries of suppressed messages that are due. Call this periodically, because a healthy process may have nothing else to log.
 pub fn settle() {
     let Some(logger) = LOGGER.get() else { return };
-    let settled = settled(&logger.repeats, crate::clock::now());
+    let settled = lock(&logger.repeats).settle(crate::clock::now());
     for (level, line) in settled {
         if level >= LogLevel::Warning {
             tracing::warn!(heartbeat = true, "{line}");
@@ -279,11 +269,6 @@ pub fn settle() {
             tracing::info!(heartbeat = true, "{line}");
         }
     }
-}
-
-fn settled(repeats: &Mutex<Repeats>, now: Moment) -> Vec<(LogLevel, String)> {
-    let mut repeats = lock(repeats);
-    repeats.settle(now)
 }
 
 /// Returns the numbers of queued and dropped lines.

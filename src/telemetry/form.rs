@@ -132,14 +132,6 @@ impl LineFormat {
     }
 
     fn value(&self, record: &Record, field: &str) -> Value {
-        let file_name = || {
-            record
-                .file
-                .rsplit('/')
-                .next()
-                .unwrap_or_default()
-                .to_owned()
-        };
         match field {
             "asctime" => {
                 let mut text = String::new();
@@ -154,7 +146,7 @@ impl LineFormat {
             "message" => record.message.as_str().into(),
             "name" => record.name.as_str().into(),
             "module" => record.name.rsplit("::").next().unwrap_or_default().into(),
-            "filename" => file_name().into(),
+            "filename" => record.file.rsplit('/').next().unwrap_or_default().into(),
             "pathname" => record.file.as_str().into(),
             "lineno" => record.line.into(),
             "process" => std::process::id().into(),
@@ -247,7 +239,7 @@ fn field(text: &str) -> Option<(Piece, &str)> {
     Some((piece, &rest[end + 1..]))
 }
 
-fn level_name(level: LogLevel) -> &'static str {
+pub(super) fn level_name(level: LogLevel) -> &'static str {
     match level {
         LogLevel::Critical => "CRITICAL",
         LogLevel::Error => "ERROR",

@@ -110,19 +110,13 @@ impl Repeats {
         text: &str,
         now: Moment,
     ) -> Verdict {
-        if !self.0.contains_key(place) {
-            let new = CallSite {
-                left: TokenBucket::of(CALL_SITE_LIMIT, now),
-                held: 0,
-                since: now,
-                text: String::new(),
-                topics: BTreeMap::new(),
-            };
-            self.0.insert(place.to_owned(), new);
-        }
-        let Some(place) = self.0.get_mut(place) else {
-            return Verdict::Write(0);
-        };
+        let place = self.0.entry(place.to_owned()).or_insert_with(|| CallSite {
+            left: TokenBucket::of(CALL_SITE_LIMIT, now),
+            held: 0,
+            since: now,
+            text: String::new(),
+            topics: BTreeMap::new(),
+        });
         let (shape, allowance) = (without_numbers(text), allowance(level));
         // The limit per place applies only from warnings up, because a program's output is logged line by line and is not a problem.
         let is_trouble = level >= LogLevel::Warning;

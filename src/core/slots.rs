@@ -5,8 +5,8 @@ pub mod users;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::cluster::Member;
-use crate::types::{Lsn, MemberName, PgVersion, Timeline};
+use crate::cluster::{Member, Waypoint};
+use crate::types::{Lsn, MemberName, PgVersion, Role, Timeline};
 
 pub use steps::{Copies, IgnoreSlot, PlanInputs, PresentSlot, SlotAction, copies, plan};
 
@@ -283,19 +283,30 @@ pub fn is_comparable(mine: Option<Timeline>, of: Option<Timeline>) -> bool {
     mine.is_some() && mine == of
 }
 
-/// The slot positions that the leader published, or none if they are not meaningful on this server's timeline. `leaders` is the leader's timeline.
+/// The `published` slot positions, as far as they are meaningful on a standby of `leader` that is on the timeline `mine`.
+///
+/// Until a new leader publishes its own, they are its predecessor's, and may lie beyond the fork. The leader's slot among them shows how much of that
+/// WAL it has. Without that slot, only the `waypoint` tells whose they are.
 #[must_use]
 pub fn applicable(
     published: &BTreeMap<String, Lsn>,
-    is_leader: bool,
+    waypoint: Option<&Waypoint>,
     mine: Option<Timeline>,
-    leaders: Option<Timeline>,
-) -> &BTreeMap<String, Lsn> {
-    static NO_SLOTS: BTreeMap<String, Lsn> = BTreeMap::new();
-    if is_leader || is_comparable(mine, leaders) {
-        published
-    } else {
-        &NO_SLOTS
+    leader: Option<&Member>,
+) -> BTreeMap<String, Lsn> {
+    let Some(leader) = leader.filter(|it| is_comparable(mine, it.timeline)) else {
+        return BTreeMap::new();
+    };
+    // On Kubernetes, a waypoint outlives a change to a leader that publishes none.
+    let publishes_waypoints = leader.instance.is_some() && leader.role == Some(Role::Primary);
+    match published.get(&leader.slot_name()) {
+        Some(end) => (published.iter())
+            .map(|(name, at)| (name.clone(), *at.min(end)))
+            .collect(),
+        None if publishes_waypoints && waypoint.is_some_and(|it| Some(it.timeline) != mine) => {
+            BTreeMap::new()
+        }
+        None => published.clone(),
     }
 }
 
@@ -360,6 +371,33 @@ mod tests {
 
     fn name(text: &str) -> MemberName {
         MemberName::new(text).unwrap()
+    }
+
+    #[test]
+    fn a_predecessors_positions_count_only_as_far_as_the_leader_has_that_wal() {
+        let mine = Some(Timeline(3));
+        let leader = Member {
+            timeline: mine,
+            role: Some(Role::Primary),
+            instance: Some("1".to_owned()),
+            ..Member::unknown(name("b"))
+        };
+        let decoder = |published: &[(&str, u64)], timeline| {
+            let published = published.iter().map(|it| (it.0.to_owned(), Lsn(it.1)));
+            let waypoint = Waypoint {
+                by: name("c"),
+                system_id: "7000000000000000001".parse().unwrap(),
+                timeline: Timeline(timeline),
+                lsn: Lsn(950),
+                digest: 0,
+                synchronous: false,
+            };
+            applicable(&published.collect(), Some(&waypoint), mine, Some(&leader)).remove("decoder")
+        };
+        assert_eq!(decoder(&[("decoder", 900), ("b", 500)], 2), Some(Lsn(500)));
+        assert_eq!(decoder(&[("decoder", 900), ("b", 950)], 3), Some(Lsn(900)));
+        assert_eq!(decoder(&[("decoder", 900)], 2), None);
+        assert_eq!(decoder(&[("decoder", 900)], 3), Some(Lsn(900)));
     }
 
     fn member(text: &str, from: Option<&str>) -> SlotMember {

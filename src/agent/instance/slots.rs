@@ -276,7 +276,11 @@ impl Host {
         let leader_member = leader.and_then(|name| cluster.members.get(name));
         let leaders = leader_member.and_then(|leader| leader.timeline);
         let published = promised.map_or(&cluster.status.slots, |word| &word.slots);
-        let published = slots::applicable(published, is_leader, mine, leaders);
+        let waypoint = cluster.status.waypoint.as_ref();
+        let published = match is_leader {
+            true => published,
+            false => &slots::applicable(published, waypoint, mine, leader_member),
+        };
         let own_slot = self.instance.plan().slot.clone();
         let inputs = SlotInputs {
             me: &agent.me,

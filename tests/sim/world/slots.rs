@@ -56,8 +56,11 @@ impl World {
         let mine = proven.then(|| Timeline(n.pg.timeline()));
         let members = members(cluster, mine);
         let leader = cluster.leader.as_ref().map(|leader| &leader.name);
-        let leaders = leader.and_then(|leader| cluster.members.get(leader)?.timeline);
-        let published = slots::applicable(&cluster.status.slots, is_leader, mine, leaders).clone();
+        let (status, member) = (&cluster.status, cluster.leader_member());
+        let published = match is_leader {
+            true => status.slots.clone(),
+            false => slots::applicable(&status.slots, status.waypoint.as_ref(), mine, member),
+        };
         let own_slot = n.name.slot_name();
         let inputs = SlotInputs {
             me: &n.name,

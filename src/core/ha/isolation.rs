@@ -15,9 +15,11 @@ use crate::types::{MemberName, Moment};
 use super::decision::{Step, Why};
 use super::facts::lease;
 use super::memory::Frozen;
-use super::observation::{JobView, Observation, Outcome, Position, StandbyNames, Synchronous};
-use super::sync;
+use super::observation::{
+    Directory, JobView, Observation, Outcome, Position, StandbyNames, Synchronous,
+};
 use super::turn::{Choice, PASS, Turn};
+use super::{bootstrap, sync};
 
 /// A leader counts as isolated after this long without any answer. Detecting that takes at most two seconds, and acting another half second.
 const ISOLATION_TIMEOUT: Duration = Duration::from_millis(1500);
@@ -142,6 +144,10 @@ pub(super) fn hold(turn: &mut Turn<'_>) -> Choice {
     if obs.now.since(last) < ISOLATION_TIMEOUT {
         turn.wake_by(last + ISOLATION_TIMEOUT);
         return PASS;
+    }
+    // There is no configuration file with which to hold them.
+    if obs.postgres.directory == Directory::Empty {
+        return bootstrap::stop_without_data(turn);
     }
     let held = StandbyNames::Managed(Some(sync::ISOLATED_PLACEHOLDER.to_owned()));
     // If the server has not applied the value, writing it again will not help.

@@ -4,7 +4,7 @@ use crate::cluster::Cluster;
 
 use super::decision::{Job, Step, StopPurpose, Why};
 use super::memory::Bootstrap;
-use super::observation::{JobEnd, JobView, Process, Request, Upstream};
+use super::observation::{Divergence, JobEnd, JobView, Process, Request, Upstream};
 use super::turn::{Choice, PASS, Turn};
 use super::{leader, limits, recovery, shutdown, switchover};
 
@@ -109,6 +109,12 @@ pub(super) fn note(turn: &mut Turn<'_>) {
             adopt_source_history(turn);
             let from = Upstream::Nobody;
             turn.memory.history.restored = *job == Job::Clone { from };
+        }
+        // A copy can have diverged too, if its source had.
+        (Job::CheckDivergence { .. }, JobEnd::Done)
+            if matches!(turn.obs.postgres.divergence, Divergence::Diverged { .. }) =>
+        {
+            turn.memory.downtime.fresh = false;
         }
         // A successful start completes a switchover. If PostgreSQL is down after it, it has crashed since.
         (Job::StartStandby { .. } | Job::StartPrimary { .. }, JobEnd::Done) => {

@@ -1,5 +1,7 @@
 //! S1: two nodes never accept writes at the same time, and no node accepts a write after its lease has ended.
 
+use howdah::ha::Why;
+
 use crate::world::World;
 
 pub(crate) fn at_most_one(world: &mut World) {
@@ -20,8 +22,9 @@ pub(super) fn committed(world: &mut World, node: usize) {
     if world.store.dynamic.pause || world.nodes[node].settings.pause {
         return;
     }
-    // Until the stop that follows the end of the pause is over, the store lists it, and no other member is elected.
-    if world.nodes[node].knows.is_stopping
+    // Until it has stopped or has the key again after the end of the pause, the store lists it, and no other member is elected.
+    let knows = &world.nodes[node].knows;
+    if (knows.is_stopping || knows.why == Some(Why::PrimaryTakesFreeKey))
         && world
             .store
             .cluster

@@ -29,6 +29,12 @@ pub(super) fn at_the_end(world: &mut World) {
         if converted && world.leader().is_some_and(cannot_mend) {
             return;
         }
+        // Every rewind from the remote site has failed halfway, and the settings allow no new clone.
+        let is_damaged = |node: &Node| node.pg.damage.is_some();
+        if world.converted.is_some() && !world.allowed.replace && world.nodes.iter().all(is_damaged)
+        {
+            return;
+        }
         // One data directory was removed and an operator reinitialized the others. Only the operator can create a new cluster then.
         if world.data_was_lost && !world.nodes.iter().any(|node| node.pg.present) {
             return;

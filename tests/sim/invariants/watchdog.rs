@@ -1,7 +1,12 @@
 //! If a watchdog is required, no member is promoted without an armed device. A primary whose device fails acknowledges no commits after its current
 //! lease ends.
 
+use std::time::Duration;
+
 use crate::world::{Watchdog, World};
+
+/// A promotion that ends so soon after its device has failed was past its point of no return.
+const PROMOTION_TIME: Duration = Duration::from_millis(200);
 
 fn is_required(world: &World, node: usize) -> bool {
     world.allowed.watchdog == Watchdog::Required
@@ -11,7 +16,11 @@ fn is_required(world: &World, node: usize) -> bool {
 
 /// Checks that a promoted server has an armed device, if one is required.
 pub(super) fn promoted(world: &mut World, node: usize) {
-    if is_required(world, node) && !world.nodes[node].device.guards() {
+    let device = &world.nodes[node].device;
+    let is_too_late = device
+        .lost_at
+        .is_some_and(|at| world.now < at + PROMOTION_TIME);
+    if is_required(world, node) && !device.guards() && !is_too_late {
         let detail = format!("n{node} was promoted without the watchdog that is required");
         world.fail("watchdog", detail);
     }

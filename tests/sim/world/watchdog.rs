@@ -47,6 +47,8 @@ pub(crate) struct Device {
     pub(crate) broken_until: Moment,
     /// The device has failed an agent, which does not try it again.
     pub(super) has_failed: bool,
+    /// When the device last failed while it was armed.
+    pub(crate) lost_at: Option<Moment>,
     /// When the agent last tried to arm the device or sent it a keepalive.
     pub(crate) guarded: Moment,
 }
@@ -59,6 +61,7 @@ impl Device {
             missing: false,
             broken_until: Moment(Duration::ZERO),
             has_failed: false,
+            lost_at: None,
             guarded: Moment(Duration::ZERO),
         }
     }
@@ -80,6 +83,7 @@ impl World {
         device.guarded = self.now;
         if device.missing || self.now < device.broken_until {
             device.has_failed = true;
+            device.lost_at = device.lost_at.max(device.guards().then_some(self.now));
             return Err(io::Error::other("the device does not work"));
         }
         let at = *device.fires_at.insert(self.now + device.timeout);

@@ -19,8 +19,8 @@ use crate::postgres::process::{self, Postmaster, Process};
 /// How long [`stop_wal_receiver`] waits for the WAL receiver to exit.
 pub const RECEIVER_EXIT_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The delay before the startup process is first woken. It doubles each time, up to a second.
-const FIRST_WAKEUP_DELAY: Duration = Duration::from_millis(20);
+/// The delay before the startup process is first woken. It grows by half each time, up to a second.
+const FIRST_WAKEUP_DELAY: Duration = Duration::from_millis(3);
 
 /// The file that tells a signalled postmaster to promote.
 const PROMOTE_SIGNAL_FILE: &str = "promote";
@@ -88,7 +88,7 @@ pub async fn promote(settings: &Settings, postmaster: &Postmaster) -> Result<(),
 /// not stop the promotion.
 pub async fn finished(settings: &Settings, postmaster: &Postmaster) -> Promoted {
     let mut watch = control::watch(settings);
-    let mut pause = FIRST_WAKEUP_DELAY;
+    let (mut pause, mut startup) = (FIRST_WAKEUP_DELAY, Vec::new());
     let mut wakeup = std::pin::pin!(tokio::time::sleep(pause));
     loop {
         let alive = postmaster.is_alive();
@@ -106,8 +106,12 @@ pub async fn finished(settings: &Settings, postmaster: &Postmaster) -> Promoted 
             () = watch.changed() => {}
             () = postmaster.exited() => {}
             () = &mut wakeup => {
-                wake_startup(postmaster);
-                pause = (pause * 2).min(Duration::from_secs(1));
+                // Looking for the process costs as much as reading the title of every session.
+                if !startup.iter().any(Process::is_alive) {
+                    startup = titled(postmaster, "startup");
+                }
+                startup.iter().for_each(|it| drop(it.signal(Signal::HUP)));
+                pause = (pause * 3 / 2).min(Duration::from_secs(1));
                 wakeup.set(tokio::time::sleep(pause));
             }
         }
@@ -119,6 +123,13 @@ pub async fn finished(settings: &Settings, postmaster: &Postmaster) -> Promoted 
 pub fn wake_startup(postmaster: &Postmaster) {
     for startup in titled(postmaster, "startup") {
         let _ = startup.signal(Signal::HUP);
+    }
+}
+
+/// Ends the WAL receiver of a standby that has been told to leave recovery. It starts no other.
+pub fn end_receivers(postmaster: &Postmaster) {
+    for receiver in receivers(postmaster) {
+        let _ = receiver.signal(Signal::TERM);
     }
 }
 

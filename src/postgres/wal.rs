@@ -12,6 +12,7 @@ pub mod missing_wal;
 pub mod older_wal;
 pub mod records;
 pub mod recovery;
+pub mod recycled;
 pub mod replayed;
 pub mod senders;
 pub mod silent_archive;

@@ -17,7 +17,7 @@ use crate::postgres::files::write::Recovery;
 use crate::postgres::process::{self, Postmaster};
 use crate::postgres::promote::{self, Promoted};
 use crate::postgres::skipped_history;
-use crate::postgres::wal::silent_archive;
+use crate::postgres::wal::{recycled, silent_archive};
 use crate::postgres::{files::write, process::hooks};
 
 use super::JobContext;
@@ -48,10 +48,8 @@ impl JobContext {
             )
             .await?;
         }
-        // With nothing left to receive or replay, a reload would only make every process parse the files while clients wait.
-        let is_at_end = self.is_caught_up
-            && !self.plan.waits_for_standbys
-            && promote::receivers(&postmaster).is_empty();
+        // With nothing left to replay, a reload would only make every process parse the files while clients wait.
+        let is_at_end = self.is_caught_up && !self.plan.waits_for_standbys;
         let cutting = async {
             match is_at_end {
                 true => Ok(()),
@@ -73,9 +71,14 @@ impl JobContext {
             .run_callback(&self.plan, CallbackState::promoted);
         // Wake the loop, so that it observes the promotion.
         reporter.send_modify(|_| {});
+        if let Some((current, _)) = self.reserved {
+            recycled::discard_surplus(settings, self.version, current);
+        }
         let ending_blockers = async {
             if is_at_end {
                 tokio::time::sleep(BLOCKER_CHECK_DELAY).await;
+                // PostgreSQL looks for the request only when it runs out of WAL, and a replaced leader may still be sending some.
+                promote::end_receivers(&postmaster);
             }
             conflicts::end_blockers(settings, self.version, &postmaster).await
         };

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use super::archive;
 use super::history::{history_file, read_history};
 use crate::postgres::Settings;
-use crate::postgres::control::{ControlData, crc32c, wal_file};
+use crate::postgres::control::{ControlData, wal_file};
 use crate::types::history::HistoryEntry;
 use crate::types::{Lsn, PgVersion, Timeline};
 
@@ -200,7 +200,21 @@ impl LocalWal {
     /// A checksum of the [window](Self::window) before `end`, or `None` if its file is gone.
     #[must_use]
     pub fn digest(&self, end: Lsn) -> Option<u32> {
-        Some(crc32c(&self.read(&self.window(end))?))
+        self.checksum(&self.window(end))
+    }
+
+    /// A checksum of what [`Self::read`] would return. It reads in pieces, because fresh memory for a whole segment costs more than the checksum.
+    #[must_use]
+    pub fn checksum(&self, stretch: &Range<Lsn>) -> Option<u32> {
+        let file = File::open(self.file(stretch.start)?.0).ok()?;
+        let (mut buffer, mut sum) = (vec![0; 64 << 10], 0);
+        for at in (stretch.start.0..stretch.end.0).step_by(buffer.len()) {
+            let length = buffer.len().min(usize::try_from(stretch.end.0 - at).ok()?);
+            let piece = &mut buffer[..length];
+            file.read_exact_at(piece, at % self.segment_bytes()).ok()?;
+            sum = crc32c::crc32c_append(sum, piece);
+        }
+        Some(sum)
     }
 }
 

@@ -10,7 +10,6 @@ use std::path::PathBuf;
 use std::time::SystemTime;
 
 use super::content::LocalWal;
-use crate::postgres::control::crc32c;
 use crate::types::Lsn;
 
 /// A checksum of the last WAL that a standby has replayed.
@@ -44,7 +43,7 @@ impl Replayed {
         };
         Some(Replayed {
             file: file(&wal, stretch.start),
-            digest: crc32c(&wal.read(&stretch)?),
+            digest: wal.checksum(&stretch)?,
             wal,
             stretch,
         })
@@ -66,8 +65,8 @@ impl Replayed {
         if !is_same_file || now == self.file {
             return false;
         }
-        let bytes = self.wal.read(&self.stretch);
-        let is_overwritten = bytes.is_some_and(|bytes| crc32c(&bytes) != self.digest);
+        let digest = self.wal.checksum(&self.stretch);
+        let is_overwritten = digest.is_some_and(|it| it != self.digest);
         if !is_overwritten {
             self.file = now;
         }

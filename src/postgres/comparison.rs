@@ -11,6 +11,7 @@ use crate::postgres::wal::content::{Lineage, LocalWal};
 use crate::postgres::wal::history::{history_file, newest_timeline, read_history};
 use crate::postgres::wal::records::{self, End};
 use crate::postgres::wal::upstream::UpstreamWal;
+use crate::postgres::wal::{recovery, recycled};
 pub use crate::types::history::{HistoryEntry, parse_history};
 use crate::types::{Lsn, PgVersion, Timeline};
 
@@ -354,7 +355,7 @@ fn is_of_standby(control: &ControlData) -> bool {
     )
 }
 
-/// Reads a stopped server's WAL from its last checkpoint to the end. Returns `None` if the checkpoint cannot be read.
+/// Finds the end of a stopped server's WAL. Returns `None` if that WAL cannot be read.
 #[must_use]
 pub fn end_of_wal(
     settings: &Settings,
@@ -373,8 +374,21 @@ pub fn end_of_wal(
         .map(of)
         .filter(|it| it.lineage().timeline_before(reached) == own);
     let wal = newer.unwrap_or_else(|| of(own));
-    let end = records::end_from(&wal, control.checkpoint)?;
+    let end =
+        end_of_own_wal(&wal, control).or_else(|| records::end_from(&wal, control.checkpoint))?;
     Some((wal, end))
+}
+
+/// Finds the end of a crashed primary's WAL in its last segments. A primary flushes each segment before it begins the next, so the earlier ones are
+/// whole. A standby's may have been overwritten by another upstream.
+fn end_of_own_wal(wal: &LocalWal, control: &ControlData) -> Option<End> {
+    let from = wal.segment_before(recovery::last_segment(wal, control.checkpoint));
+    // The files that a promotion has reused may hold valid records of the timeline before.
+    let reused = wal.lineage().last_begin().0 + recycled::REUSED as u64 * wal.segment_bytes();
+    if is_of_standby(control) || from <= control.checkpoint.max(Lsn(reused)) {
+        return None;
+    }
+    records::end_from_segment(wal, from).filter(|end| end.last_dated.is_some())
 }
 
 /// Where the history of a stopped server ends. With `replays_all`, a standby's history includes the WAL that it has yet to replay.

@@ -144,6 +144,25 @@ async fn the_shutdown_checkpoint_is_found_among_empty_wal_files() {
 }
 
 #[tokio::test]
+async fn the_end_of_a_crashed_primarys_wal_is_found_many_segments_after_its_checkpoint() {
+    drop_root();
+    let cluster = Cluster::create();
+    let settings = &cluster.settings;
+    let postmaster = cluster.start().await;
+    for number in 0..14 {
+        cluster.psql(&format!("select pg_switch_wal(); create table t{number}()"));
+    }
+    stop::stop(settings, &postmaster, Mode::Immediate, None, &mut ())
+        .await
+        .unwrap();
+    let control = control::read(settings).await.unwrap();
+    let (wal, end) = comparison::end_of_wal(settings, PgVersion(150_000), &control).unwrap();
+    let read_whole = howdah::postgres::wal::records::end_from(&wal, control.checkpoint);
+    assert_eq!(Some(end.last), read_whole.map(|it| it.last));
+    assert!(end.last.next.0 > control.checkpoint.0 + 13 * wal.segment_bytes());
+}
+
+#[tokio::test]
 async fn with_archiving_the_published_position_is_the_switch() {
     drop_root();
     let cluster = Cluster::create();

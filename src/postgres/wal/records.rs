@@ -67,6 +67,13 @@ pub fn end_from(wal: &LocalWal, start: Lsn) -> Option<End> {
     Reader::open(wal, start)?.follow(start.0, Lsn(u64::MAX))
 }
 
+/// Like [`end_from`], from the first record that begins in the segment at `segment` or later.
+#[must_use]
+pub fn end_from_segment(wal: &LocalWal, segment: Lsn) -> Option<End> {
+    let first = Reader::open(wal, segment)?.first_record_from(segment.0)?;
+    end_from(wal, Lsn(first))
+}
+
 /// Reads up to the first record that reaches `limit`, or to the end of the WAL. It begins in the segment before `limit`, so it is quick.
 #[must_use]
 pub fn end_near(wal: &LocalWal, limit: Lsn) -> Option<End> {

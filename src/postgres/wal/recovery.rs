@@ -19,7 +19,6 @@ pub struct Recovery {
 }
 
 impl Recovery {
-    /// Finds the last segment by bisection, so the time hardly depends on the amount of WAL.
     #[must_use]
     pub fn ahead(settings: &Settings, version: PgVersion, control: &ControlData) -> Recovery {
         let newest = super::history::newest_timeline(settings, version);
@@ -31,11 +30,8 @@ impl Recovery {
                 .latest_timeline()
                 .max(newest.unwrap_or(control.timeline)),
         );
-        let (redo, size) = (control.redo, wal.segment_bytes());
-        let segment = |after: u64| Lsn((redo.0 / size).saturating_add(after).saturating_mul(size));
-        let last = last_of(|after| records::is_begun(&wal, segment(after)));
         Recovery {
-            stretch: redo..segment(last).max(redo),
+            stretch: control.redo..last_segment(&wal, control.redo).max(control.redo),
             wal,
         }
     }
@@ -61,6 +57,13 @@ impl Recovery {
         let (_, at) = segments.max()?;
         Some(at.ahead_of(self.stretch.start).min(self.bytes()))
     }
+}
+
+/// Where the last written segment begins, from that of `from` on. It is found by bisection, so the time hardly depends on the amount of WAL.
+pub(crate) fn last_segment(wal: &LocalWal, from: Lsn) -> Lsn {
+    let size = wal.segment_bytes();
+    let segment = |after: u64| Lsn((from.0 / size).saturating_add(after).saturating_mul(size));
+    segment(last_of(|after| records::is_begun(wal, segment(after))))
 }
 
 /// The last number of the unbroken run after zero for which `holds` is true.

@@ -63,6 +63,8 @@ struct Host {
     client: crate::peers::Client,
     reconnection: instance::reconnect::ReceiverMonitor,
     replay_clearance: Option<instance::candidate::ReplayClearance>,
+    /// Tells the running job that a supervisor waits for this process to end.
+    is_stopping: tokio::sync::watch::Sender<bool>,
     host_addresses: instance::host_addresses::HostAddresses,
     replication: ReplicationTimes,
     serving: instance::serving::HealthChecker,

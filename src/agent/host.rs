@@ -41,7 +41,10 @@ impl Server for Host {
         match notice {
             // An idle agent needs few of the program's code pages.
             Notice::Idle => resident::release_code_pages(),
-            Notice::Stopping => self.systemd.notify(systemd::Notice::Stopping),
+            Notice::Stopping => {
+                self.is_stopping.send_replace(true);
+                self.systemd.notify(systemd::Notice::Stopping);
+            }
             Notice::GivingUp(why) => telemetry::critical(why),
             Notice::Predecessor(member) => {
                 let restart = published_restart(member);

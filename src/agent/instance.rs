@@ -111,6 +111,8 @@ pub(super) struct Instance {
     looked: bool,
     /// Processes of a dead postmaster may still be running.
     pub(super) has_leftovers: bool,
+    /// The leftover processes that have been killed, and have yet to exit.
+    pub(super) exiting: Vec<crate::postgres::process::Process>,
     /// The WAL that this standby needs next and its upstream has removed, as of the last check.
     pub(super) missing_wal: Option<MissingWal>,
     /// See [`crate::ha::observation::Local::is_astray`].
@@ -168,6 +170,7 @@ impl Instance {
             checkpointer: None,
             looked: false,
             has_leftovers: true,
+            exiting: Vec::new(),
             missing_wal: None,
             is_astray: false,
             wal: wal::WalState::default(),
@@ -229,14 +232,11 @@ impl Instance {
     pub(super) async fn kill_leftovers(&mut self, limit: Duration) -> bool {
         if self.has_leftovers {
             let settings = self.plan.effective.settings.clone();
-            let runtime = Handle::current();
-            let killing_leftovers =
-                move || runtime.block_on(crate::postgres::stop::kill_leftovers(&settings));
-            self.has_leftovers = self
-                .blocking_worker
-                .run(limit, killing_leftovers)
-                .await
-                .is_err();
+            let killing = move || crate::postgres::process::kill_writers(&settings);
+            if let Ok(Some(killed)) = self.blocking_worker.run(limit, killing).await {
+                self.exiting.extend(killed);
+                self.has_leftovers = false;
+            }
         }
         !self.has_leftovers
     }
@@ -245,6 +245,7 @@ impl Instance {
     /// postmaster has changed.
     pub(super) async fn look(&mut self, limit: Duration) -> bool {
         self.lock.complete();
+        self.exiting.retain(|it| it.is_alive());
         let (settings, server) = (self.plan.effective.settings.clone(), self.server.clone());
         let runtime = Handle::current();
         let me = self.plan.me.clone();

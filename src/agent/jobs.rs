@@ -86,6 +86,8 @@ pub(super) struct JobContext {
     pub(super) drain_timeout: Duration,
     /// How long a shutdown may prepare its stop.
     pub(super) shutdown_checkpoint_timeout: Duration,
+    /// Whether the agent has been told to shut down.
+    pub(super) is_stopping: tokio::sync::watch::Receiver<bool>,
     /// The standbys whose caches are warmed before this primary stops.
     pub(super) successors: Vec<super::tasks::prewarm::Successor>,
     /// The view that the API answers from.
@@ -118,20 +120,23 @@ pub(super) struct JobContext {
     pub(super) citus: Option<CoordinatorNotifier>,
     /// The workers on which the loop kills a dead server's leftover processes.
     pub(super) blocking_workers: [BlockingWorker; 2],
+    /// Those processes, until they have exited.
+    pub(super) exiting: Vec<crate::postgres::process::Process>,
 }
 
 impl JobContext {
     /// Runs a job to its end.
-    pub(super) async fn run(self, job: Job, reporter: Reporter) -> Ended {
+    pub(super) async fn run(mut self, job: Job, reporter: Reporter) -> Ended {
         // A stop and a promotion act on a running server, which holds the directory's lock already.
         if !matches!(job, Job::Stop { .. } | Job::Promote) {
             // Wait for the loop's clean-up, which could mistake a new server for the last one's leftover processes.
             for blocking_worker in &self.blocking_workers {
                 blocking_worker.settled().await;
             }
-            // A killed postmaster may still be exiting, and PostgreSQL does not start until it has.
-            if let Some(last) = self.server.last().filter(Postmaster::is_dead_or_killed) {
-                last.exited().await;
+            // Killed processes may still be exiting, and PostgreSQL does not start until they have.
+            let last = self.server.last().filter(Postmaster::is_dead_or_killed);
+            for process in std::mem::take(&mut self.exiting).into_iter().chain(last) {
+                process.exited().await;
             }
             if let Err(error) = self.lock.take(self.settings()).await {
                 return JobEnd::Failed(error.to_string()).into();

@@ -219,6 +219,7 @@ impl Host {
             time_limit: agent.settings.start_time_limit(),
             drain_timeout: self.dynamic.drain_timeout,
             shutdown_checkpoint_timeout: self.dynamic.shutdown_checkpoint_timeout,
+            is_stopping: self.is_stopping.subscribe(),
             successors: match (&job, obs.cluster()) {
                 (
                     Job::Stop {
@@ -256,6 +257,7 @@ impl Host {
             system_id: (agent.last_cluster.as_ref())
                 .and_then(|cluster| cluster.system_id().cloned()),
             citus: self.notifier_for(agent, &job),
+            exiting: self.instance.exiting.clone(),
             blocking_workers: [
                 self.instance.blocking_worker.clone(),
                 self.disk.killing.clone(),
@@ -319,6 +321,9 @@ impl Host {
                 .run_callback(|known| known.followed(standby_role, event, done));
         }
         if !done {
+            // A promotion may have removed the upstream from the files before it failed.
+            let follows = &mut self.instance.follows;
+            follows.take_if(|it| *job == Job::Promote && *it != Upstream::Nobody);
             return;
         }
         match job {

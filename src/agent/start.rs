@@ -294,6 +294,7 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
         job_thread: None,
         job_plan: None,
         replay_clearance: None,
+        is_stopping: Default::default(),
         host_addresses: instance::host_addresses::HostAddresses::start(view.subscribe()),
         reconnection: instance::reconnect::ReceiverMonitor::new(
             client.clone(),

@@ -382,6 +382,19 @@ pub fn kill_survivors_without_waiting(settings: &Settings) -> bool {
     all.iter().all(Process::is_dead_or_killed)
 }
 
+/// Kills what is left of a server whose postmaster has ended, except the logger, which still has the last lines to write. Returns those processes if
+/// none of them will run any more of its own code. They may take long to exit, because the last one frees the shared memory.
+#[must_use]
+pub fn kill_writers(settings: &Settings) -> Option<Vec<Process>> {
+    let is_logger = |title: String| title.trim_end_matches(['\0', ' ']).ends_with(": logger");
+    let writers = survivors(settings)
+        .into_iter()
+        .filter(|it| !it.command_line().is_some_and(is_logger));
+    writers
+        .map(|it| it.signal(Signal::KILL).ok().map(|_| it))
+        .collect()
+}
+
 /// A blocking [`kill_tree`] for code that cannot await, such as a destructor. It waits at most `limit`. A killed process ends within milliseconds,
 /// unless it waits for a hanging disk.
 pub(super) fn kill_tree_now(process: &Process, limit: Duration) {

@@ -79,6 +79,27 @@ fn a_leader_that_is_shut_down_serves_during_its_checkpoint_for_a_limited_time() 
     assert_eq!(cluster.nodes[standby].query("TABLE t"), "1");
 }
 
+#[test]
+fn a_shutdown_cuts_the_preparation_of_a_switchover_short() {
+    let (mut cluster, leader, _) = Cluster::pair(r#"{"shutdown_checkpoint_timeout": 1}"#);
+    let node = &cluster.nodes[leader];
+    let checkpointer = node.freeze("checkpointer");
+    let request = format!(r#"{{"leader": "{}"}}"#, node.name);
+    std::thread::scope(|scope| {
+        scope.spawn(|| node.ask("POST", "/switchover", &request));
+        await_true(
+            node,
+            "count(*) = 1 FROM pg_stat_activity WHERE query = 'CHECKPOINT' AND state = 'active'",
+        );
+        node.signal(Signal::TERM);
+        node.await_log("the checkpoint before the stop takes more than");
+        kill_process(checkpointer, Signal::CONT).unwrap();
+    });
+    assert!(!node.log().contains("takes more than 60 s"));
+    cluster.await_other(leader, TIMEOUT);
+    assert!(cluster.nodes[leader].ended(TIMEOUT).success());
+}
+
 /// Starts three members. A report holds up the replay on the standby that comes first by name. Returns the leader, that standby and the other.
 fn with_a_report() -> (Cluster, [usize; 3]) {
     let cluster = Cluster::start(3);

@@ -25,7 +25,7 @@ impl JobContext {
     pub(super) async fn prepare_stop(&self, limit: Duration, reporter: &Reporter) {
         let began = clock::now();
         let warming = prewarm::warm(self.settings(), &self.successors, None);
-        let warming = tokio::time::timeout(PREWARM_TIMEOUT.min(limit), warming);
+        let warming = tokio::time::timeout(PREWARM_TIMEOUT.min(limit / 2), warming);
         let checkpoints = async {
             // The last checkpoint must come after everything else, or it would leave the buffers of that time dirty.
             let (first, ..) = tokio::join!(self.checkpoint(), warming);
@@ -41,16 +41,25 @@ impl JobContext {
             }
             Ok::<_, SqlError>(())
         };
-        match tokio::time::timeout(limit, checkpoints).await {
+        // A shutdown that interrupts a switchover has no more time than any other.
+        let shutting_down = async {
+            let _gone = self.is_stopping.clone().wait_for(|it| *it).await.is_err();
+            tokio::time::sleep(self.shutdown_checkpoint_timeout).await;
+        };
+        let prepared = tokio::select! {
+            prepared = tokio::time::timeout(limit, checkpoints) => prepared.ok(),
+            () = shutting_down => None,
+        };
+        match prepared {
             _ if limit.is_zero() => {}
-            Ok(Ok(())) => tracing::info!(
+            Some(Ok(())) => tracing::info!(
                 "the stop is prepared after {} ms",
                 clock::now().since(began).as_millis()
             ),
-            Ok(Err(error)) => tracing::warn!("no checkpoint before the stop: {error}"),
-            Err(_) => tracing::warn!(
+            Some(Err(error)) => tracing::warn!("no checkpoint before the stop: {error}"),
+            None => tracing::warn!(
                 "the checkpoint before the stop takes more than {} s; stopping anyway",
-                limit.as_secs()
+                clock::now().since(began).as_secs()
             ),
         }
         reporter.send_modify(|report| report.is_prepared = true);

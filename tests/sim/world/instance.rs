@@ -475,6 +475,9 @@ impl Server for Instance {
     }
 
     fn settle_job(&mut self, agent: &mut Agent) -> bool {
+        if let Some((Job::Promote, _)) = agent.job.ended() {
+            self.follows.take_if(|it| *it != Upstream::Nobody);
+        }
         match agent
             .job
             .ended()

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 
+use crate::config::value::parse_bool;
 use crate::ha::observation::ControlState;
 use crate::postgres::control;
 use crate::postgres::wal::archive::{self, LastSegment};
@@ -11,11 +12,14 @@ use crate::postgres::wal::archive::{self, LastSegment};
 use super::{ARCHIVE_COMMAND_TIMEOUT, JobContext};
 
 impl JobContext {
+    async fn is_archiving(&self) -> bool {
+        let mode = self.setting_of_server("archive_mode").await;
+        mode.is_some_and(|it| it == "always" || parse_bool(&Value::from(it)) == Some(true))
+    }
+
     /// The command that archives WAL, when archiving is on.
     pub(super) async fn archive_command(&self) -> Option<String> {
-        let mode = self.setting_of_server("archive_mode").await?;
-        let is_on = crate::config::value::parse_bool(&Value::from(mode.as_str())) == Some(true);
-        if !is_on && mode != "always" {
+        if !self.is_archiving().await {
             return None;
         }
         self.setting_of_server("archive_command").await
@@ -63,10 +67,13 @@ impl JobContext {
                 );
             }
         };
-        let Some(command) = self.archive_command().await else {
+        if !self.is_archiving().await {
+            return;
+        }
+        let Some(command) = self.setting_of_server("archive_command").await else {
             // An `archive_library` works only in a running server.
             return tracing::warn!(
-                "{waiting} WAL segments were not archived and will not be: archive_mode is off, or there is no archive_command"
+                "{waiting} WAL segments were not archived and will not be: there is no archive_command"
             );
         };
         let late = tokio::time::sleep(limit);

@@ -246,10 +246,9 @@ fn copies_stay_within_their_limit_and_go_once_they_are_archived() {
     });
 }
 
-/// A leader that dies while it archives leaves a part of a file, for which the command refuses the whole one.
-#[test]
-fn a_refused_segment_is_kept_until_the_archive_takes_it() {
-    let outage = Outage::begin(true);
+/// A leader that dies while it archives leaves a part of a file, for which the command refuses the whole one. Returns that segment once the heir has
+/// set it aside.
+fn refused_segment(outage: &Outage) -> (String, Vec<u8>) {
     let refused = outage.backlog().pop().unwrap();
     let part = outage.archive.path().join(&refused.0);
     fs::write(&part, "a part").unwrap();
@@ -261,10 +260,43 @@ fn a_refused_segment_is_kept_until_the_archive_takes_it() {
         outage.heir().log().contains(&given_up)
     });
     assert_eq!(fs::read(&part).unwrap(), b"a part");
-    fs::remove_file(part).unwrap();
+    refused
+}
+
+#[test]
+fn a_refused_segment_is_kept_until_the_archive_takes_it() {
+    let outage = Outage::begin(true);
+    let refused = refused_segment(&outage);
+    fs::remove_file(outage.archive.path().join(&refused.0)).unwrap();
     outage.await_archived(&[refused]);
     wait_until("the copy is gone", TIMEOUT, || {
         outage.copies("howdah-refused").is_empty()
+    });
+}
+
+#[test]
+fn a_refused_segment_outlives_the_leader_that_set_it_aside() {
+    let outage = Outage::begin(true);
+    let refused = refused_segment(&outage);
+    let standby = outage.leader();
+    let copy = standby
+        .data()
+        .join("pg_wal/howdah-refused")
+        .join(&refused.0);
+    wait_until("the standby has a copy", TIMEOUT * 3, || copy.exists());
+    // This standby has written the segment, and would archive the original.
+    let wal = standby.data().join("pg_wal");
+    fs::remove_file(wal.join(format!("archive_status/{}.ready", refused.0))).unwrap();
+    fs::remove_file(wal.join(&refused.0)).unwrap();
+    outage.cluster.switchover(outage.old);
+    outage.cluster.await_healthy();
+    let archived = outage.archive.path().join(&refused.0);
+    fs::remove_file(&archived).unwrap();
+    // Its other old segments come first, and are set aside only while the archive takes new ones.
+    wait_until("the copy is archived", TIMEOUT * 3, || {
+        let last = outage.archive.path().join(fill_segment(standby));
+        wait_until("the archive goes on", TIMEOUT, || last.exists());
+        fs::read(&archived).is_ok_and(|it| it == refused.1)
     });
 }
 

@@ -23,7 +23,7 @@ use crate::postgres::sql::Target;
 use crate::postgres::wal::spare::Spares;
 use crate::postgres::wal::unarchived::{Standby, Standbys};
 use crate::postgres::wal::{self, archive, archiver, inherited};
-use crate::types::{Moment, PgState};
+use crate::types::{Moment, PgState, Timeline};
 use crate::{causes, clock};
 
 /// How long the former leader may go on archiving while it shuts down, before this member does the same work beside it.
@@ -41,7 +41,7 @@ const REFUSALS: u32 = 3;
 /// The most WAL that stays set aside, in bytes.
 const SET_ASIDE_BYTES: u64 = 1 << 30;
 
-/// The first and the longest delay before the segments that are set aside are offered again.
+/// The first and the longest delay before the segments that are set aside are offered again, or a standby asks its leader for them.
 const RETRY_DELAYS: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(3600));
 
 const ARCHIVER_QUERY: &str = "SELECT pg_catalog.current_setting('archive_command'),
@@ -64,6 +64,7 @@ pub(in crate::agent) enum Duty {
 /// Does each duty that the loop sends, until the agent ends.
 pub(in crate::agent) async fn archive(mut duties: watch::Receiver<Option<Duty>>, context: Context) {
     let (mut heir, mut logged) = (Heir::default(), LogDedup::default());
+    let mut keeper = Keeper::default();
     while duties.changed().await.is_ok() {
         let duty = duties.borrow_and_update().clone();
         let (settings, mut view) = (context.settings(), context.view.clone());
@@ -81,7 +82,7 @@ pub(in crate::agent) async fn archive(mut duties: watch::Receiver<Option<Duty>>,
             Some(Duty::Keep(standby)) => tokio::select! {
                 biased;
                 _ = view.wait_for(|view| view.state != PgState::Running || view.is_leader(clock::now())) => continue,
-                done = standby.keep(&settings, || duties.has_changed().unwrap_or(true)) => {
+                done = keeper.work(&settings, &standby, || duties.has_changed().unwrap_or(true)) => {
                     (done, "a failover may leave a gap in the archive, because this standby does not keep all unarchived WAL")
                 }
             },
@@ -107,6 +108,53 @@ fn is_anybody_stopping(view: &NodeView) -> bool {
     members.any(|it| it.state == Some(PgState::Stopping))
 }
 
+/// The time of the last attempt, and the delay until the next.
+#[derive(Default)]
+struct Retries(Option<(Moment, Duration)>);
+
+impl Retries {
+    /// Counts an attempt if one is due.
+    fn is_due(&mut self, now: Moment) -> bool {
+        let is_due = self.0.is_none_or(|(at, delay)| now >= at + delay);
+        if is_due {
+            let delay = self.0.map_or(RETRY_DELAYS.0, |(_, delay)| delay * 2);
+            self.0 = Some((now, delay.min(RETRY_DELAYS.1)));
+        }
+        is_due
+    }
+}
+
+/// When a standby asks for the segments that are set aside. A leader sets them aside early in its timeline, so the delays start again with each.
+#[derive(Default)]
+struct Keeper {
+    timeline: Option<Timeline>,
+    retries: Retries,
+}
+
+impl Keeper {
+    /// Does a standby's duty.
+    async fn work(
+        &mut self,
+        settings: &Settings,
+        standby: &Standby,
+        is_outdated: impl Fn() -> bool,
+    ) -> anyhow::Result<()> {
+        standby.keep(settings, is_outdated).await?;
+        if self.timeline.replace(standby.timeline) != Some(standby.timeline) {
+            self.retries = Retries::default();
+        }
+        match &standby.leader {
+            // The first leader has inherited nothing.
+            Some(leader) if standby.timeline > Timeline(1) && self.retries.is_due(clock::now()) => {
+                standby
+                    .keep_refused(settings, leader, SET_ASIDE_BYTES)
+                    .await
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
 /// What has been learnt about the archive since the first refusal.
 #[derive(Default)]
 struct Heir {
@@ -115,8 +163,8 @@ struct Heir {
     /// The archive has taken a file from this task since the last round began.
     has_delivered: bool,
     refusals: BTreeMap<String, u32>,
-    /// When the segments that are set aside were last offered, and how long they wait after that.
-    retried: Option<(Moment, Duration)>,
+    /// When to offer the segments that are set aside.
+    retries: Retries,
     /// When the search for missing segments began.
     searches_since: Option<Moment>,
 }
@@ -159,11 +207,7 @@ async fn ask_archiver(settings: &Settings) -> anyhow::Result<(Option<String>, i6
 
 /// Takes a refused segment out of the archiver's way, and keeps a copy of it.
 fn set_aside(wal: &Path, name: &str) -> std::io::Result<()> {
-    for dropped in Spares::refused(wal).push(name, SET_ASIDE_BYTES)? {
-        tracing::warn!(
-            "there is no room to keep {dropped}, which the archive refuses: take a new backup unless the archive has it"
-        );
-    }
+    Spares::refused(wal).push(name, SET_ASIDE_BYTES)?;
     inherited::mark_archived(wal, name)
 }
 
@@ -211,9 +255,7 @@ impl Heir {
             };
             // The archiver may have given up on a segment that is out of its way since.
             spawn_blocking(move || archiver::wake(&settings)).await?;
-        } else if self.retried.is_none_or(|(at, delay)| now >= at + delay) {
-            let delay = self.retried.map_or(RETRY_DELAYS.0, |(_, delay)| delay * 2);
-            self.retried = Some((now, delay.min(RETRY_DELAYS.1)));
+        } else if self.retries.is_due(now) {
             offer_again(&settings, restore_command).await?;
         }
         Ok(())

@@ -77,18 +77,34 @@ impl Spares {
         self.finish(name).map(|()| true)
     }
 
-    /// Copies a segment of the local server, at the expense of the oldest copies if there is no [room](Self::room). Returns what is not kept.
-    pub(crate) fn push(&self, name: &str, limit: u64) -> io::Result<Vec<String>> {
-        let room = self.room(fs::metadata(self.wal.join(name))?.len(), limit)?;
-        let mut dropped = self.segments()?;
-        dropped.retain(|it| it != name);
-        dropped.push(name.to_owned());
-        dropped.truncate(dropped.len().saturating_sub(room));
-        dropped.iter().try_for_each(|name| self.remove(name))?;
-        if room > 0 {
-            self.copy(name)?;
+    /// Makes [room](Self::room) for the `offered` segments at the expense of the oldest. Returns those that are to be copied.
+    pub(super) fn admit(
+        &self,
+        mut offered: Vec<String>,
+        size: u64,
+        limit: u64,
+    ) -> io::Result<Vec<String>> {
+        let mut all = self.segments()?;
+        offered.retain(|name| is_segment(name) && !all.contains(name));
+        all.extend_from_slice(&offered);
+        all.sort();
+        for dropped in all.iter().rev().skip(self.room(size, limit)?) {
+            tracing::warn!(
+                "there is no room to keep {dropped}, which the archive refuses: take a new backup unless the archive has it"
+            );
+            offered.retain(|name| name != dropped);
+            self.remove(dropped)?;
         }
-        Ok(dropped)
+        Ok(offered)
+    }
+
+    /// Copies a segment of the local server, if it is [admitted](Self::admit).
+    pub(crate) fn push(&self, name: &str, limit: u64) -> io::Result<()> {
+        let size = fs::metadata(self.wal.join(name))?.len();
+        for name in self.admit(vec![name.to_owned()], size, limit)? {
+            self.copy(&name)?;
+        }
+        Ok(())
     }
 
     pub(crate) fn remove(&self, name: &str) -> io::Result<()> {
@@ -127,12 +143,14 @@ mod tests {
         let names = [1, 2, 3, 4].map(|number| format!("{number:024X}"));
         let push = |at: usize, limit| {
             fs::write(wal.path().join(&names[at]), [0; 10]).unwrap();
-            spares.push(&names[at], limit).unwrap()
+            spares.push(&names[at], limit).unwrap();
+            spares.segments().unwrap()
         };
-        assert!(push(0, 25).is_empty() && push(1, 25).is_empty() && push(1, 25).is_empty());
-        assert_eq!(push(2, 25), names[..1]);
-        assert_eq!(spares.segments().unwrap(), names[1..3]);
-        assert_eq!(push(3, 9), names[1..]);
-        assert!(spares.segments().unwrap().is_empty());
+        assert_eq!(push(0, 25), names[..1]);
+        assert_eq!(push(1, 25), names[..2]);
+        assert_eq!(push(1, 25), names[..2]);
+        assert_eq!(push(2, 25), names[1..3]);
+        assert_eq!(push(0, 25), names[1..3]);
+        assert!(push(3, 9).is_empty());
     }
 }

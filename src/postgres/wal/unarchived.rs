@@ -107,6 +107,32 @@ impl Standby {
         Ok(())
     }
 
+    /// Copies the segments that the archive refuses from the `leader`, which loses its own in a rewind. Of those and its earlier copies, this
+    /// standby keeps the newest `limit` bytes.
+    ///
+    /// # Errors
+    /// The leader cannot be asked, or a file operation fails.
+    pub async fn keep_refused(
+        &self,
+        settings: &Settings,
+        leader: &Upstream,
+        limit: u64,
+    ) -> anyhow::Result<()> {
+        let session = connect(settings, self.version, &self.control, leader).await?;
+        let theirs = Spares::refused(Path::new(super::directory_name(self.version))).directory;
+        let (theirs, size) = (theirs.to_string_lossy(), self.control.wal_segment_size);
+        let offered = older_wal::list(&session, &theirs).await?;
+        let spares = Spares::refused(&super::directory_of(&settings.data_dir));
+        for name in beside(&spares, move |it| it.admit(offered, size.into(), limit)).await? {
+            let file = format!("{theirs}/{name}");
+            let draft = beside(&spares, Spares::draft).await?;
+            if older_wal::download(&session, &file, size, &draft, &settings.data_dir).await? {
+                beside(&spares, move |it| it.finish(&name)).await?;
+            }
+        }
+        Ok(())
+    }
+
     /// The WAL that waits for the archive, or `None` if nobody can tell at the moment.
     async fn waiting(
         &self,

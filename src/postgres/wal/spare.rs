@@ -101,8 +101,10 @@ impl Spares {
     /// Copies a segment of the local server, if it is [admitted](Self::admit).
     pub(crate) fn push(&self, name: &str, limit: u64) -> io::Result<()> {
         let size = fs::metadata(self.wal.join(name))?.len();
-        for name in self.admit(vec![name.to_owned()], size, limit)? {
-            self.copy(&name)?;
+        let admitted = self.admit(vec![name.to_owned()], size, limit)?;
+        // An earlier copy with this name may be of another history.
+        if !admitted.is_empty() || self.directory.join(name).exists() {
+            self.copy(name)?;
         }
         Ok(())
     }
@@ -135,6 +137,17 @@ impl Spares {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_copy_with_the_same_name_is_replaced() {
+        let wal = tempfile::tempdir().unwrap();
+        let (spares, name) = (Spares::refused(wal.path()), format!("{:024X}", 1));
+        for content in [[1; 10], [2; 10]] {
+            fs::write(wal.path().join(&name), content).unwrap();
+            spares.push(&name, 25).unwrap();
+            assert_eq!(fs::read(spares.directory.join(&name)).unwrap(), content);
+        }
+    }
 
     #[test]
     fn the_oldest_copies_make_room() {

@@ -248,7 +248,7 @@ fn promises_end_with_the_leaders_lease_after_ttl_was_lowered() {
 fn make_holdable(node: &mut Node) {
     let (program, held) = (node.dir.join("postgres"), node.dir.join("held"));
     let text = format!(
-        "#!/bin/sh\ncase \" $* \" in *' -C '*|*' -V '*|*' --version '*) ;; *) while test -e {}; do sleep 0.05; done ;; esac\nexec {PROGRAMS}/postgres \"$@\"\n",
+        "#!/bin/sh\ncase \" $* \" in *' -C '*|*' -V '*|*' --version '*|*' --describe-config '*) ;; *) while test -e {}; do sleep 0.05; done ;; esac\nexec {PROGRAMS}/postgres \"$@\"\n",
         held.display()
     );
     fs::write(&program, text).unwrap();
@@ -289,8 +289,10 @@ fn a_member_that_had_no_say_lets_the_last_leader_go_first() {
     etcd.delete("/service/demo/leader");
     cluster.nodes[new].start();
     cluster.nodes[old].start();
+    cluster.nodes[old].await_log("starting as readonly");
+    // A server that is starting may turn out to be a primary.
     cluster.nodes[new].await_log(&format!(
-        "not racing yet: {last} may lead, and is among the members of failsafe mode"
+        "not among the members of failsafe mode, and {last}, which is,"
     ));
     fs::remove_file(&held).unwrap();
     cluster.await_healthy();

@@ -394,6 +394,8 @@ pub struct Unarchived {
     pub timeline: Timeline,
     /// Where the segment begins.
     pub lsn: Lsn,
+    /// The names of the segments that the archive refuses, and that `lsn` does not wait for.
+    pub refused: Vec<String>,
 }
 
 /// A place in a primary's WAL, and what the WAL holds there (not in Patroni). Unlike a position, it shows whether another data directory has

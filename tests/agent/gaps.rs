@@ -277,8 +277,12 @@ fn a_refused_segment_is_kept_until_the_archive_takes_it() {
 #[test]
 fn a_refused_segment_outlives_the_leader_that_set_it_aside() {
     let outage = Outage::begin(true);
-    let refused = refused_segment(&outage);
     let standby = outage.leader();
+    outage.await_copies(&outage.backlog()[..1]);
+    // Nothing can be fetched from the heir, as if it were lost right after it has set the segment aside.
+    standby
+        .query("ALTER FUNCTION pg_read_binary_file(text, bigint, bigint, boolean) RENAME TO gone");
+    let refused = refused_segment(&outage);
     let copy = standby
         .data()
         .join("pg_wal/howdah-refused")
@@ -297,6 +301,23 @@ fn a_refused_segment_outlives_the_leader_that_set_it_aside() {
         let last = outage.archive.path().join(fill_segment(standby));
         wait_until("the archive goes on", TIMEOUT, || last.exists());
         fs::read(&archived).is_ok_and(|it| it == refused.1)
+    });
+}
+
+#[test]
+fn a_refused_segment_reaches_a_standby_that_is_cloned_later() {
+    let outage = Outage::begin(true);
+    let (name, content) = refused_segment(&outage);
+    let standby = outage.leader();
+    let old_data = standby.data().join("before-the-reinit");
+    fs::write(&old_data, "").unwrap();
+    let answer = standby.ask("POST", "/reinitialize", r#"{"force": true}"#);
+    assert_eq!(answer.unwrap().0, 200);
+    wait_until("the data is replaced", TIMEOUT, || !old_data.exists());
+    outage.cluster.await_healthy();
+    let copy = standby.data().join("pg_wal/howdah-refused").join(name);
+    wait_until("the standby has a copy", TIMEOUT, || {
+        fs::read(&copy).is_ok_and(|it| it == content)
     });
 }
 

@@ -10,6 +10,7 @@ use crate::postgres::directory;
 use crate::postgres::files::conninfo::Upstream;
 use crate::postgres::wal::content::LocalWal;
 use crate::postgres::wal::inherited;
+use crate::postgres::wal::spare::Spares;
 use crate::postgres::wal::unarchived::{Standby, Standbys};
 use crate::slots::DesiredSlots;
 use crate::types::{Lsn, PgState, Role, Timeline};
@@ -73,11 +74,13 @@ impl Host {
                 ..
             }) if !agent.lead.is_held() => {
                 self.instance.wal.archive.unarchived = None;
-                self.decide_what_to_keep(agent, cluster, timeline).await;
                 let may_inherit =
                     agent.settings.standby_cluster.is_none() && !agent.tags.never_leads();
                 let is_proven = crate::ha::shares_history(obs, &agent.memory, cluster);
                 let duty = standby_duty(&self.instance, obs, may_inherit, is_proven);
+                let copies = !matches!(duty, Some(Duty::KeepNothing));
+                self.decide_what_to_keep(agent, cluster, timeline, copies)
+                    .await;
                 self.task_settings.inherited.send_replace(duty);
             }
             Some(Position::Primary { .. } | Position::Standby { .. }) | None => {}
@@ -107,16 +110,19 @@ impl Host {
             } else {
                 1
             };
-            (Timeline(first)..timeline, last.lsn)
+            (Timeline(first)..timeline, last.clone())
         });
         let looking = move |wal: LocalWal| {
             if is_new {
+                let legacy = legacy.map(|(of, last)| (of, inherited::owed_from(&wal, &last)));
                 inherited::take_over(&wal, timeline, legacy)?;
             }
-            inherited::backlog(&wal, flushed)
+            // In this order, a segment that is being set aside is in at least one of the two.
+            let backlog = inherited::backlog(&wal, flushed)?;
+            std::io::Result::Ok((backlog, Spares::refused(wal.directory()).segments()?))
         };
-        let backlog = match self.with_wal(agent, timeline, looking).await {
-            Some(Ok(backlog)) => backlog,
+        let (backlog, refused) = match self.with_wal(agent, timeline, looking).await {
+            Some(Ok(found)) => found,
             Some(Err(error)) => {
                 return tracing::warn!(
                     "cannot determine which WAL is waiting to be archived: {error}"
@@ -129,6 +135,7 @@ impl Host {
             by: agent.me.clone(),
             timeline,
             lsn: backlog.first,
+            refused,
         });
         let others = cluster.members.values().filter(|it| it.name != agent.me);
         let addresses = others
@@ -146,16 +153,31 @@ impl Host {
         self.task_settings.inherited.send_replace(Some(duty));
     }
 
-    async fn decide_what_to_keep(&mut self, agent: &Agent, cluster: &Cluster, timeline: Timeline) {
+    /// A standby that `copies` refused segments holds them until it has done so.
+    async fn decide_what_to_keep(
+        &mut self,
+        agent: &Agent,
+        cluster: &Cluster,
+        timeline: Timeline,
+        copies: bool,
+    ) {
         let (Some(unarchived), Some(control)) =
             (&cluster.status.unarchived, &self.instance.control)
         else {
             self.instance.wal.archive.keeps_from = None;
             return;
         };
+        let mut first = unarchived.lsn;
+        if copies && !unarchived.refused.is_empty() {
+            let published = unarchived.clone();
+            let looking = move |wal: LocalWal| inherited::owed_from(&wal, &published);
+            let Some(owed) = self.with_wal(agent, timeline, looking).await else {
+                return;
+            };
+            first = owed;
+        }
         // A slot keeps the whole segment in which it stands.
-        let wanted = Lsn(unarchived
-            .lsn
+        let wanted = Lsn(first
             .0
             .saturating_add(u64::from(control.wal_segment_size))
             .saturating_sub(1));
@@ -171,8 +193,7 @@ impl Host {
         let state = &mut self.instance.wal.archive;
         if from > wanted && !state.is_short {
             tracing::warn!(
-                "the leader's WAL from {} on is not archived, and this standby has no room to keep all of it: a failover would leave a gap in the archive",
-                unarchived.lsn
+                "the leader's WAL from {first} on is not archived, and this standby has no room to keep all of it: a failover would leave a gap in the archive"
             );
         }
         (state.keeps_from, state.is_short) = (Some(from), from > wanted);
@@ -244,6 +265,7 @@ fn standby_duty(
         replayed,
         held_from: slots.filter_map(|slot| slot.restart_lsn).min(),
         published: published.map(|it| it.lsn..cluster.status.optime),
+        refused: published.map(|it| it.refused.clone()).unwrap_or_default(),
         leader: running.and_then(address),
     })))
 }

@@ -20,10 +20,10 @@ use crate::node::NodeView;
 use crate::postgres::Settings;
 use crate::postgres::process::output::in_message;
 use crate::postgres::sql::Target;
-use crate::postgres::wal::spare::Spares;
+use crate::postgres::wal::spare::{REFUSED_BYTES, Spares};
 use crate::postgres::wal::unarchived::{Standby, Standbys};
 use crate::postgres::wal::{self, archive, archiver, inherited};
-use crate::types::{Moment, PgState, Timeline};
+use crate::types::{Moment, PgState};
 use crate::{causes, clock};
 
 /// How long the former leader may go on archiving while it shuts down, before this member does the same work beside it.
@@ -38,10 +38,7 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(600);
 /// A segment is set aside once it has been refused this many times, each time after the archive has taken another file.
 const REFUSALS: u32 = 3;
 
-/// The most WAL that stays set aside, in bytes.
-const SET_ASIDE_BYTES: u64 = 1 << 30;
-
-/// The first and the longest delay before the segments that are set aside are offered again, or a standby asks its leader for them.
+/// The first and the longest delay before the segments that are set aside are offered again.
 const RETRY_DELAYS: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(3600));
 
 const ARCHIVER_QUERY: &str = "SELECT pg_catalog.current_setting('archive_command'),
@@ -64,7 +61,6 @@ pub(in crate::agent) enum Duty {
 /// Does each duty that the loop sends, until the agent ends.
 pub(in crate::agent) async fn archive(mut duties: watch::Receiver<Option<Duty>>, context: Context) {
     let (mut heir, mut logged) = (Heir::default(), LogDedup::default());
-    let mut keeper = Keeper::default();
     while duties.changed().await.is_ok() {
         let duty = duties.borrow_and_update().clone();
         let (settings, mut view) = (context.settings(), context.view.clone());
@@ -82,7 +78,7 @@ pub(in crate::agent) async fn archive(mut duties: watch::Receiver<Option<Duty>>,
             Some(Duty::Keep(standby)) => tokio::select! {
                 biased;
                 _ = view.wait_for(|view| view.state != PgState::Running || view.is_leader(clock::now())) => continue,
-                done = keeper.work(&settings, &standby, || duties.has_changed().unwrap_or(true)) => {
+                done = standby.keep(&settings, || duties.has_changed().unwrap_or(true)) => {
                     (done, "a failover may leave a gap in the archive, because this standby does not keep all unarchived WAL")
                 }
             },
@@ -121,37 +117,6 @@ impl Retries {
             self.0 = Some((now, delay.min(RETRY_DELAYS.1)));
         }
         is_due
-    }
-}
-
-/// When a standby asks for the segments that are set aside. A leader sets them aside early in its timeline, so the delays start again with each.
-#[derive(Default)]
-struct Keeper {
-    timeline: Option<Timeline>,
-    retries: Retries,
-}
-
-impl Keeper {
-    /// Does a standby's duty.
-    async fn work(
-        &mut self,
-        settings: &Settings,
-        standby: &Standby,
-        is_outdated: impl Fn() -> bool,
-    ) -> anyhow::Result<()> {
-        standby.keep(settings, is_outdated).await?;
-        if self.timeline.replace(standby.timeline) != Some(standby.timeline) {
-            self.retries = Retries::default();
-        }
-        match &standby.leader {
-            // The first leader has inherited nothing.
-            Some(leader) if standby.timeline > Timeline(1) && self.retries.is_due(clock::now()) => {
-                standby
-                    .keep_refused(settings, leader, SET_ASIDE_BYTES)
-                    .await
-            }
-            _ => Ok(()),
-        }
     }
 }
 
@@ -207,7 +172,7 @@ async fn ask_archiver(settings: &Settings) -> anyhow::Result<(Option<String>, i6
 
 /// Takes a refused segment out of the archiver's way, and keeps a copy of it.
 fn set_aside(wal: &Path, name: &str) -> std::io::Result<()> {
-    Spares::refused(wal).push(name, SET_ASIDE_BYTES)?;
+    Spares::refused(wal).push(name, REFUSED_BYTES)?;
     inherited::mark_archived(wal, name)
 }
 

@@ -663,6 +663,7 @@ fn parse_unarchived(value: &Value) -> Option<super::Unarchived> {
         by: MemberName::new(value["by"].as_str()?).ok()?,
         timeline: Timeline(value["timeline"].as_u64()?.try_into().ok()?),
         lsn: Lsn(value["lsn"].as_u64()?),
+        refused: serde_json::from_value(value["refused"].clone()).unwrap_or_default(),
     })
 }
 
@@ -689,8 +690,12 @@ pub fn status_text(status: &Status) -> String {
     if let Some(waypoint) = &status.waypoint {
         data.insert("waypoint".to_owned(), primaries::waypoint_value(waypoint));
     }
-    if let Some(super::Unarchived { by, timeline, lsn }) = &status.unarchived {
-        let value = serde_json::json!({"by": by.as_str(), "timeline": timeline.0, "lsn": lsn.0});
+    if let Some(it) = &status.unarchived {
+        let mut value =
+            serde_json::json!({"by": it.by.as_str(), "timeline": it.timeline.0, "lsn": it.lsn.0});
+        if !it.refused.is_empty() {
+            value["refused"] = it.refused.clone().into();
+        }
         data.insert("unarchived".to_owned(), value);
     }
     if let Some(site) = &status.current_site {

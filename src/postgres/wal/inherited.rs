@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 use super::content::LocalWal;
 use super::spare::Spares;
 use super::{if_present, names};
+use crate::cluster::Unarchived;
 use crate::postgres::files::atomic_write::sync_directory;
 use crate::types::{Lsn, Timeline};
 
@@ -49,6 +50,19 @@ pub(crate) fn ready(wal: &Path) -> io::Result<Vec<String>> {
 
 fn remove(path: &Path) -> io::Result<()> {
     if_present(fs::remove_file(path)).map(drop)
+}
+
+/// Where the WAL begins that this member must not let go. A refused segment counts until this member has set it aside too.
+#[must_use]
+pub fn owed_from(wal: &LocalWal, published: &Unarchived) -> Lsn {
+    let spares = Spares::refused(wal.directory());
+    let unsaved = published.refused.iter().filter_map(|name| {
+        wal.locate(name)
+            .filter(|_| !spares.has(name) && spares.original(name).is_some())
+    });
+    unsaved
+        .map(|(_, start)| start)
+        .fold(published.lsn, Lsn::min)
 }
 
 /// Makes a new primary of `timeline` responsible for the WAL that its predecessors have not archived, including the copies that it has kept as a
@@ -290,6 +304,29 @@ mod tests {
         assert_eq!(first(), Lsn(SEGMENT));
         settle_missing(dir, &name(1, 1), None).unwrap();
         assert_eq!(first(), Lsn(2 * SEGMENT));
+    }
+
+    #[test]
+    fn a_refused_segment_is_owed_until_it_is_set_aside_here() {
+        let dir = tempfile::tempdir().unwrap();
+        let (dir, wal) = (dir.path(), promoted(dir.path()));
+        // Segment 1 is older than this member, and only a copy is left of segment 3.
+        assert!(Spares::unarchived(dir).copy(&name(1, 3)).unwrap());
+        fs::remove_file(dir.join(name(1, 3))).unwrap();
+        let published = Unarchived {
+            by: crate::types::MemberName::new("a").unwrap(),
+            timeline: Timeline(2),
+            lsn: Lsn(6 * SEGMENT),
+            refused: vec![name(1, 1), name(1, 3), name(1, 4)],
+        };
+        for number in [3, 4] {
+            assert_eq!(
+                owed_from(&wal, &published),
+                Lsn(u64::from(number) * SEGMENT)
+            );
+            assert!(Spares::refused(dir).copy(&name(1, number)).unwrap());
+        }
+        assert_eq!(owed_from(&wal, &published), published.lsn);
     }
 
     #[test]

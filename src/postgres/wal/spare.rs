@@ -11,6 +11,9 @@ use crate::postgres::directory::{self, Removal, free_space};
 use crate::postgres::files::atomic_write::sync_directory;
 use crate::types::Lsn;
 
+/// The most [refused](Spares::refused) WAL that a member keeps.
+pub const REFUSED_BYTES: u64 = 1 << 30;
+
 /// A file has this name until it is complete.
 const DRAFT: &str = "draft";
 /// Says where the unarchived WAL of a leader begins that does not publish it.
@@ -67,9 +70,17 @@ impl Spares {
         sync_directory(&self.directory)
     }
 
-    /// Copies a segment of the local server. Returns `false` if the server does not have it.
+    /// This member's file of a segment. Its copy goes first, because PostgreSQL may remove its own at any time.
+    pub(super) fn original(&self, name: &str) -> Option<PathBuf> {
+        let places = [&Spares::unarchived(&self.wal).directory, &self.wal];
+        places.iter().map(|it| it.join(name)).find(|it| it.exists())
+    }
+
+    /// Copies a segment. Returns `false` if this member does not have it.
     pub(super) fn copy(&self, name: &str) -> io::Result<bool> {
-        let original = self.wal.join(name);
+        let Some(original) = self.original(name) else {
+            return Ok(false);
+        };
         // PostgreSQL renames a file before it reuses it, so the copy is good if the name is still there afterwards.
         if if_present(fs::copy(&original, self.draft()?))?.is_none() || !original.exists() {
             return Ok(false);
@@ -77,7 +88,7 @@ impl Spares {
         self.finish(name).map(|()| true)
     }
 
-    /// Makes [room](Self::room) for the `offered` segments at the expense of the oldest. Returns those that are to be copied.
+    /// Makes [room](Self::room) for the `offered` segments at the expense of the oldest. Returns those that fit.
     pub(super) fn admit(
         &self,
         mut offered: Vec<String>,
@@ -85,28 +96,31 @@ impl Spares {
         limit: u64,
     ) -> io::Result<Vec<String>> {
         let mut all = self.segments()?;
-        offered.retain(|name| is_segment(name) && !all.contains(name));
+        all.retain(|name| !offered.contains(name));
         all.extend_from_slice(&offered);
         all.sort();
         for dropped in all.iter().rev().skip(self.room(size, limit)?) {
-            tracing::warn!(
-                "there is no room to keep {dropped}, which the archive refuses: take a new backup unless the archive has it"
-            );
             offered.retain(|name| name != dropped);
-            self.remove(dropped)?;
+            if self.has(dropped) {
+                warn_of_loss(dropped);
+                self.remove(dropped)?;
+            }
         }
         Ok(offered)
     }
 
-    /// Copies a segment of the local server, if it is [admitted](Self::admit).
+    /// Copies a segment of the local server, if it is [admitted](Self::admit). It replaces a copy with this name, which may be of another history.
     pub(crate) fn push(&self, name: &str, limit: u64) -> io::Result<()> {
         let size = fs::metadata(self.wal.join(name))?.len();
-        let admitted = self.admit(vec![name.to_owned()], size, limit)?;
-        // An earlier copy with this name may be of another history.
-        if !admitted.is_empty() || self.directory.join(name).exists() {
-            self.copy(name)?;
+        if self.admit(vec![name.to_owned()], size, limit)?.is_empty() {
+            warn_of_loss(name);
+            return Ok(());
         }
-        Ok(())
+        self.copy(name).map(drop)
+    }
+
+    pub(super) fn has(&self, name: &str) -> bool {
+        self.directory.join(name).exists()
     }
 
     pub(crate) fn remove(&self, name: &str) -> io::Result<()> {
@@ -132,6 +146,12 @@ impl Spares {
             None => self.remove(POSITION),
         }
     }
+}
+
+fn warn_of_loss(name: &str) {
+    tracing::warn!(
+        "there is no room to keep {name}, which the archive refuses: take a new backup unless the archive has it"
+    );
 }
 
 #[cfg(test)]

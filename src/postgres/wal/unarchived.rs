@@ -9,8 +9,9 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 
+use super::archive::is_segment;
 use super::content::LocalWal;
-use super::spare::Spares;
+use super::spare::{REFUSED_BYTES, Spares};
 use super::{beside, inherited, older_wal};
 use crate::postgres::Settings;
 use crate::postgres::control::ControlData;
@@ -42,6 +43,8 @@ pub struct Standby {
     pub held_from: Option<Lsn>,
     /// The WAL that was unarchived when the leader last published its position.
     pub published: Option<Range<Lsn>>,
+    /// The segments that the leader had set aside by then.
+    pub refused: Vec<String>,
     /// The leader, if it runs and has this standby's history.
     pub leader: Option<Upstream>,
 }
@@ -61,8 +64,32 @@ impl Standby {
             Ok(LocalWal::of(settings, it.version, &it.control, it.timeline))
         });
         let wal = wal.await?;
+        // Refused segments are copied first, because their other copies are about to be removed.
+        let (missing, has_room) = self.copy_refused(&wal).await?;
+        let kept = self
+            .keep_waiting(settings, &wal, &missing, &is_outdated)
+            .await;
+        let theirs = Spares::refused(Path::new(super::directory_name(self.version))).directory;
+        let (theirs, spares) = (theirs.to_string_lossy(), Spares::refused(wal.directory()));
+        self.fetch(settings, &theirs, &spares, missing, is_outdated)
+            .await?;
+        anyhow::ensure!(
+            has_room,
+            "there is no room for all segments that the archive refuses"
+        );
+        kept
+    }
+
+    /// Keeps the WAL that waits for the archive, and the copies of refused segments that are `unsaved` so far.
+    async fn keep_waiting(
+        &self,
+        settings: &Settings,
+        wal: &LocalWal,
+        unsaved: &[String],
+        is_outdated: impl Fn() -> bool,
+    ) -> anyhow::Result<()> {
         let (spares, size) = (Spares::unarchived(wal.directory()), wal.segment_bytes());
-        let Some(waiting) = self.waiting(settings, &wal).await? else {
+        let Some(waiting) = self.waiting(settings, wal).await? else {
             return Ok(());
         };
         let unpublished = Some(waiting.start).filter(|_| self.published.is_none());
@@ -87,6 +114,7 @@ impl Standby {
             match wanted.binary_search(&name) {
                 Ok(at) => drop(wanted.remove(at)),
                 Err(_) if wal.locate(&name).is_some_and(|(_, start)| start >= later) => {}
+                Err(_) if unsaved.contains(&name) => {}
                 Err(_) => beside(&spares, move |it| it.remove(&name)).await?,
             }
         }
@@ -99,7 +127,9 @@ impl Standby {
                 break;
             }
         }
-        self.fetch(settings, &spares, missing, is_outdated).await?;
+        let theirs = super::directory_name(self.version);
+        self.fetch(settings, theirs, &spares, missing, is_outdated)
+            .await?;
         anyhow::ensure!(
             unheld.is_empty(),
             "it would take more than half of the free space, or more than max_slot_wal_keep_size"
@@ -107,30 +137,27 @@ impl Standby {
         Ok(())
     }
 
-    /// Copies the segments that the archive refuses from the `leader`, which loses its own in a rewind. Of those and its earlier copies, this
-    /// standby keeps the newest `limit` bytes.
-    ///
-    /// # Errors
-    /// The leader cannot be asked, or a file operation fails.
-    pub async fn keep_refused(
-        &self,
-        settings: &Settings,
-        leader: &Upstream,
-        limit: u64,
-    ) -> anyhow::Result<()> {
-        let session = connect(settings, self.version, &self.control, leader).await?;
-        let theirs = Spares::refused(Path::new(super::directory_name(self.version))).directory;
-        let (theirs, size) = (theirs.to_string_lossy(), self.control.wal_segment_size);
-        let offered = older_wal::list(&session, &theirs).await?;
-        let spares = Spares::refused(&super::directory_of(&settings.data_dir));
-        for name in beside(&spares, move |it| it.admit(offered, size.into(), limit)).await? {
-            let file = format!("{theirs}/{name}");
-            let draft = beside(&spares, Spares::draft).await?;
-            if older_wal::download(&session, &file, size, &draft, &settings.data_dir).await? {
-                beside(&spares, move |it| it.finish(&name)).await?;
-            }
+    /// Sets the same segments aside as the leader. Returns those that have to be fetched, and whether there is room for all.
+    async fn copy_refused(&self, wal: &LocalWal) -> anyhow::Result<(Vec<String>, bool)> {
+        let (spares, size) = (Spares::refused(wal.directory()), wal.segment_bytes());
+        let mut wanted = self.refused.clone();
+        wanted.retain(|name| is_segment(name));
+        let (count, mut missing) = (wanted.len(), Vec::new());
+        if count > 0 {
+            wanted = beside(&spares, move |it| it.admit(wanted, size, REFUSED_BYTES)).await?;
         }
-        Ok(())
+        let has_room = wanted.len() == count;
+        for name in wanted {
+            let is_whole = wal
+                .locate(&name)
+                .is_some_and(|(_, start)| self.replayed.ahead_of(start) >= size);
+            let copying = move |it: &Spares| {
+                let is_kept = it.has(&name) || is_whole && it.copy(&name)?;
+                Ok((!is_kept).then_some(name))
+            };
+            missing.extend(beside(&spares, copying).await?);
+        }
+        Ok((missing, has_room))
     }
 
     /// The WAL that waits for the archive, or `None` if nobody can tell at the moment.
@@ -155,6 +182,7 @@ impl Standby {
     async fn fetch(
         &self,
         settings: &Settings,
+        directory: &str,
         spares: &Spares,
         missing: Vec<String>,
         is_outdated: impl Fn() -> bool,
@@ -163,7 +191,6 @@ impl Standby {
             return Ok(());
         };
         let session = connect(settings, self.version, &self.control, leader).await?;
-        let directory = super::directory_name(self.version);
         // The leader removes only what it has archived.
         let there = older_wal::list(&session, directory).await?;
         for name in missing.into_iter().filter(|name| there.contains(name)) {

@@ -118,6 +118,7 @@ mod tests {
             by,
             timeline: Timeline(2),
             lsn: Lsn(number * SEGMENT),
+            refused: Vec::new(),
         });
         epoch.gaps = find(&part, &epoch, &segments.collect(), unarchived.as_ref());
         part.epochs.push(epoch);

@@ -24,8 +24,8 @@ elif [ -n "${CI:-}" ]; then
     export HOWDAH_CHAOS_MINUTES=${HOWDAH_CHAOS_MINUTES:-0.5} RETRIES=${RETRIES:-1}
 fi
 
-# A fresh checkout is usually compiled only once, so do not write incremental compilation data for it.
-[ -d target/debug/incremental ] || export CARGO_INCREMENTAL=0
+# An unedited checkout is usually compiled only once, so do not write incremental compilation data for it. Cargo creates that directory either way.
+[ -n "$(ls target/debug/incremental 2>/dev/null; git status --porcelain 2>/dev/null)" ] || export CARGO_INCREMENTAL=0
 export HOWDAH_TEST_RUN=${HOWDAH_TEST_RUN:-run$$}
 label=howdah.test=$HOWDAH_TEST_RUN
 # shellcheck source=tests/tier.sh

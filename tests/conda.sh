@@ -6,8 +6,8 @@ shift
 if [ ! -e "$folder/done" ]; then
     command -v micromamba >/dev/null || { echo "the tests need $*: install micromamba, which fetches it from conda-forge" >&2; exit 1; }
     mkdir -p "$folder"
-    # The lock keeps concurrent calls from installing the same packages twice.
-    exec 9>"$folder/lock"
+    # All calls share one lock, because they share the package cache.
+    exec 9>"$folder/../conda.lock"
     flock 9
     if [ ! -e "$folder/done" ]; then
         echo "installing $* from conda-forge" >&2

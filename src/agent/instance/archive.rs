@@ -265,7 +265,10 @@ fn standby_duty(
         replayed,
         held_from: slots.filter_map(|slot| slot.restart_lsn).min(),
         published: published.map(|it| it.lsn..cluster.status.optime),
-        refused: published.map(|it| it.refused.clone()).unwrap_or_default(),
+        // A former leader's list counts too, because that leader's own copies may be gone.
+        refused: (cluster.status.unarchived.iter())
+            .flat_map(|it| it.refused.clone())
+            .collect(),
         leader: running.and_then(address),
     })))
 }

@@ -43,7 +43,7 @@ pub struct Standby {
     pub held_from: Option<Lsn>,
     /// The WAL that was unarchived when the leader last published its position.
     pub published: Option<Range<Lsn>>,
-    /// The segments that the leader had set aside by then.
+    /// The segments that the last leader to publish a position had set aside.
     pub refused: Vec<String>,
     /// The leader, if it runs and has this standby's history.
     pub leader: Option<Upstream>,

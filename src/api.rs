@@ -193,6 +193,8 @@ impl Bound {
 
 /// The access rules and response headers derived from the current settings.
 struct ActiveSettings {
+    /// The configured address, by which this member's router is found.
+    listen: String,
     rules: Rules,
     headers: Vec<(HeaderName, HeaderValue)>,
 }
@@ -220,6 +222,7 @@ impl ActiveSettings {
             headers.push((name, value));
         }
         ActiveSettings {
+            listen: settings.listen.clone(),
             rules: Rules::new(settings).await,
             headers,
         }
@@ -337,6 +340,7 @@ fn routes(api: &Arc<Api>) -> Router {
         .route("/prewarm", post(prewarm::post))
         .route("/check", post(production::post))
         .route("/lease", post(members_lease::post))
+        .route("/clients", post(routing::clients))
         .route("/lifeline", post(lifeline::post))
         .route("/router", post(routing::post).delete(routing::delete))
         .route_layer(middleware::from_fn_with_state(api.clone(), guard));

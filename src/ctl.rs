@@ -7,6 +7,7 @@ mod backups;
 mod calls;
 mod certificate;
 mod check;
+mod clients;
 mod commands;
 mod dynamic;
 mod explain;
@@ -137,7 +138,9 @@ enum Command {
     /// Print a connection string of a member.
     Dsn(query::Dsn),
     /// Print the cluster's certificate authority and a connection string that verifies it.
-    Certificate,
+    Certificate(certificate::Certificate),
+    /// Show which client is behind each connection of the routers.
+    Clients(clients::Clients),
     /// Remove a cluster from the store.
     Remove(commands::Remove),
     /// Reload members' configuration.
@@ -529,7 +532,8 @@ fn usage(error: &clap::Error, screen: &mut Screen) -> u8 {
 impl Session<'_> {
     async fn dispatch(&mut self, command: Command) -> Done {
         match command {
-            Command::Certificate => self.certificate(),
+            Command::Certificate(certificate) => self.certificate(&certificate),
+            Command::Clients(clients) => self.clients(clients).await,
             Command::List(list) => {
                 let options = members::Options {
                     format: list.format,

@@ -56,6 +56,7 @@ pub mod peers;
 pub mod prewarm;
 pub mod production;
 pub mod restart;
+mod silent_peers;
 mod tls;
 pub mod topology;
 pub mod upgrade;

@@ -1,10 +1,21 @@
-//! Opens a port that others connect to.
+//! Opens a port that others connect to, and lists the addresses at which they can.
 
 use std::io;
-use std::net::{SocketAddr, TcpListener, ToSocketAddrs};
+use std::net::{IpAddr, SocketAddr, TcpListener, ToSocketAddrs};
 use std::time::Duration;
 
 use rustix::net::{self, AddressFamily, SocketFlags, SocketType, sockopt};
+
+/// This host's addresses, except those that work only on the host or on one link.
+pub(crate) fn own_addresses() -> io::Result<Vec<IpAddr>> {
+    let addresses = nix::ifaddrs::getifaddrs()?.filter_map(|interface| {
+        let address = interface.address?;
+        let v6 = address.as_sockaddr_in6().map(|it| it.ip());
+        let v6 = v6.filter(|it| !it.is_unicast_link_local()).map(IpAddr::V6);
+        v6.or(address.as_sockaddr_in().map(|it| IpAddr::V4(it.ip())))
+    });
+    Ok(addresses.filter(|it| !it.is_loopback()).collect())
+}
 
 /// Binds `host:port`. An empty host or `*` means all addresses, dual-stack if the kernel supports it.
 pub(crate) fn bind(listen: &str, queue: u32) -> anyhow::Result<TcpListener> {

@@ -13,10 +13,14 @@ mod instance;
 mod own_session;
 mod pause;
 mod program;
+mod server_key;
 mod settings;
+mod share;
 mod upkeep;
 
 use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU32;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
@@ -54,6 +58,10 @@ pub(crate) struct Surroundings {
     pub(crate) primary: watch::Receiver<Primary>,
     /// Where the pooler's figures go.
     pub(crate) counters: SharedCounters,
+    /// The number of the cluster's members.
+    pub(crate) members: watch::Receiver<usize>,
+    /// Where the limit goes to which the router holds the pooler's server connections.
+    pub(crate) server_limit: Arc<AtomicU32>,
     /// Whether the router runs beside an agent, and so has a server's files.
     pub(crate) is_member: bool,
 }
@@ -73,9 +81,8 @@ impl Pooler {
         surroundings: Surroundings,
         hangups: tokio::signal::unix::Signal,
     ) -> Pooler {
-        surroundings
-            .counters
-            .set_limit(loaded.config.pooler.max_connections);
+        let limit = loaded.config.pooler.max_connections.into();
+        surroundings.counters.note(|it| it.clients_limit = limit);
         Pooler {
             upkeep: Upkeep::new(loaded, surroundings.clone(), hangups),
             surroundings,
@@ -91,7 +98,7 @@ impl Pooler {
             let served = self.serve().await;
             self.surroundings.counters.record(None);
             match served {
-                // PgBouncer was stopped because its new settings need a restart.
+                // PgBouncer was stopped because its new settings need a restart, or its member is cut off.
                 Ok(()) => continue,
                 Err(error) => {
                     if clock::now().since(started) >= BACKOFF_RESET_UPTIME {
@@ -115,9 +122,11 @@ impl Pooler {
         }
     }
 
-    /// Runs PgBouncer from its start to its exit. Returns `Ok` if it was stopped to apply new settings.
+    /// Runs PgBouncer from its start to its exit. Returns `Ok` if it was stopped on purpose.
     async fn serve(&mut self) -> anyhow::Result<()> {
-        let program = program::find().await?;
+        let program = program::find().await;
+        (self.surroundings.counters).note(|it| it.lacks_program = program.is_err());
+        let program = program?;
         // Until there is a primary, no user can be looked up. A closed port sends clients on to their next host.
         let serves = self
             .surroundings
@@ -127,18 +136,21 @@ impl Pooler {
             .await
             .map(drop)
             .context("updates from the members have stopped")?;
-        let (settings, passwords) = self.upkeep.first_settings(&program).await?;
-        let started = Instance::start(&program, &settings, self.surroundings.server).await?;
+        let start = self.upkeep.first_settings(&program).await?;
+        let started = Instance::start(&program, &start.settings, self.surroundings.server).await?;
         let instance = &*self.instance.insert(started);
-        announce(&program.title, &settings, instance);
-        let needs_restart = tokio::select! {
+        announce(&program.title, &start.settings, instance);
+        let mut primary = self.surroundings.primary.clone();
+        let is_on_purpose = tokio::select! {
+            // Its clients would wait for minutes, while another member could serve them.
+            Ok(_) = primary.wait_for(|it| *it == Primary::CutOff) => true,
             () = instance.exited() => false,
             () = follow_primary(instance, self.surroundings.clone()) => false,
-            () = self.upkeep.maintain(&program, instance, settings, passwords) => true,
+            () = self.upkeep.maintain(&program, instance, start) => true,
         };
         if let Some(instance) = self.instance.take() {
             let status = instance.end().await?;
-            if !needs_restart {
+            if !is_on_purpose {
                 bail!("PgBouncer ended: {status}");
             }
         }

@@ -3,6 +3,7 @@
 //! This module does no I/O. Its facts carry no password and no line of pg_hba.conf, because the API that reports them may be open.
 
 pub mod access;
+pub mod clients;
 pub mod findings;
 
 use serde::{Deserialize, Serialize};
@@ -22,6 +23,8 @@ pub struct Facts {
     pub is_synchronous: bool,
     /// The size of `/dev/shm` in bytes.
     pub shared_memory: Option<u64>,
+    #[serde(default)]
+    pub ports: clients::Ports,
     /// What PostgreSQL says, or why it could not be asked.
     pub server: Result<Server, String>,
 }
@@ -71,6 +74,7 @@ impl Facts {
             store_is_plain,
             is_synchronous,
             shared_memory,
+            ports: clients::Ports::of(config),
             server,
         }
     }

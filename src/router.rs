@@ -8,13 +8,16 @@
 //! stopping is withheld from a new client while another server may become available. A client that loses its server is sent the reason.
 
 mod cancel;
+pub mod clients;
 pub mod counters;
+mod cut_off;
 mod follow;
 mod forward;
 mod protocol;
 pub mod report;
 mod routing;
 mod session;
+mod source;
 mod status;
 mod stopping;
 mod table;
@@ -37,6 +40,7 @@ use crate::config::{self, Config, Environment, Fault, Faults, HostPort, Loaded, 
 use crate::dcs::{self, Identity};
 use crate::peers::{Client, ClientSettings};
 use crate::pooler::{Pooler, Primary, Surroundings};
+use crate::silent_peers::Keepalive;
 use crate::tls::issued;
 use crate::{causes, clock, listen, telemetry};
 
@@ -196,6 +200,8 @@ fn run(
         connections: connections(settings.max_connections),
         silence: forward::DEAD_HOST_TIMEOUT,
         pooler: server,
+        is_pooler_public: is_public(config.pooler.listen.as_ref()),
+        replica_affinity: settings.replica_affinity,
     };
     let (sender, requests) = mpsc::unbounded_channel();
     let figures = Arc::new(LiveCounters::default());
@@ -221,6 +227,7 @@ fn run(
     let (known, knows) = watch::channel(RoutingSummary::default());
     let (primary, of_primary) = watch::channel(Primary::default());
     let (drain_timeout, cluster_drain_timeout) = watch::channel(None);
+    let (members, of_members) = watch::channel(1);
     let status = Status {
         scope: config.scope.clone(),
         client: client.clone(),
@@ -245,6 +252,7 @@ fn run(
         known,
         primary,
         drain_timeout,
+        members,
     };
     let outcome = runtime.block_on(async {
         let mut terminate = signal(SignalKind::terminate())?;
@@ -255,11 +263,23 @@ fn run(
         if let Some((edition, production)) = certificates {
             tokio::spawn(issued::keep(production, edition));
         }
+        if agent.is_some() {
+            let (clients, api) = (figures.clients.clone(), config.restapi.listen.or_port(8008));
+            tokio::spawn(async move {
+                if let Err(error) = clients.serve(&api.to_string()).await {
+                    tracing::warn!(
+                        "`patronictl clients` cannot list this router's clients: {error}"
+                    );
+                }
+            });
+        }
         let mut pooler = server.map(|server| {
             let surroundings = Surroundings {
                 server,
                 primary: of_primary.clone(),
                 counters: figures.pooler.clone(),
+                members: of_members,
+                server_limit: figures.pooled_limit.clone(),
                 is_member: agent.is_some(),
             };
             Pooler::new(loaded, surroundings, hangups)
@@ -287,6 +307,11 @@ fn run(
     });
     runtime.shutdown_background();
     outcome
+}
+
+/// Whether other machines may reach this listener.
+fn is_public(listen: Option<&HostPort>) -> bool {
+    listen.is_some_and(|listen| !routing::is_loopback_name(&listen.host))
 }
 
 /// Opens the status port of a router without a member. Failing to bind it is an error only if the port was configured explicitly.
@@ -369,13 +394,13 @@ fn identity(config: &Config) -> Identity {
     }
 }
 
-/// Opens a listener for clients. A client may be idle for hours or briefly unreachable. Keepalives detect a dead host after a few minutes.
+/// Opens a listener for clients. Keepalives detect the dead host of an idle client, and the periodic rounds that of any other.
 fn open(address: &config::HostPort) -> anyhow::Result<TcpListener> {
     let listener = listen::bind(&address.to_string(), 0)?;
     sockopt::set_tcp_nodelay(&listener, true)?;
-    sockopt::set_tcp_keepidle(&listener, Duration::from_secs(60))?;
-    sockopt::set_tcp_keepintvl(&listener, Duration::from_secs(20))?;
-    sockopt::set_tcp_keepcnt(&listener, 6)?;
+    sockopt::set_tcp_keepidle(&listener, Keepalive::OF_CLIENTS.idle)?;
+    sockopt::set_tcp_keepintvl(&listener, Keepalive::OF_CLIENTS.interval)?;
+    sockopt::set_tcp_keepcnt(&listener, Keepalive::OF_CLIENTS.count)?;
     sockopt::set_tcp_user_timeout(&listener, 0)?;
     Ok(listener)
 }

@@ -66,7 +66,7 @@ wanted() {
 
 # with_drivers: succeeds if the tests with clients in other languages are selected.
 with_drivers() {
-    wanted agent && [ -z "${GATE:-}" ]
+    wanted agent e2e && [ -z "${GATE:-}" ]
 }
 
 # with_matrix: succeeds if the container tests run with every store, PostgreSQL version and client library.
@@ -155,7 +155,8 @@ fetch() {
     local places=
     ! wanted interop e2e || places=patroni
     ! with_matrix || places="$places testcontainers"
-    ! with_drivers || places="$places s3 drivers"
+    ! { wanted e2e || with_drivers; } || places="$places drivers"
+    ! with_drivers || places="$places s3 other-drivers"
     # shellcheck disable=SC2086  # a list
     [ -z "$places" ] || { ended packages && tests/interop/fetch.sh $places; }
 }

@@ -15,6 +15,7 @@ pub(super) mod files;
 mod following;
 mod history;
 pub(super) mod host_addresses;
+mod keepalives;
 pub(super) mod lineage;
 pub(super) mod logins;
 mod member_access;

@@ -241,6 +241,10 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
     let (inherited, duties) = watch::channel(None);
     tokio::task::spawn_local(tasks::inherited::archive(duties, context.clone()));
     let (parameters, configured) = watch::channel(effective.parameters.clone());
+    tokio::task::spawn_local(tasks::silent_clients::end_sessions(
+        configured.clone(),
+        context.clone(),
+    ));
     let upgrades = tasks::upgrade::start(context.clone(), configured);
     if let Some(followed) = config.bootstrap.restore.clone().filter(|it| it.follow) {
         tokio::task::spawn_local(tasks::backups::followed::watch(

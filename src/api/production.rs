@@ -16,6 +16,11 @@ use super::actions::{Answer, ask};
 const FACTS_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) async fn post(State(api): State<Arc<Api>>) -> Answer {
-    let facts = ask(&api, Some(FACTS_TIMEOUT), |reply| Command::Facts { reply }).await?;
+    let mut facts = ask(&api, Some(FACTS_TIMEOUT), |reply| Command::Facts { reply }).await?;
+    let reported = api.fresh_router_counters().and_then(|it| it.pooler);
+    facts.ports.pooler = facts
+        .ports
+        .pooler
+        .map(|silent| reported.map_or(silent, |it| it.state()));
     Ok(api.json(&facts))
 }

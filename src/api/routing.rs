@@ -3,6 +3,7 @@
 //! - `GET /router` streams what a router needs to know about this member and the cluster, whenever it changes.
 //! - `POST /router` delivers the counters of this member's router.
 //! - `DELETE /router` ends idle sessions of readers that a router wants to move to a replica, and the sessions that a draining router holds.
+//! - `POST /clients` lists the clients of this member's router. It is a POST because it is guarded.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -54,6 +55,13 @@ pub(super) async fn post(State(api): State<Arc<Api>>, request: Request) -> Answe
     let mut reported = lock(&api.router_counters);
     *reported = Some((clock::now(), router_counters));
     Ok(api.text(200, "OK"))
+}
+
+pub(super) async fn clients(State(api): State<Arc<Api>>) -> Answer {
+    match crate::router::clients::ask(&api.live().listen).await {
+        Ok(clients) => Ok(api.json(&clients.unwrap_or_default())),
+        Err(error) => Err(api.text(503, &format!("Its router does not answer: {error}"))),
+    }
 }
 
 /// Ends those of a router's sessions that are idle. The router cannot see that itself if they are encrypted.

@@ -161,6 +161,7 @@ impl Production {
                 ("tune_by_memory", json!(true)),
                 ("restapi.primary_when", json!("writable")),
                 ("router.wait", json!(30)),
+                ("router.replica_affinity", json!(true)),
                 ("postgresql.extensions", json!(["pg_stat_statements"])),
                 ("bootstrap.dcs.synchronous_mode", json!("quorum")),
                 ("bootstrap.dcs.failsafe_mode", json!(true)),
@@ -168,6 +169,11 @@ impl Production {
                 (
                     "bootstrap.dcs.postgresql.parameters.password_encryption",
                     json!("scram-sha-256"),
+                ),
+                // With the client's port, `patronictl clients` finds who is behind a line.
+                (
+                    "bootstrap.dcs.postgresql.parameters.log_line_prefix",
+                    json!("%m [%p] %q%r "),
                 ),
                 (
                     "bootstrap.dcs.postgresql.parameters.max_slot_wal_keep_size",

@@ -51,6 +51,8 @@ pub struct Router {
     pub maximum_lag: Option<u64>,
     /// Whether connections for replicas go to the primary when no replica is available.
     pub read_from_primary: bool,
+    /// Whether the encrypted connections of one host all go to the same replica.
+    pub replica_affinity: bool,
     /// The most clients that may be connected at once.
     pub max_connections: usize,
     /// The REST addresses of members, for a router that runs without a member.
@@ -571,6 +573,7 @@ fn router(reader: &mut Reader<'_>) -> Router {
         wait: reader.seconds("router.wait").unwrap_or_default(),
         maximum_lag,
         read_from_primary: reader.boolean("router.read_from_primary").unwrap_or(true),
+        replica_affinity: reader.boolean("router.replica_affinity").unwrap_or(false),
         max_connections: reader
             .positive("router.max_connections", 100_000)
             .unwrap_or(1),

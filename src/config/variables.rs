@@ -352,6 +352,9 @@ fn build() -> Vec<Variable> {
     rows.add("router.read_from_primary", Boolean)
         .default("true")
         .about("Send replica connections to the primary when no replica is available.");
+    rows.add("router.replica_affinity", Boolean)
+        .computed("on in the production mode")
+        .about("Send all encrypted connections of one client host to the same replica, so that encrypted cancel requests arrive.");
     rows.add("router.max_connections", Integer)
         .default("1000")
         .about("Maximum number of clients.");

@@ -1,48 +1,82 @@
-//! `certificate`: what a client needs to verify the servers of a cluster in the production mode.
+//! `certificate`: what a client needs to verify the servers of a cluster in the production mode, and to reach them.
+
+mod strings;
+
+use clap::{Args, ValueEnum};
 
 use super::{Done, Session, error, settings};
-use crate::config::HostPort;
 use crate::config::production::TlsFile;
+
+use strings::{Destination, Driver};
+
+#[derive(Debug, Args)]
+pub(super) struct Certificate {
+    /// The family of drivers that is to read the connection string.
+    #[arg(long, value_enum, default_value_t)]
+    driver: Driver,
+    /// Where the connection string leads.
+    #[arg(long, value_enum, default_value_t)]
+    to: Port,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, ValueEnum)]
+enum Port {
+    /// The primary, through the router.
+    #[default]
+    Primary,
+    /// A replica, through the router.
+    Replica,
+    /// The primary, through the pooler, which keeps no session state.
+    Pooler,
+}
 
 impl Session<'_> {
     /// Prints the authorities on standard output, so that they can be redirected to a file, and the connection string on standard error.
-    pub(super) fn certificate(&mut self) -> Done {
+    pub(super) fn certificate(&mut self, arguments: &Certificate) -> Done {
         let config = settings::load(&self.arguments, None, self.environment)?;
         let Some(production) = &config.production else {
             return error(
                 "this cluster has no certificate authority of its own: it needs PATRONI_MEMBERS and PATRONI_SECRET_FILE",
             );
         };
+        let (listener, variable) = match arguments.to {
+            Port::Primary => (&config.router.listen, "PATRONI_ROUTER_LISTEN"),
+            Port::Replica => (
+                &config.router.replica_listen,
+                "PATRONI_ROUTER_REPLICA_LISTEN",
+            ),
+            Port::Pooler => (&config.pooler.listen, "PATRONI_POOLER_LISTEN"),
+        };
+        let port = listener.as_ref().and_then(|it| it.port);
+        if port.is_none() && !(arguments.to == Port::Primary && arguments.driver.takes_hosts()) {
+            return error(format!(
+                "this connection string needs a port that is turned off: set {variable}"
+            ));
+        }
         let path = production.path(TlsFile::ServerAuthorities);
         match std::fs::read_to_string(&path) {
             Ok(authorities) => self.screen.exact_line(authorities.trim_end())?,
             Err(cause) => return error(format!("cannot read {}: {cause}", path.display())),
         }
-        let listener = config
-            .pooler
-            .listen
-            .as_ref()
-            .or(config.router.listen.as_ref());
-        let port = listener
-            .and_then(|it| it.port)
-            .or(Some(config.postgresql.listen.port));
-        let hosts = production.members.iter().cloned();
-        let hosts: Vec<_> = hosts
-            .map(|host| HostPort { host, port }.to_string())
-            .collect();
-        let mut options = "sslmode=verify-full&sslrootcert=root.crt&connect_timeout=5".to_owned();
-        if listener.is_none() {
-            options.push_str("&target_session_attrs=read-write");
-        }
         let application = config.bootstrap.application.as_ref();
         let (user, database) =
             application.map_or(("USER", "DATABASE"), |it| (&it.username, &it.database));
+        let destination = Destination {
+            hosts: &production.members,
+            port: port.unwrap_or(config.postgresql.listen.port),
+            user,
+            database,
+            is_direct: port.is_none(),
+            is_pooled: arguments.to == Port::Pooler,
+        };
         self.screen
             .complain("Save the certificate as root.crt and connect with:");
-        self.screen.complain(&format!(
-            "postgresql://{user}@{}/{database}?{options}",
-            hosts.join(",")
-        ));
+        for line in arguments.driver.strings(&destination) {
+            self.screen.complain(&line);
+        }
+        for line in arguments.driver.advice(&destination) {
+            self.screen.complain(line);
+        }
         Ok(())
     }
 }

@@ -111,7 +111,7 @@ impl Session<'_> {
 }
 
 /// Returns the body of the answer, or `None` if the member has nothing at this endpoint.
-async fn ask(
+pub(super) async fn ask(
     peers: &Members,
     member: &Member,
     method: Method,

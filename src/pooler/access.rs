@@ -8,10 +8,13 @@ use std::path::PathBuf;
 
 use crate::config::production::CERTIFICATE_MAP;
 use crate::config::{Config, Pooler, server_files, value};
+use crate::postgres::pooler::Defaults;
+
+use super::server_key::LockedKey;
 
 const MODE: &str = "client_tls_sslmode";
 const CERTIFICATE: &str = "client_tls_cert_file";
-const KEY: &str = "client_tls_key_file";
+pub(super) const KEY: &str = "client_tls_key_file";
 
 /// A member's rules, and the certificate of its server.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -19,6 +22,8 @@ pub(super) struct Access {
     rules: Vec<Rule>,
     certificate: PathBuf,
     key: PathBuf,
+    /// Set if that key has a passphrase.
+    locked_key: Option<LockedKey>,
 }
 
 /// A line of pg_hba.conf that can apply to a client of the pooler.
@@ -64,10 +69,13 @@ impl Access {
         let rules =
             std::fs::read(path("hba_file").unwrap_or_else(|| config_dir.join("pg_hba.conf")))
                 .ok()?;
+        let key = path("ssl_key_file").unwrap_or_else(|| data_dir.join("server.key"));
+        let command = settings.get("ssl_passphrase_command");
         Some(Access {
+            locked_key: command.and_then(|command| LockedKey::find(&key, command, data_dir)),
             rules: parse(&String::from_utf8_lossy(&rules)),
             certificate: path("ssl_cert_file").unwrap_or_else(|| data_dir.join("server.crt")),
-            key: path("ssl_key_file").unwrap_or_else(|| data_dir.join("server.key")),
+            key,
         })
     }
 
@@ -76,8 +84,21 @@ impl Access {
         pooler.parameters.contains_key(MODE)
     }
 
+    /// The server's key, if the pooler is to use it and it has a passphrase.
+    pub(super) fn locked_key(&self, pooler: &Pooler) -> Option<&LockedKey> {
+        let is_used = pooler
+            .parameters
+            .get(KEY)
+            .is_some_and(|it| self.key.as_os_str() == it.as_str());
+        let has_tls = pooler
+            .parameters
+            .get(MODE)
+            .is_some_and(|it| it != "disable");
+        self.locked_key.as_ref().filter(|_| is_used && has_tls)
+    }
+
     /// Adds the settings that the rules call for, unless the user has given them. Returns warnings about the rules that still do not hold.
-    pub(super) fn apply(&self, pooler: &mut Pooler) -> Vec<String> {
+    pub(super) fn apply(&self, pooler: &mut Pooler, defaults: Defaults) -> Vec<String> {
         let is_local = pooler
             .listen
             .as_ref()
@@ -94,7 +115,9 @@ impl Access {
             .take_while(|rule| !(rule.rejects && is_universal(rule)))
             .any(|rule| !rule.rejects);
         let parameters = &mut pooler.parameters;
-        if !admits_plain && rules.iter().any(|rule| rule.tls && !rule.rejects) {
+        // A mode that the user has chosen gets the server's certificate in any cluster.
+        let follows_rules = defaults >= Defaults::Tls || parameters.contains_key(MODE);
+        if follows_rules && !admits_plain && rules.iter().any(|rule| rule.tls && !rule.rejects) {
             parameters
                 .entry(MODE.to_owned())
                 .or_insert_with(|| "require".to_owned());
@@ -243,6 +266,7 @@ mod tests {
             rules: parse(rules),
             certificate: "/c".into(),
             key: "/k".into(),
+            locked_key: None,
         };
         let mut pooler = Pooler {
             listen: listen.parse().ok(),
@@ -254,7 +278,7 @@ mod tests {
                 .map(|mode| (MODE.to_owned(), (*mode).to_owned()))
                 .collect(),
         };
-        let warnings = access.apply(&mut pooler);
+        let warnings = access.apply(&mut pooler, Defaults::Tls);
         let subject = |warning: &String| {
             Some(
                 warning

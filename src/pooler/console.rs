@@ -1,5 +1,6 @@
 //! PgBouncer's console, which this user reaches through the Unix socket without a password.
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::Context as _;
@@ -9,6 +10,7 @@ use crate::clock;
 use crate::postgres::pooler::ROLE;
 
 use super::counters::PoolerCounters;
+use super::share::PoolUse;
 
 /// The name of the console's database and of its user.
 const CONSOLE: &str = "pgbouncer";
@@ -65,7 +67,7 @@ impl Console {
             ..PoolerCounters::default()
         };
         for pool in self.run("SHOW POOLS").await? {
-            if !matches!(text(&pool, "database"), Some(CONSOLE | ROLE)) {
+            if is_of_application(&pool) {
                 all.clients_active += number(&pool, "cl_active");
             }
             all.clients_waiting += number(&pool, "cl_waiting");
@@ -74,6 +76,49 @@ impl Console {
             all.longest_wait_micros = all.longest_wait_micros.max(wait);
         }
         Ok(all)
+    }
+
+    /// What the applications' pools use, while each may have `size` server connections.
+    pub(super) async fn pools(&mut self, size: u32) -> anyhow::Result<Vec<PoolUse>> {
+        let rows = self.run("SHOW POOLS").await?;
+        let pools = rows
+            .iter()
+            .filter(|pool| is_of_application(pool))
+            .map(|pool| {
+                let states = ["sv_active", "sv_idle", "sv_used", "sv_tested", "sv_login"];
+                let servers: u64 = states.iter().map(|state| number(pool, state)).sum();
+                PoolUse {
+                    servers: u32::try_from(servers).unwrap_or(u32::MAX),
+                    wants_more: number(pool, "cl_waiting") > 0 || servers >= u64::from(size),
+                }
+            });
+        Ok(pools.collect())
+    }
+
+    /// Whether PgBouncer is paused, and no application has a transaction left.
+    pub(super) async fn is_drained(&mut self) -> anyhow::Result<bool> {
+        let is_paused = (self.run("SHOW STATE").await?.iter())
+            .any(|row| text(row, "key") == Some("paused") && text(row, "value") == Some("yes"));
+        let is_busy =
+            |pool: &SimpleQueryRow| is_of_application(pool) && number(pool, "sv_active") > 0;
+        Ok(is_paused && !self.run("SHOW POOLS").await?.iter().any(is_busy))
+    }
+
+    /// Disconnects the clients with these addresses, which rolls their transactions back.
+    pub(super) async fn disconnect(&mut self, clients: &[SocketAddr]) -> anyhow::Result<()> {
+        for row in self.run("SHOW CLIENTS").await? {
+            let host = text(&row, "addr").and_then(|host| host.parse::<std::net::IpAddr>().ok());
+            let is_it = |it: &&SocketAddr| {
+                host.map(|host| host.to_canonical()) == Some(it.ip())
+                    && number(&row, "port") == u64::from(it.port())
+            };
+            if let Some(client) = clients.iter().find(is_it) {
+                let id = text(&row, "id").context("that needs PgBouncer 1.24 or later")?;
+                self.run(&format!("KILL_CLIENT {id}")).await?;
+                tracing::info!("pooler: disconnected {client}, whose host does not answer");
+            }
+        }
+        Ok(())
     }
 
     /// Whether any client besides this session is connected or logging in.
@@ -100,6 +145,10 @@ impl Console {
         }
         Ok(true)
     }
+}
+
+fn is_of_application(pool: &SimpleQueryRow) -> bool {
+    !matches!(text(pool, "database"), Some(CONSOLE | ROLE))
 }
 
 /// A column's value, or `None` if it is missing or not UTF-8.

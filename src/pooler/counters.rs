@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex};
 use serde::{Deserialize, Serialize};
 
 use crate::mutex::lock;
+use crate::production::clients::PoolerState;
 
 /// The pooler's figures at one moment, summed over all pools.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -23,9 +24,24 @@ pub struct PoolerCounters {
     pub servers_active: u64,
     /// The most clients that may be connected at once.
     pub clients_limit: u64,
+    /// There is no PgBouncer that is recent enough.
+    pub lacks_program: bool,
+    /// What a client leaves on a server connection reaches the next client.
+    pub leaks_sessions: bool,
 }
 
 impl PoolerCounters {
+    /// What `patronictl check` is told.
+    #[must_use]
+    pub fn state(&self) -> PoolerState {
+        match self {
+            _ if self.lacks_program => PoolerState::LacksProgram,
+            _ if !self.is_up => PoolerState::Down,
+            _ if self.leaks_sessions => PoolerState::LeaksSessions,
+            _ => PoolerState::Sound,
+        }
+    }
+
     /// Renders the figures in Prometheus' text format. Each of `labels` must end with a comma.
     #[must_use]
     pub fn metrics(&self, labels: &str) -> String {
@@ -86,17 +102,21 @@ impl SharedCounters {
         *lock(&self.0)
     }
 
-    /// Records what PgBouncer has reported, or with `None` that it is down. The limit stays.
+    /// Records what PgBouncer has reported, or with `None` that it is down. What [`SharedCounters::note`] has set stays.
     pub(super) fn record(&self, reported: Option<PoolerCounters>) {
         let mut last = lock(&self.0);
+        let before = last.unwrap_or_default();
         *last = Some(PoolerCounters {
-            clients_limit: last.unwrap_or_default().clients_limit,
+            clients_limit: before.clients_limit,
+            lacks_program: before.lacks_program,
+            leaks_sessions: before.leaks_sessions,
             ..reported.unwrap_or_default()
         });
     }
 
-    pub(super) fn set_limit(&self, limit: u32) {
-        lock(&self.0).get_or_insert_default().clients_limit = limit.into();
+    /// Records what does not come from PgBouncer.
+    pub(super) fn note(&self, change: impl FnOnce(&mut PoolerCounters)) {
+        change(lock(&self.0).get_or_insert_default());
     }
 }
 
@@ -108,7 +128,7 @@ mod tests {
     fn a_pooler_that_is_down_has_no_clients() {
         let shared = SharedCounters::default();
         assert_eq!(shared.get(), None);
-        shared.set_limit(300);
+        shared.note(|it| it.clients_limit = 300);
         shared.record(Some(PoolerCounters {
             is_up: true,
             clients_waiting: 2,

@@ -61,6 +61,9 @@ impl RuntimeDir {
     pub(super) fn write(&self, settings: &Settings, server: SocketAddr) -> anyhow::Result<()> {
         let users = self.0.join(settings::AUTH_FILE);
         place(&users, &settings.users())?;
+        if let Some(key) = settings.key() {
+            place(&self.0.join(settings::KEY_FILE), key.expose())?;
+        }
         let text = settings.configuration(&self.0, server);
         place(&self.configuration(), &text)
     }

@@ -1,11 +1,13 @@
 //! The pooler's own session through PgBouncer, as the role that looks up users.
 //!
 //! While it is open, PgBouncer keeps a server connection of that role. By that connection, an agent that is about to stop the server sees that there
-//! is a pooler and whether it has paused. Through the session, the pooler notices a new server version and a new password of its role.
+//! is a pooler and whether its clients have finished. Through the session, the pooler notices a new server version and a new password of its role.
 
+use std::cell::Cell;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use anyhow::Context as _;
 use rustix::process::Signal;
 use tokio::sync::watch;
 use tokio_postgres::{Client, NoTls, SimpleQueryMessage};
@@ -14,7 +16,7 @@ use crate::causes;
 use crate::config::Secret;
 use crate::config::pooler::{password_file, password_in_use};
 use crate::config::superusers::is_password;
-use crate::postgres::pooler::ROLE;
+use crate::postgres::pooler::{ROLE, Survey};
 
 use super::Primary;
 use super::files::place;
@@ -27,6 +29,8 @@ const RECONNECT_BACKOFF: (Duration, Duration) =
 const PASSWORD_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How often the file with the password is checked, because a rewind or a clone removes it.
 const REMEMBER_INTERVAL: Duration = Duration::from_secs(10);
+/// How often a draining primary's pools are checked for transactions.
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(3);
 /// How long a trial login may take.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -47,13 +51,15 @@ fn login(instance: &Instance, password: &Secret) -> tokio_postgres::Config {
     session
 }
 
-/// Whether a PgBouncer that has just started with this password can log in to the server.
-pub(super) async fn logs_in(instance: &Instance, password: &Secret) -> bool {
-    let session = login(instance, password);
-    matches!(
-        tokio::time::timeout(LOGIN_TIMEOUT, session.connect(NoTls)).await,
-        Ok(Ok(_))
-    )
+/// Asks about the primary through a PgBouncer that has just started with this password. Fails if it cannot log in to the server.
+pub(super) async fn survey(instance: &Instance, password: &Secret) -> anyhow::Result<Survey> {
+    let asking = async {
+        let (client, connection) = login(instance, password).connect(NoTls).await?;
+        tokio::spawn(connection);
+        Survey::take(&client).await
+    };
+    let answer = tokio::time::timeout(LOGIN_TIMEOUT, asking).await;
+    answer.context("the primary does not answer")?
 }
 
 /// Keeps the session open. Returns only when the role may have got the configured password in place of the one in use.
@@ -61,6 +67,7 @@ pub(super) async fn keep(
     instance: &Instance,
     passwords: Passwords,
     mut primary: watch::Receiver<Primary>,
+    survey: &Cell<Survey>,
 ) {
     let mut wait = RECONNECT_BACKOFF.0;
     loop {
@@ -68,8 +75,8 @@ pub(super) async fn keep(
             let (client, connection) = login(instance, &passwords.in_use).connect(NoTls).await?;
             let told = connection.parameter("server_version").map(str::to_owned);
             tokio::select! {
-                ended = connection => ended.map(|()| Finding::Closed),
-                found = watch_server(&client, told, &passwords, &mut primary, &mut wait) => found,
+                ended = connection => Ok(ended.map(|()| Finding::Closed)?),
+                found = watch_server(instance, &client, told, &passwords, &mut primary, &mut wait, survey) => found,
             }
         };
         let found = attending.await;
@@ -105,18 +112,24 @@ enum Finding {
 
 /// Looks at each new primary, and keeps looking while the role's password is expected to change. Resets `backoff` when all is well.
 async fn watch_server(
+    instance: &Instance,
     client: &Client,
     told_version: Option<String>,
     passwords: &Passwords,
     primary: &mut watch::Receiver<Primary>,
     backoff: &mut Duration,
-) -> Result<Finding, tokio_postgres::Error> {
+    survey: &Cell<Survey>,
+) -> anyhow::Result<Finding> {
     let is_rotating = passwords.in_use != passwords.configured;
     let look = "SELECT pg_catalog.current_setting('server_version'), rolpassword FROM pg_catalog.pg_authid WHERE rolname = current_user";
     loop {
-        if primary.wait_for(|it| *it == Primary::Serves).await.is_err() {
-            return Ok(Finding::Closed);
+        let exists = |it: &Primary| matches!(it, Primary::Serves | Primary::Drains);
+        if *primary.wait_for(exists).await? == Primary::Drains {
+            outlast_clients(instance, client, primary).await?;
+            primary.wait_for(|it| *it != Primary::Drains).await?;
+            continue;
         }
+        survey.set(Survey::take(client).await?);
         for message in client.simple_query(look).await? {
             let SimpleQueryMessage::Row(row) = message else {
                 continue;
@@ -138,6 +151,21 @@ async fn watch_server(
             () = remember(passwords) => {}
         }
     }
+}
+
+/// Keeps this role's server connection until the applications have given theirs back. The server takes a session for idle once it has sent the last
+/// row, while megabytes may still be on their way to a slow client. Only PgBouncer knows when that client has them.
+async fn outlast_clients(
+    instance: &Instance,
+    client: &Client,
+    primary: &watch::Receiver<Primary>,
+) -> anyhow::Result<()> {
+    client.batch_execute("BEGIN").await?;
+    let mut console = instance.console();
+    while *primary.borrow() == Primary::Drains && !console.is_drained().await? {
+        tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
+    }
+    Ok(client.batch_execute("ROLLBACK").await?)
 }
 
 /// Keeps the password that works on disk, for a start with another replication password before the leader has changed the role's. Never returns.

@@ -16,6 +16,8 @@ pub(crate) enum Primary {
     Serves,
     /// The primary is about to stop, and waits for its sessions to end.
     Drains,
+    /// This member is cut off from the cluster, and its clients should go to another.
+    CutOff,
 }
 
 /// A command for PgBouncer.

@@ -13,10 +13,13 @@ const NAME: &str = "pgbouncer";
 /// Debian installs PgBouncer here, which is only in root's `PATH`.
 const DEBIAN_BIN_DIR: &str = "/usr/sbin";
 /// The oldest supported version. It is the first to keep clients' prepared statements and to look up users in one database for all.
-const MIN_VERSION: (u32, u32) = (1, 21);
+const MIN_VERSION: (u32, u32, u32) = (1, 21, 0);
 
 /// From this version on, SIGTERM closes PgBouncer's ports and leaves its clients connected. Earlier versions exit.
-const GRACEFUL_VERSION: (u32, u32) = (1, 23);
+const GRACEFUL_VERSION: (u32, u32, u32) = (1, 23, 0);
+
+/// Earlier versions run a client's `search_path` as SQL on the connection that looks up users, before the client has logged in (CVE-2025-12819).
+const SEARCH_PATH_VERSION: (u32, u32, u32) = (1, 25, 1);
 
 /// The internal argument that makes `howdah router` turn into PgBouncer. It is not meant for users.
 pub const BECOME_POOLER: &str = "--become-pooler";
@@ -31,6 +34,10 @@ pub(super) struct Program {
 impl Program {
     pub(super) fn can_stop_listening(&self) -> bool {
         version(&self.title) >= Some(GRACEFUL_VERSION)
+    }
+
+    pub(super) fn can_track_search_path(&self) -> bool {
+        version(&self.title) >= Some(SEARCH_PATH_VERSION)
     }
 }
 
@@ -55,7 +62,7 @@ pub(super) async fn find() -> anyhow::Result<Program> {
             title,
         }),
         _ => {
-            let (major, minor) = MIN_VERSION;
+            let (major, minor, _) = MIN_VERSION;
             bail!(
                 "{} is {title:?}, but {major}.{minor} or later is required: Debian 13 has a later one, as does the image with PostgreSQL 17, whose `howdah router` serves clusters of any version",
                 program.display()
@@ -64,11 +71,11 @@ pub(super) async fn find() -> anyhow::Result<Program> {
     }
 }
 
-/// Parses the major and minor version from a title such as `PgBouncer 1.24.1`.
-fn version(title: &str) -> Option<(u32, u32)> {
+/// Parses the version from a title such as `PgBouncer 1.24.1`.
+fn version(title: &str) -> Option<(u32, u32, u32)> {
     let mut numbers = title.split_whitespace().nth(1)?.split('.');
     let mut number = || numbers.next()?.parse().ok();
-    Some((number()?, number()?))
+    Some((number()?, number()?, number().unwrap_or(0)))
 }
 
 /// Builds the command that starts PgBouncer. It runs Howdah's own binary first, which ensures that PgBouncer dies with the router.
@@ -140,7 +147,7 @@ mod tests {
 
     #[test]
     fn its_version_is_read_from_its_title() {
-        assert_eq!(version("PgBouncer 1.24.1"), Some((1, 24)));
+        assert_eq!(version("PgBouncer 1.24.1"), Some((1, 24, 1)));
         assert!(version("PgBouncer 1.18.0").unwrap() < MIN_VERSION);
         assert_eq!(version("PgBouncer"), None);
     }

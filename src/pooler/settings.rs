@@ -5,8 +5,13 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
+use crate::config::value::parse_bool;
 use crate::config::{HostPort, Pooler, Secret};
-use crate::postgres::pooler::{AUTH_QUERY, ROLE};
+use crate::postgres::pooler::{AUTH_QUERY, Defaults, ROLE};
+use crate::silent_peers::Keepalive;
+
+use super::access::KEY;
+use super::share::{LOOKUP_POOL_SIZE, PoolUse, Share};
 
 /// Defaults that the user's parameters override.
 const DEFAULT_PARAMETERS: [(&str, &str); 7] = [
@@ -21,6 +26,41 @@ const DEFAULT_PARAMETERS: [(&str, &str); 7] = [
     ("log_disconnections", "0"),
     ("log_stats", "0"),
 ];
+
+const KEEPALIVE_PARAMETERS: [&str; 3] = ["tcp_keepidle", "tcp_keepintvl", "tcp_keepcnt"];
+
+/// The setting with which PgBouncer resets a server connection after every transaction.
+const RESET_ALWAYS: &str = "server_reset_query_always";
+
+/// Does what `DISCARD ALL` does, but keeps the named statements that PgBouncer shares among clients, and their plans. Like any simple query, it
+/// drops the unnamed statement. A connection with statements from SQL `PREPARE` is ended, because `DEALLOCATE` needs their names. So is one on
+/// which the reset fails, because PgBouncer would reuse it.
+const RESET_QUERY: &str = "SET exit_on_error = on; SET SESSION AUTHORIZATION DEFAULT; CLOSE ALL; UNLISTEN *; DISCARD TEMP; DISCARD SEQUENCES; \
+    SELECT pg_catalog.pg_advisory_unlock_all(), \
+    (SELECT pg_catalog.pg_terminate_backend(pg_catalog.pg_backend_pid()) FROM pg_catalog.pg_prepared_statement() WHERE from_sql LIMIT 1); RESET ALL";
+
+/// What the settings depend on, besides the configuration.
+#[derive(Debug, Clone)]
+pub(super) struct Circumstances {
+    pub(super) defaults: Defaults,
+    /// Both the server and PgBouncer can keep a client's `search_path`.
+    pub(super) tracks_search_path: bool,
+    /// The server connections that this pooler may have, if that is known.
+    pub(super) share: Option<Share>,
+    pub(super) pools: Vec<PoolUse>,
+}
+
+impl Circumstances {
+    /// For a PgBouncer that no application uses.
+    pub(super) fn of_trial(defaults: Defaults) -> Circumstances {
+        Circumstances {
+            defaults,
+            tracks_search_path: false,
+            share: None,
+            pools: Vec::new(),
+        }
+    }
+}
 
 /// How much PgBouncer's `server_connect_timeout` exceeds the time for which the router lets a connection wait.
 const CONNECT_TIMEOUT_MARGIN: Duration = Duration::from_secs(5);
@@ -60,6 +100,10 @@ pub(super) struct Settings {
     database: String,
     all: BTreeMap<String, String>,
     password: Secret,
+    /// The decrypted key, which takes the place of the configured file.
+    key: Option<Secret>,
+    size: u32,
+    share: Option<Share>,
     /// When each file that a setting names was last changed. Certificates are renewed in place.
     changed: Vec<Option<SystemTime>>,
 }
@@ -71,6 +115,7 @@ impl Settings {
         database: &str,
         wait: Duration,
         password: Secret,
+        circumstances: &Circumstances,
     ) -> Option<Settings> {
         let listen = pooler.listen.clone()?;
         let host = match listen.host.as_str() {
@@ -84,12 +129,42 @@ impl Settings {
             .as_secs()
             .to_string();
         all.insert("server_connect_timeout".to_owned(), time_limit);
+        all.extend(
+            KEEPALIVE_PARAMETERS
+                .map(str::to_owned)
+                .into_iter()
+                .zip(Keepalive::OF_CLIENTS.values()),
+        );
         all.extend(pooler.parameters.clone());
+        let shares_sessions = all["pool_mode"] != "session";
+        let is_new = circumstances.defaults >= Defaults::Reset;
+        // In session mode, a client that is left without a connection waits until another disconnects. An older cluster may rely on having none wait.
+        let share = circumstances.share.filter(|_| shares_sessions || is_new);
+        let size = share.map_or(Some(pooler.size), |it| {
+            it.pool_size(pooler.size, &circumstances.pools)
+        });
+        for (applies, name, value) in [
+            (shares_sessions && is_new, RESET_ALWAYS, "1"),
+            (shares_sessions, "server_reset_query", RESET_QUERY),
+            (
+                circumstances.tracks_search_path,
+                "track_extra_parameters",
+                "IntervalStyle, search_path",
+            ),
+            // More pools than connections have to take turns.
+            (size.is_none(), "server_idle_timeout", "1"),
+        ] {
+            if applies {
+                all.entry(name.to_owned())
+                    .or_insert_with(|| value.to_owned());
+            }
+        }
+        let size = size.unwrap_or(1);
         all.extend(
             [
                 ("listen_addr", host.to_owned()),
                 ("listen_port", listen.port.unwrap_or(6432).to_string()),
-                ("default_pool_size", pooler.size.to_string()),
+                ("default_pool_size", size.to_string()),
                 ("max_client_conn", pooler.max_connections.to_string()),
                 ("auth_user", ROLE.to_owned()),
                 ("auth_dbname", ROLE.to_owned()),
@@ -106,7 +181,45 @@ impl Settings {
             database: database.to_owned(),
             all,
             password,
+            key: None,
+            size,
+            share,
         })
+    }
+
+    /// The size of each application's pool.
+    pub(super) fn size(&self) -> u32 {
+        self.size
+    }
+
+    /// The server connections that all pools together may have, if they are limited.
+    pub(super) fn share(&self) -> Option<Share> {
+        self.share
+    }
+
+    /// Whether what one client leaves on a server connection reaches the next.
+    pub(super) fn leaks_sessions(&self) -> bool {
+        let resets = self
+            .all
+            .get(RESET_ALWAYS)
+            .and_then(|it| parse_bool(&it.as_str().into()));
+        self.shares_sessions()
+            && (resets != Some(true) || self.all["server_reset_query"].is_empty())
+    }
+
+    /// The keepalive settings for clients, unless they are off or left to the operating system.
+    pub(super) fn keepalive(&self) -> Option<Keepalive> {
+        let [idle, interval, count] = KEEPALIVE_PARAMETERS.map(|name| self.all[name].parse().ok());
+        let is_on = self.all.get("tcp_keepalive").is_none_or(|it| it != "0");
+        Keepalive::read(idle?, interval?, count?).filter(|_| is_on)
+    }
+
+    pub(super) fn key(&self) -> Option<&Secret> {
+        self.key.as_ref()
+    }
+
+    pub(super) fn with_key(self, key: Option<Secret>) -> Settings {
+        Settings { key, ..self }
     }
 
     /// The address on which PgBouncer listens for clients.
@@ -156,10 +269,13 @@ impl Settings {
         let (home, host, port) = (home.display(), server.ip(), server.port());
         let database = self.database.replace('\'', "''");
         let mut text = format!(
-            "[databases]\n{ROLE} = host={host} port={port} dbname='{database}' min_pool_size=1\n* = host={host} port={port}\n\n[pgbouncer]\nunix_socket_dir = {home}\nauth_file = {home}/{AUTH_FILE}\n"
+            "[databases]\n{ROLE} = host={host} port={port} dbname='{database}' pool_size={LOOKUP_POOL_SIZE} min_pool_size=1\n* = host={host} port={port}\n\n[pgbouncer]\nunix_socket_dir = {home}\nauth_file = {home}/{AUTH_FILE}\n"
         );
         for (name, value) in &self.all {
-            text.push_str(&format!("{name} = {value}\n"));
+            text.push_str(&match self.key.is_some() && name == KEY {
+                true => format!("{name} = {home}/{KEY_FILE}\n"),
+                false => format!("{name} = {value}\n"),
+            });
         }
         text
     }
@@ -173,6 +289,8 @@ impl Settings {
 
 /// The name of the `auth_file`.
 pub(super) const AUTH_FILE: &str = "users.txt";
+/// The name of the file with the decrypted key.
+pub(super) const KEY_FILE: &str = "server.key";
 
 #[cfg(test)]
 mod tests {
@@ -189,8 +307,28 @@ mod tests {
     }
 
     fn settings(pooler: &Pooler) -> Settings {
-        let password = Secret::new("a \"b\" 'c'");
-        Settings::new(pooler, "postgres", Duration::from_secs(20), password).unwrap()
+        settings_in(pooler, &Circumstances::of_trial(Defaults::Reset))
+    }
+
+    fn settings_in(pooler: &Pooler, circumstances: &Circumstances) -> Settings {
+        let (wait, password) = (Duration::from_secs(20), Secret::new("a \"b\" 'c'"));
+        Settings::new(pooler, "postgres", wait, password, circumstances).unwrap()
+    }
+
+    #[test]
+    fn only_a_new_cluster_resets_its_connections_unasked() {
+        let leaks = |defaults, given: &[(&str, &str)]| {
+            let mut pooler = pooler();
+            let given = given.iter().map(|it| (it.0.to_owned(), it.1.to_owned()));
+            pooler.parameters = given.collect();
+            settings_in(&pooler, &Circumstances::of_trial(defaults)).leaks_sessions()
+        };
+        assert!(!leaks(Defaults::Reset, &[]));
+        assert!(leaks(Defaults::Reset, &[(RESET_ALWAYS, "0")]));
+        assert!(leaks(Defaults::Reset, &[("server_reset_query", "")]));
+        assert!(leaks(Defaults::Tls, &[]));
+        assert!(!leaks(Defaults::Tls, &[(RESET_ALWAYS, "1")]));
+        assert!(!leaks(Defaults::Plain, &[("pool_mode", "session")]));
     }
 
     #[test]
@@ -206,7 +344,7 @@ mod tests {
         let (databases, rest) = text.split_once("\n\n").unwrap();
         let server = "host=127.0.0.1 port=4711";
         let wanted = format!(
-            "[databases]\nhowdah_pooler = {server} dbname='postgres' min_pool_size=1\n* = {server}"
+            "[databases]\nhowdah_pooler = {server} dbname='postgres' pool_size=2 min_pool_size=1\n* = {server}"
         );
         assert_eq!(databases, wanted);
         for line in [
@@ -231,7 +369,8 @@ mod tests {
         assert!(!settings.shares_sessions());
         assert_eq!(settings.users(), "\"howdah_pooler\" \"a \"\"b\"\" 'c'\"\n");
         pooler.listen = None;
-        let none = Settings::new(&pooler, "postgres", Duration::ZERO, Secret::new(""));
+        let trial = Circumstances::of_trial(Defaults::Reset);
+        let none = Settings::new(&pooler, "postgres", Duration::ZERO, Secret::new(""), &trial);
         assert_eq!(none, None);
     }
 

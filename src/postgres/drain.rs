@@ -48,7 +48,8 @@ const QUERY: &str = "pg_catalog.encode(pg_catalog.textsend(query), 'escape')";
 /// Ends every session as soon as it has no transaction, for at most `limit`. Returns how many sessions still had one at the end. Those end when the
 /// server stops.
 ///
-/// It first waits for poolers to pause, also for at most `limit`. Until then they could give a client a connection that has just been ended.
+/// It first waits until the poolers have paused and their clients have finished. Until then they could give a client a connection that has just been
+/// ended, or still be passing on a result. If that takes up the time, the other sessions get a moment more.
 ///
 /// Sessions with state that outlives a transaction (an advisory lock, a `LISTEN`) are ended only after all others. `tell_routers` gets their client
 /// ports, and returns whether there is a router to end the other sessions.
@@ -83,6 +84,8 @@ pub async fn drain(
         // The first phase ends no session of a busy client, so the time for sparing its checks begins after that phase.
         let spare_checked_for = (considerate + HEALTH_CHECK_GRACE * 2).min(limit / 2);
         let began = clock::now();
+        let left_over = limit.saturating_sub(began.since(announced_at));
+        let limit = left_over.max(spare_checked_for + GRACE_PERIOD).min(limit);
         loop {
             let filter = match clock::now().since(began) < considerate {
                 true => SessionFilter::Resting(rest),

@@ -1,9 +1,9 @@
-//! Ends idle sessions that have no open transaction.
+//! Ends the sessions of given clients: idle ones, or those whose client is gone.
 
 use std::net::SocketAddr;
 
 use super::Settings;
-use super::sql::{SqlError, Target};
+use super::sql::{SqlError, Target, other_clients};
 
 /// Ends the idle sessions of these clients, whose addresses are given as the server sees them. Returns how many sessions were signalled.
 ///
@@ -15,6 +15,23 @@ pub async fn end(settings: &Settings, clients: &[SocketAddr]) -> Result<usize, S
     }
     let session = Target::local(settings).connect().await?;
     Ok(session.simple(&statement(clients)).await?.len())
+}
+
+/// Like [`end`], whatever the sessions are doing. Standbys are left to `wal_sender_timeout`.
+///
+/// # Errors
+/// The connection or the query failed.
+pub async fn end_lost(settings: &Settings, clients: &[SocketAddr]) -> Result<usize, SqlError> {
+    if clients.is_empty() {
+        return Ok(0);
+    }
+    let session = Target::local(settings).connect().await?;
+    let statement = format!(
+        "SELECT pg_catalog.pg_terminate_backend(pid) FROM pg_catalog.pg_stat_activity WHERE {} AND {}",
+        other_clients(session.version().await?),
+        is_one_of(clients)
+    );
+    Ok(session.simple(&statement).await?.len())
 }
 
 /// The condition for a session of one of these clients.

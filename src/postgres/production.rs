@@ -43,7 +43,11 @@ pub async fn facts(settings: &Settings) -> anyhow::Result<Server> {
     let answer: Answer = serde_json::from_str(&text.context("the query returned no row")?)?;
     Ok(Server {
         ssl: answer.ssl,
-        access: Exposure::of(&answer.rules, &answer.superusers),
+        access: Exposure::of(
+            &answer.rules,
+            &answer.superusers,
+            &crate::listen::own_addresses().unwrap_or_default(),
+        ),
         commits_wait: answer.commits_wait,
         index_build_memory: answer.index_build_memory,
     })

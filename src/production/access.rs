@@ -28,6 +28,9 @@ pub struct Exposure {
     pub plain: BTreeSet<u32>,
     /// As a superuser, from any address, without a client certificate.
     pub superuser: BTreeSet<u32>,
+    /// By an address rule that does not hold behind a router: it rejects some addresses, or admits this host's and so everybody's.
+    #[serde(default)]
+    pub by_address: BTreeSet<u32>,
 }
 
 /// A class of connections from other hosts.
@@ -68,6 +71,33 @@ impl Rule {
             || matches!(self.netmask.as_deref(), Some("0.0.0.0" | "::"))
     }
 
+    /// Whether a router or a pooler on a host with these addresses defeats the line's limit to some addresses.
+    fn is_defeated_by(&self, own: &[IpAddr]) -> bool {
+        let is_for_clients =
+            self.kind.starts_with("host") && self.database.iter().any(|name| name != "replication");
+        let address = self.address.as_deref().unwrap_or_default();
+        if !is_for_clients || self.is_for_anywhere() || address == "localhost" {
+            return false;
+        }
+        // `samehost`, `samenet` and host names may well cover a member.
+        let mask = self
+            .netmask
+            .as_deref()
+            .and_then(|it| it.parse::<IpAddr>().ok());
+        let (Ok(network), Some(mask)) = (address.parse::<IpAddr>(), mask) else {
+            return true;
+        };
+        let masked = |address: IpAddr| match (address, mask) {
+            (IpAddr::V4(address), IpAddr::V4(mask)) => Some(IpAddr::V4(address & mask)),
+            (IpAddr::V6(address), IpAddr::V6(mask)) => Some(IpAddr::V6(address & mask)),
+            _ => None,
+        };
+        let covers_this_host = own
+            .iter()
+            .any(|address| masked(*address) == masked(network));
+        !network.is_loopback() && (self.auth_method == "reject" || covers_this_host)
+    }
+
     fn names(&self, user: &[String]) -> bool {
         self.user_name
             .iter()
@@ -98,10 +128,14 @@ fn admitting<'a>(rules: &'a [Rule], attempt: Attempt, user: &[String]) -> Vec<&'
 }
 
 impl Exposure {
-    /// Judges the rules. Each superuser is given as its name and its groups, which begin with `+`.
+    /// Judges the rules. Each superuser is given as its name and its groups, which begin with `+`. `own` are this host's addresses.
     #[must_use]
-    pub fn of(rules: &[Rule], superusers: &[Vec<String>]) -> Exposure {
-        let mut exposure = Exposure::default();
+    pub fn of(rules: &[Rule], superusers: &[Vec<String>], own: &[IpAddr]) -> Exposure {
+        let defeated = rules.iter().filter(|rule| rule.is_defeated_by(own));
+        let mut exposure = Exposure {
+            by_address: defeated.map(|rule| rule.line_number).collect(),
+            ..Exposure::default()
+        };
         for bits in 0..8 {
             let attempt = Attempt {
                 is_ipv6: bits & 1 != 0,
@@ -134,6 +168,11 @@ mod tests {
 
     /// Returns the lines with trust, without TLS, and for superusers.
     fn judged(lines: &[&str]) -> [Vec<u32>; 3] {
+        let found = exposure(lines);
+        [found.trust, found.plain, found.superuser].map(Vec::from_iter)
+    }
+
+    fn exposure(lines: &[&str]) -> Exposure {
         let rules = lines.iter().zip(1..).map(|(line, line_number)| {
             let words: Vec<String> = line.split(' ').map(str::to_owned).collect();
             let mut address = words[3].split('/').map(str::to_owned);
@@ -149,8 +188,25 @@ mod tests {
             }
         });
         let superuser = vec!["postgres".to_owned(), "+admins".to_owned()];
-        let found = Exposure::of(&rules.collect::<Vec<_>>(), &[superuser]);
-        [found.trust, found.plain, found.superuser].map(Vec::from_iter)
+        Exposure::of(
+            &rules.collect::<Vec<_>>(),
+            &[superuser],
+            &["10.0.0.1".parse().unwrap()],
+        )
+    }
+
+    #[test]
+    fn an_address_rule_is_named_if_a_router_defeats_it() {
+        let lines = [
+            "host all all 127.0.0.1/255.255.255.255 trust",
+            "host all postgres 10.0.9.9/255.255.255.255 md5",
+            "host replication all 10.0.0.0/255.0.0.0 md5",
+            "host all all 192.0.2.7/255.255.255.255 reject",
+            "host all app 10.0.0.0/255.0.0.0 md5",
+            "host all all samehost md5",
+            "host all all all reject",
+        ];
+        assert_eq!(exposure(&lines).by_address, [4, 5, 6].into());
     }
 
     #[test]

@@ -21,7 +21,11 @@ pub struct Finding {
     pub remedy: String,
 }
 
-fn finding(check: &'static str, problem: impl Into<String>, remedy: impl Into<String>) -> Finding {
+pub(super) fn finding(
+    check: &'static str,
+    problem: impl Into<String>,
+    remedy: impl Into<String>,
+) -> Finding {
     Finding {
         check,
         problem: problem.into(),
@@ -82,6 +86,7 @@ pub fn of_member(api_url: &str, facts: &Facts) -> Vec<Finding> {
         Ok(server) => found.extend(of_server(server)),
         Err(why) => found.push(unchecked("PostgreSQL", why)),
     }
+    found.extend(super::clients::findings(facts));
     let index_build = facts.server.as_ref().map_or(0, |it| it.index_build_memory);
     if let Some(size) = facts
         .shared_memory
@@ -255,6 +260,7 @@ mod tests {
                 store_is_plain: false,
                 is_synchronous: true,
                 shared_memory: Some(1024 * MEGABYTE),
+                ports: super::super::clients::Ports::default(),
                 server: Ok(server.clone()),
             };
             change(&mut facts, &mut server);

@@ -2,12 +2,14 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
 use serde::{Deserialize, Serialize};
 
 use crate::pooler::{PoolerCounters, SharedCounters};
 
+use super::clients::Clients;
 use super::routing::Port;
 
 /// Why a session ended.
@@ -78,6 +80,9 @@ pub(super) struct LiveCounters {
     primary: Counts,
     replica: Counts,
     pub(super) pooler: SharedCounters,
+    /// The most server connections that the pooler may have, or 0 for no limit. The pooler sets it.
+    pub(super) pooled_limit: Arc<AtomicU32>,
+    pub(super) clients: Clients,
 }
 
 impl LiveCounters {

@@ -16,6 +16,7 @@ use crate::dcs::{Freshness, Store};
 use crate::peers::{Client, ReportedIdentity};
 use crate::pooler::Primary;
 
+use super::cut_off::CutOff;
 use super::forward::{ForwarderRequest, Order, RouteSender};
 use super::report::{self, ClusterSnapshot, HeldSessions, Report};
 use super::routing::{Backend, Routes, RoutingState, Rules, STORE_KEY};
@@ -65,6 +66,8 @@ pub(super) struct Follower {
     pub(super) primary: watch::Sender<Primary>,
     /// Publishes the cluster's `drain_timeout`, if it is set.
     pub(super) drain_timeout: watch::Sender<Option<Duration>>,
+    /// Publishes the number of members.
+    pub(super) members: watch::Sender<usize>,
 }
 
 impl Follower {
@@ -81,7 +84,7 @@ impl Follower {
             asked: BTreeSet::new(),
             updates: sender.clone(),
         };
-        let mut last_sent = Routes::default();
+        let (mut last_sent, mut cut_off) = (Routes::default(), CutOff::default());
         if let Some(store) = self.store.take() {
             tokio::spawn(watch(store, sender.clone()));
         }
@@ -109,6 +112,11 @@ impl Follower {
             routes
                 .backends_mut()
                 .for_each(|backend| names.fill_in(backend));
+            // The clients of a router without a member may have no other host to go to.
+            let (is_alone, now) = (self.agent.is_some() && routing.is_alone(), clock::now());
+            routes.is_cut_off = cut_off.next(is_alone, routes.primary.is_some(), now);
+            let verdict_due = cut_off.changes_in(now);
+            self.members.send_replace(routing.member_count());
             let known = RoutingSummary {
                 is_ready: routes.primary.is_some() || !routes.replicas.is_empty(),
                 speakers: routing.reporting_urls(),
@@ -135,6 +143,7 @@ impl Follower {
             }
             misdirected = found;
             tokio::select! {
+                () = tokio::time::sleep(verdict_due.unwrap_or_default()), if verdict_due.is_some() => {}
                 heard = updates.recv() => {
                     let Some(heard) = heard else { return };
                     take(heard, &mut routing, &mut names);
@@ -145,6 +154,9 @@ impl Follower {
                 request = requests.recv() => match request {
                     None => return,
                     Some(ForwarderRequest::Find(member)) => {
+                        if last_sent.primary.as_ref().is_some_and(|primary| primary.name == member) {
+                            cut_off.fail();
+                        }
                         let backend = last_sent.backends_mut().find(|backend| backend.name == member);
                         if let Some(backend) = backend {
                             names.look_up(&backend.host, backend.port);
@@ -229,6 +241,15 @@ fn log_change(before: &Routes, after: &Routes) {
             .collect::<Vec<_>>()
             .join(", ")
     };
+    match (before.is_cut_off, after.is_cut_off) {
+        (false, true) => tracing::warn!(
+            "this member reaches neither the store, nor the primary, nor most members; its ports for the primary are closed, so that clients try their next host"
+        ),
+        (true, false) => {
+            tracing::info!("this member reaches the cluster again; its ports for the primary open")
+        }
+        _ => {}
+    }
     if primary(before) != primary(after) {
         match primary(after) {
             Some(primary) => tracing::info!("connections to the primary go to {primary}"),

@@ -4,7 +4,9 @@
 //! connection limit bounds the memory, because at most one buffer is kept for a slow reader.
 
 mod accept;
+mod choice;
 mod closing;
+mod cut_off;
 mod drain;
 mod hold;
 mod periodic_checks;
@@ -30,6 +32,7 @@ use super::protocol::{self, Opening, ProtocolState, Refusal};
 use super::report::HeldSessions;
 use super::routing::{Backend, Port, Routes};
 use super::session::{End, ForwardOutcome, Session, Stage};
+use super::source::{Origin, source};
 use super::table::{Key, Table};
 use hold::{HOLD_TIMER_KEY, Holding};
 use periodic_checks::ROUND_TIMER_KEY;
@@ -60,6 +63,10 @@ pub(super) struct Limits {
     pub(super) silence: Duration,
     /// The address to which the pooler connects.
     pub(super) pooler: Option<SocketAddr>,
+    /// Whether other machines may reach the pooler.
+    pub(super) is_pooler_public: bool,
+    /// Whether the encrypted sessions of one host all go to the same replica.
+    pub(super) replica_affinity: bool,
 }
 
 impl Limits {
@@ -319,7 +326,9 @@ impl Forwarder {
         if routes.stopping_primary.is_some() && self.routes.primary.is_some() {
             self.pooler_logs_in_until = Some(clock::now() + POOLER_LOGIN_GRACE);
         }
-        self.routes = routes;
+        if std::mem::replace(&mut self.routes, routes).is_cut_off != self.routes.is_cut_off {
+            self.follow_cut_off();
+        }
         for key in self.sessions.keys() {
             let Some(session) = self.sessions.get(key) else {
                 continue;
@@ -452,22 +461,23 @@ impl Forwarder {
         let until = session.since.unwrap_or(now) + self.limits.wait_of(session);
         // The client's own first message may be why servers close, and each attempt costs them a process.
         let backoff = RETRY_DELAY * u32::from(session.lost.max(1));
-        let (port, unreachable) = (session.port, session.unreachable.clone());
-        let is_late_login =
-            session.is_pooled && self.pooler_logs_in_until.is_some_and(|until| now < until);
-        let Some(place) = self.choose(port, is_late_login, &unreachable) else {
-            if now >= until {
+        let (port, has_tried) = (session.port, !session.unreachable.is_empty());
+        let is_over_limit = session.is_pooled && self.is_pooler_at_its_limit();
+        let Some(place) = self.choose(key, now).filter(|_| !is_over_limit) else {
+            if now >= until || (self.routes.is_cut_off && port == Port::Primary) {
                 return self.refuse(key, Refusal::NoServer);
             }
-            // Servers that could not be reached may be there again after a pause.
-            let again = if unreachable.is_empty() {
+            // Servers that could not be reached may be there again after a pause, and the pooler may have closed a connection.
+            let again = if !has_tried && !is_over_limit {
                 until
             } else {
                 until.min(now + backoff)
             };
             return self.wait(key, again);
         };
+        let origin = self.origin(key, &place);
         if let Some(session) = self.sessions.get(key) {
+            session.origin = origin;
             session.member = Some(place.name.clone());
             session.untried = place.addresses.clone();
             session.untried.reverse();
@@ -480,35 +490,6 @@ impl Forwarder {
         self.dial(key);
     }
 
-    fn choose(
-        &self,
-        port: Port,
-        is_late_login: bool,
-        unreachable: &[MemberName],
-    ) -> Option<Backend> {
-        let can_be_tried = |backend: &&Backend| !unreachable.contains(&backend.name);
-        match port {
-            Port::Primary => {
-                let stopping = self
-                    .routes
-                    .stopping_primary
-                    .iter()
-                    .filter(|_| is_late_login);
-                self.routes
-                    .primary
-                    .iter()
-                    .chain(stopping)
-                    .find(can_be_tried)
-                    .cloned()
-            }
-            Port::Replica => {
-                let replicas = self.routes.replicas.iter().filter(can_be_tried);
-                let load = |backend: &&Backend| self.load.get(&backend.name).copied();
-                replicas.min_by_key(load).cloned()
-            }
-        }
-    }
-
     /// Connects to the server's next address. If none is left, the server counts as unreachable.
     fn dial(&mut self, key: Key) {
         loop {
@@ -519,7 +500,7 @@ impl Forwarder {
             let Some(address) = session.untried.pop() else {
                 return self.handle_connect_failure(key);
             };
-            let Ok(server) = connect(address) else {
+            let Ok(server) = connect(address, session.origin) else {
                 continue;
             };
             session.server = Some(End::new(server));
@@ -560,6 +541,16 @@ impl Forwarder {
         session.protocol = ProtocolState::Opening;
         session.protocol.on_client_bytes(&session.unanswered);
         let sent = server.send(&session.unanswered);
+        let seen_as = server
+            .stream
+            .local_addr()
+            .ok()
+            .filter(|_| !session.is_pooled);
+        if let (Some(client), Some(member), Some(seen_as)) =
+            (session.peer, &session.member, seen_as)
+        {
+            self.counters.clients.open(key, client, member, seen_as);
+        }
         let can_be_repeated = protocol::opening(&session.unanswered) != Opening::Other;
         if !can_be_repeated {
             session.unanswered = Vec::new();
@@ -747,6 +738,7 @@ impl Forwarder {
             return;
         };
         session.server = None;
+        self.counters.clients.close(key);
         let port = session.port;
         if let Some(member) = session.member.take()
             && port == Port::Replica
@@ -780,7 +772,7 @@ impl Forwarder {
 }
 
 /// Starts a non-blocking connect. Keepalives detect a dead host on an idle connection. The periodic rounds detect it when data is unacknowledged.
-fn connect(address: SocketAddr) -> io::Result<TcpStream> {
+fn connect(address: SocketAddr, origin: Origin) -> io::Result<TcpStream> {
     let family = if address.is_ipv4() {
         AddressFamily::INET
     } else {
@@ -793,6 +785,9 @@ fn connect(address: SocketAddr) -> io::Result<TcpStream> {
     sockopt::set_tcp_keepidle(&socket, Duration::from_secs(4))?;
     sockopt::set_tcp_keepintvl(&socket, Duration::from_secs(2))?;
     sockopt::set_tcp_keepcnt(&socket, 3)?;
+    if let Some(source) = source(origin, address)? {
+        net::bind(&socket, &SocketAddr::new(source, 0))?;
+    }
     match net::connect(&socket, &address) {
         Ok(()) | Err(Errno::INPROGRESS) => Ok(TcpStream::from(socket)),
         Err(error) => Err(error.into()),

@@ -5,7 +5,7 @@
 //! from the report with the key's latest revision. Reports from another cluster are ignored, even if it has the same name.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use crate::peers::{ExpectedIdentity, ReportedIdentity};
@@ -64,6 +64,8 @@ pub(super) struct Routes {
     servers: Vec<Backend>,
     /// A leader may have been replaced without knowing it. A commit that is cancelled there would report success and be lost.
     pub(super) drops_cancels: bool,
+    /// This router's member is cut off from the cluster (`cut_off`).
+    pub(super) is_cut_off: bool,
     /// The members that are about to stop, each with the local ports of the sessions that it ends itself.
     pub(super) draining: BTreeMap<MemberName, Vec<u16>>,
     /// The members on which read-write sessions may stay, or `None` if nothing is known yet.
@@ -143,6 +145,8 @@ pub(super) struct RoutingState {
     reports: BTreeMap<String, ReceivedReport>,
     /// The identity of the member at each URL that streams no reports.
     owners: BTreeMap<String, ReportedIdentity>,
+    /// The last holder of the leader key, as it was last listed. In failsafe mode it goes on as the primary after its keys have expired.
+    last_leader: Option<ListedMember>,
     count: u64,
 }
 
@@ -239,6 +243,23 @@ impl RoutingState {
         self.reports.insert(url.to_owned(), received);
         self.pending_seeds.remove(url);
         self.choose_cluster();
+        if let Some(seen) = self.latest()
+            && let Some((name, _)) = &seen.leader
+            && let Some(leader) = seen.members.iter().find(|member| member.name == *name)
+        {
+            self.last_leader = Some(leader.clone());
+        }
+    }
+
+    /// The members in the store, and the last leader until there is another.
+    fn members(&self) -> impl Iterator<Item = &ListedMember> {
+        let seen = self.latest();
+        let listed = seen.map_or(&[][..], |seen| &seen.members);
+        let is_vacant = seen.is_some_and(|seen| seen.leader.is_none());
+        let last_leader = self.last_leader.iter();
+        let unlisted = last_leader
+            .filter(move |last| is_vacant && listed.iter().all(|it| it.name != last.name));
+        listed.iter().chain(unlisted)
     }
 
     /// Decides which cluster to follow: that of `authority`, or else the one that most members report. A tie keeps the current choice.
@@ -313,8 +334,7 @@ impl RoutingState {
 
     /// Returns the URL of a member's REST API, and the identity that must answer there.
     pub(super) fn api_endpoint(&self, name: &MemberName) -> Option<(String, ExpectedIdentity)> {
-        let members = &self.latest()?.members;
-        let member = members.iter().find(|member| member.name == *name)?;
+        let member = self.members().find(|member| member.name == *name)?;
         Some((member.api_url.clone()?, self.expected_identity(name)))
     }
 
@@ -379,9 +399,7 @@ impl RoutingState {
 
     /// The URLs of all members' REST APIs.
     pub(super) fn api_urls(&self) -> impl Iterator<Item = &str> {
-        let members = self.latest().map_or(&[][..], |seen| &seen.members);
-        members
-            .iter()
+        self.members()
             .filter_map(|member| member.api_url.as_deref())
     }
 
@@ -427,6 +445,22 @@ impl RoutingState {
         self.latest()?.drain_timeout
     }
 
+    /// The number of members in the store.
+    pub(super) fn member_count(&self) -> usize {
+        self.latest().map_or(0, |seen| seen.members.len())
+    }
+
+    /// Whether the router hears neither the store, nor a primary, nor most members. Patroni's members cannot be heard, so with one it never is.
+    pub(super) fn is_alone(&self) -> bool {
+        let heard: BTreeSet<&MemberName> = self.heard().map(|(_, name, _)| name).collect();
+        let count = self.member_count();
+        count > 1
+            && heard.len() * 2 <= count
+            && self.owners.is_empty()
+            && !self.ours().any(|received| received.is_current)
+            && !self.heard().any(|(.., itself)| itself.primary)
+    }
+
     /// The state of the primary that these routes lead to, for the pooler.
     pub(super) fn primary(&self, routes: &Routes) -> Primary {
         let leader = self.latest().and_then(|seen| seen.leader.as_ref());
@@ -434,6 +468,7 @@ impl RoutingState {
         let leader = leader.or(routes.primary.as_ref().map(|backend| &backend.name));
         let itself = leader.and_then(|name| self.self_reported_availability(name));
         match &routes.primary {
+            _ if routes.is_cut_off => Primary::CutOff,
             _ if itself.is_some_and(|itself| itself.draining) => Primary::Drains,
             Some(_) => Primary::Serves,
             None => Primary::Absent,
@@ -453,8 +488,8 @@ impl RoutingState {
         let find = |name: &MemberName| seen.members.iter().find(|member| member.name == *name);
         let holder = match &seen.leader {
             Some((name, _)) => find(name),
-            // In a paused cluster, the primary keeps running without the key.
-            None => (seen.members.iter()).find(|member| {
+            // In a paused cluster and in failsafe mode, the primary keeps running without the key.
+            None => self.members().find(|member| {
                 self.self_reported_availability(&member.name)
                     .is_some_and(|own| own.primary)
             }),
@@ -491,6 +526,7 @@ impl RoutingState {
             replicas,
             servers,
             drops_cancels: seen.members.iter().any(|it| availability(it).isolated),
+            is_cut_off: false,
             draining: (self.ours().filter(|it| it.is_connected))
                 .filter_map(|it| Some((it.itself.as_ref()?.0.clone(), it.spared_ports.clone()?)))
                 .collect(),
@@ -498,6 +534,11 @@ impl RoutingState {
             readers: Some(members.chain(heard).collect()),
         }
     }
+}
+
+/// Whether this is a loopback address or `localhost`, as opposed to a name that happens to resolve to one.
+pub(super) fn is_loopback_name(host: &str) -> bool {
+    host == "localhost" || host.parse::<IpAddr>().is_ok_and(|it| it.is_loopback())
 }
 
 fn backend(member: &ListedMember) -> Option<Backend> {

@@ -9,6 +9,7 @@ use crate::types::{MemberName, Moment};
 use super::counters::CloseReason;
 use super::protocol::{self, Opening, ProtocolState, Refusal};
 use super::routing::Port;
+use super::source::Origin;
 
 /// The most reads from one side before other sessions get their turn. Each read takes up to one buffer.
 const MAX_READS_PER_TURN: usize = 8;
@@ -141,6 +142,10 @@ pub(super) struct Session {
     pub(super) stage: Stage,
     /// Whether the session counts against the client limit.
     pub(super) is_client: bool,
+    /// The client's address, unless it left before the router could ask.
+    pub(super) peer: Option<SocketAddr>,
+    /// Where the client is, as far as that matters for its current server.
+    pub(super) origin: Origin,
     /// Whether the client is this router's pooler.
     pub(super) is_pooled: bool,
     /// Whether the server has sent something since the client last did.
@@ -188,6 +193,9 @@ impl Session {
             port,
             stage: Stage::Greeting,
             is_client: false,
+            peer: (client.peer_addr().ok())
+                .map(|it| SocketAddr::new(it.ip().to_canonical(), it.port())),
+            origin: Origin::Pooler,
             is_pooled: false,
             is_clients_turn: false,
             answers: 0,

@@ -1,4 +1,4 @@
-//! Detects whether a server's host still answers, from the kernel's state of the connection.
+//! Detects whether a peer's host still answers, from the kernel's state of the connection.
 //!
 //! `TCP_USER_TIMEOUT` cannot distinguish a dead host from a server that reads nothing for a while, such as during a `COPY` that waits for a lock. It
 //! counts data that a full window holds back as unacknowledged (tcp(7)), even if every window probe is answered.

@@ -235,6 +235,10 @@ fn without_its_program_only_the_pooler_is_missing() {
     cluster.await_healthy();
     cluster.nodes[0].await_log("1.21 or later is required");
     assert_eq!(cluster.nodes[0].query("SELECT 1"), "1");
+    wait_until("the check reports it", TIMEOUT, || {
+        let said = crate::restore::ctl(&cluster.nodes[0], &["check"]).unwrap_err();
+        said.contains("the pooler cannot run")
+    });
 }
 
 /// `howdah router` with these variables, as the user that may run a pooler.

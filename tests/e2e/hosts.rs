@@ -113,6 +113,28 @@ impl Switch {
         }
     }
 
+    /// A command whose arguments are a program of the machine that runs the tests. It runs with the switch's network and names, among the clients' files.
+    pub(crate) fn command(&self) -> Command {
+        let names = self.machine.inspect()["HostsPath"].take();
+        let mut command = Command::new("nsenter");
+        command
+            .args([
+                "-t",
+                &pid(&self.machine),
+                "-n",
+                "unshare",
+                "-m",
+                "sh",
+                "-ec",
+            ])
+            .args([
+                r#"mount --bind "$0" /etc/hosts; exec "$@""#,
+                names.as_str().unwrap(),
+            ])
+            .current_dir(self.folder.path().join("client"));
+        command
+    }
+
     /// Whether these bytes have crossed the network.
     pub(crate) fn has_seen(&self, text: &str) -> bool {
         let packets = self.folder.path().join("packets");
@@ -146,6 +168,7 @@ impl Switch {
         std::fs::create_dir(&settings).unwrap();
         Host {
             lab,
+            switch,
             machine,
             member,
             settings,
@@ -162,6 +185,8 @@ impl Drop for Switch {
 
 pub(crate) struct Host<'a> {
     lab: &'a Lab,
+    /// The process that holds the switch's network.
+    switch: String,
     pub(crate) machine: Container,
     /// The container that the manual calls `db`.
     pub(crate) member: Container,
@@ -202,6 +227,24 @@ impl Host<'_> {
             file.display()
         ))
         .map_err(|output| format!("{script}\n{output}"))
+    }
+
+    pub(crate) fn await_ready(&self) {
+        self.run("until docker exec db howdah healthcheck readiness; do sleep 0.3; done");
+    }
+
+    /// From this moment, nothing reaches this host or leaves it, and nobody is told.
+    pub(crate) fn go_silent(&self) {
+        let (host, switch) = (pid(&self.machine), &self.switch);
+        let number = self.machine.name.trim_start_matches("db");
+        // Each end sends to a MAC address that the other does not have.
+        let lose =
+            |end| format!("ip neighbour replace 10.213.{number}.{end} lladdr 02:00:00:00:00:09");
+        let (inwards, outwards) = (lose(2), lose(1));
+        shell(&format!(
+            "nsenter -t {switch} -n {inwards} dev to{number}; nsenter -t {host} -n {outwards} dev eth0"
+        ))
+        .unwrap();
     }
 
     pub(crate) fn run(&self, commands: &str) -> String {

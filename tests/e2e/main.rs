@@ -9,6 +9,7 @@
     reason = "the log of a failing story goes to standard output, as the harness expects"
 )]
 
+mod applications;
 mod backups;
 mod bad_input;
 mod bootstrap_single;
@@ -31,6 +32,7 @@ mod production;
 mod released;
 mod root_image;
 mod services;
+mod silent_hosts;
 mod slow_network;
 mod store_trouble;
 mod switchover;

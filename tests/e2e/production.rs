@@ -7,8 +7,8 @@ use serde_json::Value;
 use crate::docker::{Lab, docker, wait_until};
 use crate::hosts::{Host, Switch, shell};
 
-const PATIENCE: Duration = Duration::from_secs(120);
-const PASSWORD: &str = "choose-a-password";
+pub(crate) const PATIENCE: Duration = Duration::from_secs(120);
+pub(crate) const PASSWORD: &str = "choose-a-password";
 /// The text of every row that the client writes.
 const ROW: &str = "a-row-that-nobody-may-read-on-the-wire";
 
@@ -25,7 +25,41 @@ fn copy_secret(from: &Host, to: &Host) {
     std::fs::write(to.settings.join("secret"), secret).unwrap();
 }
 
-fn leader(host: &Host) -> String {
+/// Follows the page until the three members are ready.
+pub(crate) fn start_three<'a>(lab: &'a Lab, switch: &Switch) -> Vec<Host<'a>> {
+    let hosts: Vec<Host> = (1..=3).map(|number| switch.host(lab, number)).collect();
+    hosts[0].run(&step("Make the secret")[0]);
+    for host in &hosts {
+        copy_secret(&hosts[0], host);
+        host.run(&step("Start the members")[0]);
+    }
+    for host in &hosts {
+        host.run(&step("Wait for a member")[0]);
+    }
+    hosts
+}
+
+/// Makes this host's member the leader.
+pub(crate) fn lead(host: &Host) {
+    let name = &host.member.name;
+    wait_until(&format!("{name} leads"), PATIENCE, || {
+        let switchover = [
+            "patronictl",
+            "--strict-exit",
+            "switchover",
+            "--force",
+            "--candidate",
+            name,
+        ];
+        host.member.exec(&switchover).is_ok()
+            || host
+                .member
+                .exec(&["howdah", "healthcheck", "primary"])
+                .is_ok()
+    });
+}
+
+pub(crate) fn leader(host: &Host) -> String {
     let list = host
         .member
         .exec(&["patronictl", "list", "-f", "json"])
@@ -170,15 +204,7 @@ fn opens_the_store(switch: &Switch, secret: &str) -> bool {
 fn the_page_leads_from_three_empty_hosts_to_production() {
     let lab = Lab::new("production");
     let switch = Switch::new(&lab);
-    let mut hosts: Vec<Host> = (1..=3).map(|number| switch.host(&lab, number)).collect();
-    hosts[0].run(&step("Make the secret")[0]);
-    for host in &hosts {
-        copy_secret(&hosts[0], host);
-        host.run(&step("Start the members")[0]);
-    }
-    for host in &hosts {
-        host.run(&step("Wait for a member")[0]);
-    }
+    let mut hosts = start_three(&lab, &switch);
     let url = step("Connect applications")[1].trim().to_owned();
     let client = Client {
         switch: &switch,

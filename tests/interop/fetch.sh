@@ -3,13 +3,15 @@
 #   patroni          the Patroni that the tier `interop` runs beside Howdah
 #   testcontainers   for the tier `e2e`
 #   linters          ruff and mypy, for tests/scripts.sh
-#   s3, drivers      an S3 server and clients in four languages, for the tier `agent`
+#   s3               an S3 server, for the tier `agent`
+#   drivers          Python's drivers, for the tiers `agent` and `e2e`
+#   other-drivers    those of Java, Node and Go
 #
 # It uses the system's Python, because the members run as another user, who may be unable to read one in a home directory.
 set -eu
 cd "$(dirname "$0")/../.."
 
-chosen=" ${*:-patroni testcontainers s3 drivers linters} "
+chosen=" ${*:-patroni testcontainers s3 drivers other-drivers linters} "
 
 # fetch PLACE PACKAGE…: installs the packages into a virtual environment, unless they are already there or PLACE was not selected.
 fetch() {
@@ -38,5 +40,5 @@ case $chosen in
 esac
 fetch linters ruff mypy
 fetch s3 'moto==5.*' flask flask-cors py-partiql-parser PyYAML
-fetch drivers 'SQLAlchemy==2.*' 'psycopg[binary]==3.*'
-case $chosen in *" drivers "*) tests/agent/drivers/build.sh ;; esac
+fetch drivers 'SQLAlchemy==2.1.*' 'psycopg[binary]==3.*' asyncpg pg8000 'Django==5.*' dj-database-url
+case $chosen in *" other-drivers "*) tests/agent/drivers/build.sh ;; esac

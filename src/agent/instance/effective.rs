@@ -42,6 +42,8 @@ pub(crate) struct Effective {
     pub(crate) use_slots: bool,
     /// `synchronized_standby_slots` follows `synchronous_standby_names`.
     pub(crate) manages_awaited_slots: bool,
+    /// Clients come through routers or poolers.
+    pub(crate) is_routed: bool,
     /// Rejoin a former primary with pg_rewind.
     pub(crate) use_pg_rewind: bool,
     /// Options of pg_rewind, as configured; null = none.
@@ -417,6 +419,9 @@ fn typed(config: &Config, section: Map<String, Value>, warnings: &mut Vec<String
             .get("use_slots")
             .is_none_or(|given| value::parse_bool(given) != Some(false)),
         manages_awaited_slots: false,
+        is_routed: config.router.is_wanted()
+            || config.pooler.listen.is_some()
+            || config.production.is_some(),
         use_pg_rewind: read.boolean("use_pg_rewind"),
         rewind: read.section.get("rewind").cloned().unwrap_or(Value::Null),
         remove_data_directory_on_rewind_failure: read

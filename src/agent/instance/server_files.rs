@@ -18,6 +18,7 @@ use super::arguments::{self, Arguments};
 use super::effective::Effective;
 use super::extensions;
 use super::files::write_into_data;
+use super::keepalives;
 use super::plan::StartAs;
 
 use crate::agent::{Agent, FILE_IO_TIMEOUT, Host};
@@ -42,12 +43,14 @@ pub(in crate::agent) struct ServerFiles {
     /// What was logged about arguments that differ from the stored value.
     conflicts: BTreeSet<String>,
     is_stale: bool,
+    has_keepalives: bool,
 }
 
 impl ServerFiles {
     /// Reads the files of this member.
     pub(in crate::agent) fn read(settings: &Settings, custom_conf: Option<&str>) -> ServerFiles {
         ServerFiles {
+            has_keepalives: keepalives::are_in_files(settings, custom_conf),
             statements: statements(settings, custom_conf),
             arguments: Arguments::read(settings),
             of_extensions: extensions::read_files(settings, custom_conf),
@@ -84,6 +87,9 @@ false => format!("{name} is {argument}, from the argument -c; the value {stored}
             tracing::warn!("{line}");
         }
         self.conflicts = conflicts;
+        if effective.is_routed && !self.has_keepalives {
+            keepalives::add_defaults(parameters);
+        }
         if bootstrap.is_alone {
             for statement in &self.statements {
                 let is_elsewhere = MANAGED_SETTINGS
@@ -184,18 +190,21 @@ impl Host {
                 taken,
                 statements(&settings, custom.as_deref()),
                 of_extensions,
+                keepalives::are_in_files(&settings, custom.as_deref()),
             )
         };
         let limit = agent.budget(FILE_IO_TIMEOUT);
         match self.instance.blocking_worker.run(limit, reading).await {
-            Ok((taken, found, of_extensions)) => {
+            Ok((taken, found, of_extensions, has_keepalives)) => {
                 if let Err(error) = taken {
                     tracing::warn!("{error}");
                 }
                 if found != self.server_files.statements
                     || of_extensions != self.server_files.of_extensions
+                    || has_keepalives != self.server_files.has_keepalives
                 {
                     self.server_files.of_extensions = of_extensions;
+                    self.server_files.has_keepalives = has_keepalives;
                     self.server_files.statements = found;
                     self.apply_configuration(agent);
                 }

@@ -17,7 +17,8 @@ impl Forwarder {
             let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
             let client = match net::accept_with(listener, flags) {
                 Ok(client) => TcpStream::from(client),
-                Err(Errno::AGAIN) => return,
+                // A port that is closed for a while refuses the call itself.
+                Err(Errno::AGAIN | Errno::INVAL) => return,
                 Err(Errno::INTR | Errno::CONNABORTED) => continue,
                 Err(error) => {
                     tracing::warn!("cannot accept a connection: {error}");

@@ -73,6 +73,9 @@ impl Forwarder {
             (Refusal::TooMany, _) => {
                 format!("sorry, too many clients already: this router takes {connections}")
             }
+            (_, Port::Primary) if self.routes.is_cut_off => {
+                "this member is cut off from the cluster; connect to another".to_owned()
+            }
             (_, Port::Primary) => {
                 format!("there is no primary to connect to after waiting {wait} s")
             }

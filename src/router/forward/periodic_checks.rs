@@ -1,9 +1,10 @@
-//! Periodic checks (rounds) for what no event reports: servers whose host is gone, and read-only sessions that could move to a replica.
+//! Periodic checks (rounds) for what no event reports: servers and clients whose host is gone, and read-only sessions that could move to a replica.
 
 use std::cmp::Reverse;
 
 use super::*;
 use crate::router::tcp_health::TcpHealth;
+use crate::silent_peers::Keepalive;
 
 /// The key in `due` that marks the timer of the next round instead of a session.
 pub(super) const ROUND_TIMER_KEY: Key = Key {
@@ -39,6 +40,11 @@ impl Forwarder {
             let tcp_health = tcp_health.and_then(|server| TcpHealth::of(&server.stream).ok());
             if tcp_health.is_some_and(|tcp_health| tcp_health.is_lost(self.limits.silence)) {
                 self.close_lost_session(key);
+                continue;
+            }
+            let of_client = TcpHealth::of(&session.client.stream);
+            if of_client.is_ok_and(|it| it.is_lost(Keepalive::OF_CLIENTS.limit())) {
+                self.end(key, CloseReason::Broken);
                 continue;
             }
             let member = session.member.as_ref();

@@ -119,6 +119,8 @@ impl Router {
 
 const LIMITS: Limits = Limits {
     pooler: None,
+    is_pooler_public: false,
+    replica_affinity: false,
     wait: Duration::from_secs(20),
     connections: 2,
     silence: DEAD_HOST_TIMEOUT,
@@ -303,6 +305,21 @@ fn a_request_to_cancel_reaches_servers_of_sessions_at_other_routers() {
     let heard = [a, b, c].map(|server| session(server, CANCELS));
     drop(heard);
     assert_eq!(rest(&waits), "");
+}
+
+#[test]
+fn encrypted_connections_of_one_host_meet_at_one_replica() {
+    let mut router = Router::start(Limits {
+        connections: 10,
+        replica_affinity: true,
+        ..LIMITS
+    });
+    let (primary, one, two) = (server(), server(), server());
+    router.know(&[("p", &primary), ("one", &one), ("two", &two)]);
+    let _first = (router.reader(ENCRYPTS), session(&one, ENCRYPTS));
+    // The other replica has fewer sessions, but this one may be a request to cancel the first one's query.
+    let _second = (router.reader(ENCRYPTS), session(&one, ENCRYPTS));
+    let _plain = (router.reader(STARTUP), session(&two, STARTUP));
 }
 
 #[test]

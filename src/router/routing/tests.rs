@@ -372,6 +372,32 @@ fn sessions_of_a_replica_end_when_it_is_no_member_any_more() {
     assert!(!keeps(&routing));
 }
 
+#[test]
+fn a_primary_in_failsafe_mode_is_reached_after_its_keys_have_expired() {
+    let mut routing = healthy();
+    let mut expired = store(None).unwrap();
+    expired.members.remove(0);
+    say(&mut routing, "a", PRIMARY, None);
+    say(&mut routing, "b", REPLICA, Some(expired.clone()));
+    say(&mut routing, "c", REPLICA, Some(expired));
+    assert_eq!(primary(&routing).as_deref(), Some("a"));
+    assert_eq!(routing.api_urls().count(), 3);
+    routing.lose("a");
+    assert_eq!(primary(&routing), None, "only its own word counts");
+}
+
+#[test]
+fn a_router_is_alone_without_the_store_a_primary_and_most_members() {
+    let mut routing = healthy();
+    say(&mut routing, "c", REPLICA, None);
+    routing.lose("a");
+    assert!(!routing.is_alone());
+    routing.lose("b");
+    assert!(routing.is_alone());
+    say(&mut routing, "c", REPLICA, store(None));
+    assert!(!routing.is_alone());
+}
+
 /// A pooler pauses while the leader drains, and resumes with the next primary.
 #[test]
 fn a_primary_that_drains_is_told_from_none() {

@@ -14,3 +14,6 @@ if [ ! -e unpacked ]; then
 fi
 javac -d . "$sources/Client.java"
 GO111MODULE=off GOPATH=$PWD/usr/share/gocode GOCACHE=$PWD/cache CGO_ENABLED=0 go build -o go-client "$sources/client.go"
+applications=$sources/../../e2e/applications
+javac -d . "$applications/Application.java"
+GO111MODULE=off GOPATH=$PWD/usr/share/gocode GOCACHE=$PWD/cache CGO_ENABLED=0 go build -o go-application "$applications/client.go"

@@ -1,0 +1,56 @@
+//! Clients from another machine behind the router: what PostgreSQL sees of them, and how an operator finds them.
+
+use serde_json::Value;
+
+use crate::cluster::{Cluster, TIMEOUT, wait_until};
+use crate::network::{Host, leave_the_network};
+use crate::pooler::{connect, in_runtime};
+use crate::restore::ctl;
+
+#[test]
+fn a_remote_client_matches_no_loopback_rule_and_can_be_found() {
+    leave_the_network();
+    let _host = Host::appear();
+    let rules = "[local all all trust, host replication all 127.0.0.0/8 trust, host all all 127.0.0.0/8 trust, host all all 192.0.2.7/32 reject, host all all all scram-sha-256]";
+    let variables = [
+        ("PATRONI_ROUTER_LISTEN", "0.0.0.0:5000"),
+        ("PATRONI_POSTGRESQL_PG_HBA", rules),
+    ];
+    let cluster = Cluster::start_with(1, &variables);
+    let node = &cluster.nodes[0];
+    let log_in = async |host: &str, password: &str| {
+        let address = format!("host={host} port=5000 user=postgres password={password}");
+        connect(&address.parse().unwrap()).await
+    };
+    let listed = |options: &[&str]| -> Vec<Value> {
+        let said = ctl(node, &[&["clients", "-f", "json"], options].concat());
+        serde_json::from_str(&said.unwrap()).unwrap()
+    };
+    wait_until("this host is trusted", TIMEOUT, || {
+        in_runtime(log_in("127.0.0.1", "wrong")).is_ok()
+    });
+    in_runtime(async {
+        let refusal = log_in(Host::ADDRESS, "wrong").await.unwrap_err();
+        assert_eq!(refusal.code().unwrap().code(), "28P01");
+        let client = log_in(Host::ADDRESS, "super").await.unwrap();
+        let seen = "SELECT host(inet_client_addr()), inet_client_port()::text";
+        let seen = client.query_one(seen, &[]).await.unwrap();
+        let (address, port): (&str, &str) = (seen.get(0), seen.get(1));
+        let found = listed(&["--port", port]).pop().unwrap();
+        assert_eq!(found["Seen as"], format!("{address}:{port}"));
+        assert!(
+            found["Client"].as_str().unwrap().starts_with("10.77.1.1:"),
+            "{found}"
+        );
+        assert_eq!(found["Closed"], "");
+    });
+    let remote = listed(&["--all"])
+        .into_iter()
+        .filter(|it| it["Client"].as_str().unwrap().starts_with("10."));
+    assert_eq!(remote.count(), 2, "the failed login is listed too");
+    let said = ctl(node, &["check"]).unwrap_err();
+    assert!(
+        said.contains("client-addresses") && said.contains("(line 6)"),
+        "{said}"
+    );
+}

@@ -22,6 +22,7 @@ mod observe;
 mod peers;
 mod production;
 mod publish;
+mod roll_call;
 mod settings;
 mod start;
 mod tasks;
@@ -78,6 +79,8 @@ struct Host {
     scheduled_restart: Option<ScheduledRestart>,
     reload_requested: bool,
     signals: Signals,
+    /// Is notified when the listed members show that this member must stop.
+    contradicted: std::rc::Rc<tokio::sync::Notify>,
     frozen_commits: leadership::frozen_commits::FrozenCommits,
 
     /// The Citus task, or `None` if Citus is not configured.

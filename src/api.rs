@@ -68,7 +68,7 @@ use crate::mutex::lock;
 use crate::node::{CommandSender, NodeView, ViewReceiver};
 use crate::router::counters::RouterCounters;
 use crate::types::Moment;
-use crate::{clock, json_text, page, peers, topology};
+use crate::{clock, holdings, json_text, page, peers, roll_call, topology};
 use access::{AllowedMembers, Caller, Refused, Rules};
 use actions::Answer;
 use connections::{Busy, ConnectionState};
@@ -756,7 +756,7 @@ fn bad_request(why: &str) -> Response<Body> {
 }
 
 /// `GET /patroni`, which peers read in an election. The position must be current, or else be left out (spec/ha.md §6.2).
-async fn patroni(State(api): State<Arc<Api>>) -> Response<Body> {
+async fn patroni(State(api): State<Arc<Api>>, uri: Uri) -> Response<Body> {
     let mut view = api.view();
     if view.postgres.is_some()
         && let Some(live) = view.live.clone()
@@ -766,6 +766,12 @@ async fn patroni(State(api): State<Arc<Api>>) -> Response<Body> {
             postgres,
             ..(*view).clone()
         });
+    }
+    if uri.query() == Some(roll_call::HOLDINGS) {
+        let mut document = status::document(&view, clock::now());
+        let own = holdings::wire::render(&roll_call::own(&view, api.store.get()));
+        document.insert(roll_call::HOLDINGS.to_owned(), own);
+        return api.json(&document);
     }
     let mut response = api.status_document(StatusCode::OK, &view, clock::now());
     if let Ok(instance) = HeaderValue::try_from(view.instance.as_str()) {

@@ -3,6 +3,7 @@
 //! [`run`] parses, opens what the command needs and hands over to the command's file below. All output goes through [`Screen`].
 
 mod actions;
+mod alone;
 mod backups;
 mod calls;
 mod certificate;
@@ -167,6 +168,8 @@ enum Command {
     Reindex(ClusterArgument),
     /// List, add and remove the voters of the embedded store.
     Voters(voters::Voters),
+    /// Make this member the whole cluster, after the others are lost for good.
+    ContinueAlone(alone::ContinueAlone),
     /// Disable automatic failover.
     Pause(dynamic::Pause),
     /// Resume automatic failover.
@@ -562,6 +565,7 @@ impl Session<'_> {
             Command::Upgrade(upgrade) => self.upgrade(upgrade).await,
             Command::Reindex(cluster) => self.reindex(cluster).await,
             Command::Voters(voters) => self.voters(voters).await,
+            Command::ContinueAlone(alone) => self.continue_alone(alone).await,
             Command::Query(query) => self.query(query).await,
             Command::Dsn(dsn) => self.dsn(dsn).await,
             Command::Remove(remove) => self.remove(remove).await,

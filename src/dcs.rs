@@ -25,6 +25,7 @@ mod limit;
 mod open;
 #[cfg(feature = "raft")]
 pub mod raft;
+mod store_disk;
 mod tunnel;
 pub mod voters;
 mod watching;
@@ -33,6 +34,7 @@ pub mod zookeeper;
 
 pub use howdah_member::dcs::*;
 pub use open::{open, open_client};
+pub use store_disk::StoreDisk;
 
 use std::sync::Arc;
 
@@ -46,6 +48,11 @@ pub trait Backend: Dcs {
     /// Applies the settings that a configuration reload changes at once (spec/dcs.md §4.6): the credentials, and Consul's options for requests and
     /// service registration. The rest of the section takes effect at the next start.
     fn reconfigure(&self, _section: &DcsSection) {}
+
+    /// This member's copy of the embedded store, once it has one.
+    fn copy(&self) -> Option<crate::holdings::StoreCopy> {
+        None
+    }
 
     /// Lists the nodes of the embedded store, sorted by address. This works without a majority too. Other stores return an error.
     async fn voters(&self) -> Result<Vec<voters::StoreNode>, String> {

@@ -15,7 +15,7 @@
 pub const BLOCKING_THREADS: usize = 512;
 
 use howdah_core::percent;
-pub use howdah_core::{cluster, ha, lease, slots, types};
+pub use howdah_core::{cluster, ha, holdings, lease, slots, types};
 use howdah_member::mutex;
 pub use howdah_member::{clock, histogram, timestamps};
 
@@ -56,6 +56,7 @@ pub mod peers;
 pub mod prewarm;
 pub mod production;
 pub mod restart;
+pub mod roll_call;
 mod silent_peers;
 mod tls;
 pub mod topology;

@@ -20,6 +20,7 @@ use crate::cluster::{Cluster, Failure, PendingChange, Tags, WalLink};
 use crate::ha::decision::Data;
 use crate::ha::explain::Explanation;
 use crate::ha::observation::Received;
+use crate::holdings::Holdings;
 use crate::init::Lifelines;
 use crate::mutex::lock;
 use crate::readings;
@@ -161,6 +162,12 @@ pub struct NodeView {
     pub commits_wait: bool,
     /// The step that keeps failing.
     pub last_failure: Option<Failure>,
+    /// Something about the data that an operator must look into.
+    pub data_problem: Option<String>,
+    /// The member has data, in use or set aside, that may hold acknowledged commits which the cluster lacks.
+    pub keeps_lost_commits: bool,
+    /// The answer to a roll call, without what the running server and store add to it.
+    pub holdings: Holdings,
     /// The data directory, once the loop runs.
     pub data_dir: Option<std::path::PathBuf>,
     /// Why this standby cluster will never get newer data.
@@ -358,6 +365,9 @@ impl NodeView {
             fails_clients: false,
             commits_wait: false,
             last_failure: None,
+            data_problem: None,
+            keeps_lost_commits: false,
+            holdings: Holdings::default(),
             data_dir: None,
             outdated: None,
             wal_link: WalLink::Unknown,

@@ -230,7 +230,8 @@ fn row(cluster: &Cluster, member: &Member, standby_cluster: bool, mode: Synchron
     let problem = (missed_by
         .map(|upstream| format!("{upstream} has no replication connection from it")))
     .or_else(|| member.last_failure.as_ref().map(ToString::to_string))
-    .or_else(|| member.cannot_serve.clone());
+    .or_else(|| member.cannot_serve.clone())
+    .or_else(|| member.data_problem.clone());
     let distance = |position: Option<Lsn>| {
         let position = position?.known()?;
         Some((position, lag::behind_optime(cluster, position)))

@@ -346,3 +346,15 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, scope: demo, name: db2}
             exp_annotations: {summary: "The pooler on db2 has more than 80 % of the clients that it admits. Raise max_client_conn."}
+
+  - name: a returning member keeps its data, and another is only compared
+    interval: 1m
+    input_series:
+      - {series: 'howdah_data_left_behind{scope="demo", name="db1"}', values: '1x5'}
+      - {series: 'howdah_data_left_behind{scope="demo", name="db2"}', values: '1 0x4'}
+    alert_rule_test:
+      - eval_time: 3m
+        alertname: DataLeftBehind
+        exp_alerts:
+          - exp_labels: {severity: critical, scope: demo, name: db1}
+            exp_annotations: {summary: "db1 keeps data that may hold acknowledged commits which the cluster lacks. Run patronictl check."}

@@ -21,6 +21,12 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} does not answer, or its PostgreSQL is down. Read its log."
+      - alert: DataLeftBehind
+        expr: howdah_data_left_behind == 1
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.name }} keeps data that may hold acknowledged commits which the cluster lacks. Run patronictl check."
       - alert: NotServing
         expr: howdah_serving == 0 and patroni_postgres_running == 1
         for: 1m

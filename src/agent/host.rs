@@ -27,6 +27,7 @@ impl Server for Host {
         tokio::select! {
             biased;
             told = self.signals.next() => told,
+            () = self.contradicted.notified() => Event::Stop,
             () = self.instance.postmaster_exit() => Event::PostmasterExit,
             () = self.health.logins.changed() => Event::Changed,
             () = self.host_addresses.changed() => Event::Changed,
@@ -234,6 +235,7 @@ impl Server for Host {
             pending_restart: self.instance.pending_restart(),
             scheduled_restart: self.scheduled_restart.as_ref().map(|it| it.published()),
             last_failure: self.health.last_failure.clone(),
+            data_problem: self.data_problem(),
             slot: (slot != agent.me.slot_name()).then_some(slot),
             certificate: self.certificate(),
             ..Member::unknown(agent.me.clone())

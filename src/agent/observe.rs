@@ -100,6 +100,7 @@ impl Host {
             was_primary_on: self.instance.files.was_primary_on,
             opener: self.instance.files.opener.clone(),
             unusable: self.instance.files.unusable.clone(),
+            is_left_behind: self.instance.files.is_left_behind,
             position,
             refusal: self.instance.refusal.clone(),
             malfunction,

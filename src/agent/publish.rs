@@ -167,6 +167,12 @@ impl Host {
         if let Some(failure) = &next.last_failure {
             next.explanation.add(failure);
         }
+        next.data_problem = self.data_problem();
+        if let Some(problem) = &next.data_problem {
+            next.explanation.add(problem);
+        }
+        next.keeps_lost_commits = local.is_left_behind || self.instance.files.kept.is_some();
+        next.holdings = crate::ha::holdings(obs, &agent.memory, &next.holdings);
         let is_recovering = self.instance.lifecycle.is_crash_pending
             && matches!(
                 local.process,
@@ -192,6 +198,18 @@ impl Host {
             next.spared_ports = view.spared_ports.clone().filter(|_| next.draining);
             *view = Arc::new(next);
         });
+    }
+
+    /// Describes what an operator must decide about this member's data.
+    pub(super) fn data_problem(&self) -> Option<String> {
+        let files = &self.instance.files;
+        let lacked = "which may hold acknowledged commits that the cluster lacks";
+        match &files.kept {
+            Some(place) => Some(format!("it keeps {}, {lacked}", place.display())),
+            None => {
+                (files.is_left_behind).then(|| format!("it keeps its data directory, {lacked}"))
+            }
+        }
     }
 
     fn view_settings(&self, agent: &Agent) -> ViewSettings {

@@ -36,7 +36,7 @@ use super::instance::server_files::ServerFiles;
 use super::instance::serving::{CheckSettings, HealthChecker};
 use super::leadership::{duplicate_name, failsafe};
 use super::{Agent, End, Host};
-use super::{instance, leadership, tasks};
+use super::{instance, leadership, roll_call, tasks};
 
 /// Runs one node until its end. Must be called inside a `tokio::task::LocalSet`.
 ///
@@ -128,13 +128,6 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
         ttl: dynamic.ttl,
         retry_timeout: dynamic.retry_timeout,
     };
-    let store = tokio::select! {
-        store = retry_while_transient(|| dcs::open(&config, identity.clone())) => store?,
-        () = signals.stop() => return Ok(End::Clean),
-    };
-    if slot.set(Arc::clone(&store)).is_err() {
-        anyhow::bail!("the store was opened twice");
-    }
     let (mut effective, warnings) = Effective::build(&config, &dynamic, None);
     let mut server_files = ServerFiles::read(&effective.settings, effective.custom_conf.as_deref());
     server_files.apply_overrides(&mut effective, &config.bootstrap);
@@ -143,6 +136,17 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
     }
     let guarded = crate::init::enforces_earlier_deadline();
     let leftover = Leftover::of(&effective.settings, dynamic.ttl, dynamic.pause, guarded);
+    let roll = tokio::select! {
+        roll = roll_call::begin(&config, &effective.settings, &client, &view, &slot) => roll?,
+        () = signals.stop() => return Ok(End::Clean),
+    };
+    let store = tokio::select! {
+        store = retry_while_transient(|| dcs::open(&config, identity.clone())) => store?,
+        () = signals.stop() => return Ok(End::Clean),
+    };
+    if slot.set(Arc::clone(&store)).is_err() {
+        anyhow::bail!("the store was opened twice");
+    }
     let responder = Responder::new(config.name.clone(), store.clone());
     let startup = Startup {
         me: config.name.clone(),
@@ -167,7 +171,11 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
         });
         commands = failsafe::spawn_responder(commands, responder.clone());
     }
+    let contradicted = Rc::new(tokio::sync::Notify::new());
+    let mut contradiction =
+        tokio::task::spawn_local(roll_call::watch(roll.clone(), Rc::clone(&contradicted)));
     let predecessor = tokio::select! {
+        hindrance = &mut contradiction => anyhow::bail!("{}", hindrance?),
         free = startup.ensure_unique_name(leftover) => free.map_err(anyhow::Error::msg)?,
         () = signals.stop() => {
             tracing::info!("asked to stop while waiting for the store");
@@ -236,6 +244,9 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
         client: client.clone(),
     };
     tokio::task::spawn_local(tasks::pooler::provide(pooler_password, context.clone()));
+    if config.production.is_some() {
+        tokio::task::spawn_local(tasks::replication_role::provide(context.clone()));
+    }
     tokio::task::spawn_local(tasks::prewarm::keep_warm(context.clone()));
     tasks::readings::start(&config, api_settings.subscribe(), context.clone());
     let (inherited, duties) = watch::channel(None);
@@ -275,7 +286,8 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
         .as_ref()
         .map(|citus| tasks::citus::Citus::start(citus, &config.name, &store, context));
     let (tags, addresses) = (config.tags.clone(), super::addresses(&config));
-    let agent = Agent::new(startup, &predecessor, settings, tags, addresses, watchdog);
+    let mut agent = Agent::new(startup, &predecessor, settings, tags, addresses, watchdog);
+    agent.roll = roll;
     let mut host = Host {
         systemd: crate::systemd::Notifier::new(
             config::ProcessEnvironment
@@ -323,6 +335,7 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
         scheduled_restart,
         reload_requested: false,
         signals,
+        contradicted,
         frozen_commits: leadership::frozen_commits::FrozenCommits::default(),
         citus,
         slots: instance::slots::Slots::default(),
@@ -333,6 +346,9 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
     let end = agent.run(&mut host, commands).await;
     drop(host);
     leaving.leave().await;
+    if contradiction.is_finished() {
+        anyhow::bail!("{}", contradiction.await?);
+    }
     Ok(end)
 }
 

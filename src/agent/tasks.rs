@@ -7,6 +7,7 @@ pub(super) mod live;
 pub(super) mod pooler;
 pub(super) mod prewarm;
 pub(super) mod readings;
+pub(super) mod replication_role;
 pub(super) mod silent_clients;
 pub(super) mod upgrade;
 

@@ -394,6 +394,11 @@ fn howdah_metrics(page: &mut Page, view: &NodeView, now: Moment) {
         u8::from(serves),
     );
     page.gauge(
+        "howdah_data_left_behind",
+        "1 if this node keeps data that may hold acknowledged commits which the cluster lacks.",
+        u8::from(view.keeps_lost_commits),
+    );
+    page.gauge(
         "howdah_step_failures",
         "How often in a row a start, clone or rewind has failed.",
         view.last_failure.as_ref().map_or(0, |it| it.count),

@@ -246,6 +246,8 @@ pub struct Member {
     pub cannot_serve: Option<String>,
     /// The step that keeps failing on this member (not in Patroni).
     pub last_failure: Option<Failure>,
+    /// Something about the member's data that an operator must look into, with the remedy (not in Patroni).
+    pub data_problem: Option<String>,
     /// How far a clone, a rewind or a recovery has come. Not in Patroni.
     pub progress: Option<String>,
     /// Why this leader gives up its place (not in Patroni).

@@ -9,6 +9,7 @@
 
 mod admission;
 mod availability;
+mod best_copy;
 mod bootstrap;
 mod catch_up;
 mod causes;
@@ -57,6 +58,7 @@ mod why;
 mod wording;
 mod work;
 
+pub use best_copy::holdings;
 pub use consent::{FailsafeRequest, Objection, Recipient, objection};
 pub use death::lacks_sessions;
 pub use decision::{Decision, Step, Why};
@@ -68,7 +70,9 @@ pub use observation::Observation;
 pub use permit::{Ground, Permit};
 pub use race::passed_over;
 pub use sync::listed_standbys;
-pub use waypoint::{next as next_waypoint, valid as valid_waypoint};
+pub use waypoint::{
+    WalEvidence, is_lacked as lacks_waypoint, next as next_waypoint, valid as valid_waypoint,
+};
 
 use observation::{Directory, Position, Process, StoreView};
 use turn::{Turn, Vacancy};
@@ -85,6 +89,7 @@ pub fn decide(observation: &Observation, memory: &Memory) -> Decision {
     sync::note(&mut turn);
     timelines::note(&mut turn);
     waypoint::note(&mut turn);
+    best_copy::note(&mut turn);
     takeover::note(&mut turn);
     members_lease::note(&mut turn);
     isolation::note(&mut turn);
@@ -150,6 +155,7 @@ fn with_store(turn: &mut Turn<'_>, cluster: &crate::cluster::Cluster) -> (Step, 
         .or_else(|| disk::wait_for_disk(turn))
         .or_else(|| leader::guard_server(turn))
         .or_else(|| recovery::identity(turn, cluster))
+        .or_else(|| best_copy::before_resuming(turn, cluster))
         .unwrap_or_else(|| by_state(turn, cluster))
 }
 
@@ -212,7 +218,8 @@ fn running_standby(turn: &mut Turn<'_>, cluster: &crate::cluster::Cluster) -> (S
             standby::lead(turn, cluster).unwrap_or_else(|| leader::standby(turn, cluster))
         }
         (Some(vacancy), _) => race::as_standby(turn, cluster, &vacancy),
-        (None, Some(leader)) => takeover::try_take_over(turn, cluster, leader)
+        (None, Some(leader)) => best_copy::compare_left_behind(turn, cluster)
+            .or_else(|| takeover::try_take_over(turn, cluster, leader))
             .unwrap_or_else(|| replica::follow(turn, cluster, &leader.name)),
         (None, None) => (Step::Rest, Why::KeyGone),
     })

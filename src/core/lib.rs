@@ -4,6 +4,7 @@ pub mod types;
 
 pub mod cluster;
 pub mod ha;
+pub mod holdings;
 pub mod init;
 pub mod lease;
 pub mod percent;

@@ -51,7 +51,8 @@ impl Session<'_> {
         for (member, findings) in members().zip(of_members) {
             let findings =
                 findings.unwrap_or_else(|why| vec![findings::unchecked("the member", &why)]);
-            for finding in findings {
+            let of_data = member.data_problem.as_deref().map(findings::of_data);
+            for finding in of_data.into_iter().chain(findings) {
                 match found.iter_mut().find(|(known, _)| *known == finding) {
                     Some((_, names)) => names.push(member.name.as_str()),
                     None => found.push((finding, vec![member.name.as_str()])),

@@ -32,6 +32,7 @@ use tokio::net::TcpStream;
 use tokio::sync::watch;
 
 use self::client::Client;
+pub(super) use self::disk::stored;
 use self::messages::{Reply, Request};
 use self::node::Running;
 use self::state::{Action, Change, Command, Guard, Outcome, Record};
@@ -284,6 +285,31 @@ pub async fn check_witness(address: (&str, u16), password: Option<&Secret>) -> i
     } else {
         Err(io::Error::other("a member answers, not a witness"))
     }
+}
+
+/// The partners that answer and have a copy of a store.
+pub(super) async fn nodes_with_a_copy(section: &config::Raft) -> Vec<String> {
+    let credentials = Credentials {
+        introduction: Introduction {
+            address: "client".to_owned(),
+            ..Introduction::default()
+        },
+        secret: section.password.clone(),
+        other_secret: section.other_password.clone(),
+    };
+    let has_copy = async |address: &String| {
+        let connecting = peer::connect_to(address, None, section.connection_timeout, &credentials);
+        match connecting.await {
+            Ok(connection) => connection.peer.formation.is_some(),
+            // A node that refuses this secret is alive, and may hold anything.
+            Err(error) => error.kind() == io::ErrorKind::PermissionDenied,
+        }
+    };
+    let found = futures_util::future::join_all(section.partner_addrs.iter().map(has_copy)).await;
+    let all = section.partner_addrs.iter().zip(found);
+    all.filter(|(_, has)| *has)
+        .map(|(it, _)| it.clone())
+        .collect()
 }
 
 /// How a store reaches the nodes.
@@ -617,6 +643,13 @@ impl Dcs for RaftStore {
 
 #[async_trait]
 impl super::Backend for RaftStore {
+    fn copy(&self) -> Option<crate::holdings::StoreCopy> {
+        match &self.access {
+            Access::Member(running) => running.node.copy(),
+            Access::Client(_) => None,
+        }
+    }
+
     async fn voters(&self) -> Result<Vec<StoreNode>, String> {
         let deadline = self.timings.deadline();
         let mut listed = Err("unexpected answer".to_owned());

@@ -30,6 +30,7 @@ use crate::ha::{self, Memory, Observation};
 use crate::init::Init;
 use crate::node::{Counters, MembersLedger, RestartOutcome};
 use crate::peers::Peers;
+use crate::roll_call::Roll;
 use crate::types::{MemberName, Moment, Role, WallTime};
 use crate::watchdog::Watchdog;
 
@@ -89,6 +90,8 @@ pub struct Agent {
     pub job: job::JobSlot,
     backoff: job::RetryBackoff,
     peers: Rc<dyn Peers>,
+    /// The other members that the configuration lists, if it does.
+    pub roll: Option<Rc<Roll>>,
     duplicates: Duplicates,
     pub failsafe: Failsafe,
     pub monitors: Monitors,
@@ -226,6 +229,7 @@ impl Agent {
                 members_lease: MembersLease::new(peers.clone(), startup.ledger, init.clone()),
             },
             peers,
+            roll: None,
             started: startup.began,
             lead: Leadership::new(init, watchdog),
             memory: Memory::default(),

@@ -13,6 +13,7 @@ pub mod clock;
 pub mod dcs;
 pub mod init;
 pub mod peers;
+pub mod roll_call;
 pub mod watchdog;
 
 pub mod histogram;

@@ -8,6 +8,7 @@ pub(in crate::postgres) mod disk;
 pub mod exchange;
 mod filling;
 pub mod former_primary;
+pub mod left_behind;
 pub mod lock;
 pub mod outside;
 pub mod own_files;

@@ -150,6 +150,16 @@ fn of_server(server: &Server) -> Vec<Finding> {
     found
 }
 
+/// The finding about a member's data, which its document in the store describes.
+#[must_use]
+pub fn of_data(problem: &str) -> Finding {
+    finding(
+        "data",
+        problem,
+        "Decide what becomes of that data: see \"A member keeps or has damaged data\" in the troubleshooting guide.",
+    )
+}
+
 /// The finding about the number of members.
 #[must_use]
 pub fn of_members(count: usize) -> Option<Finding> {

@@ -13,6 +13,7 @@ mod archive;
 mod availability;
 mod backups;
 mod bad_input;
+mod best_copy;
 mod bucket;
 mod bundled;
 mod busy;

@@ -31,7 +31,7 @@ macro_rules! cases {
 }
 
 cases!(Step:
-    Rest, AskPeers { .. }, AskFailsafe { .. }, ReleasePromises, AskToStepDown { .. }, Knock { .. }, RereadStore, Renew, Acquire, Adopt, Take,
+    Rest, AskPeers { .. }, CallRoll, AskFailsafe { .. }, ReleasePromises, AskToStepDown { .. }, Knock { .. }, RereadStore, Renew, Acquire, Adopt, Take,
     TakeOver, CutOff { .. }, EndCut, Release { .. }, HandOver { .. }, ForgetLease, Write(_), Start(_), CancelJob, Kill, Follow(_),
     SetSynchronousNames(_), ArmWatchdog, Answer { .. }, Exit { .. },
 );

@@ -24,6 +24,7 @@ macro_rules! among {
 }
 
 mod availability;
+mod best_copy;
 mod catalogue;
 mod clock;
 mod coverage;
@@ -152,7 +153,10 @@ fn all_seeds_keep_the_rules() {
             .collect();
         panic!(
             "{}\n\n{} of {seeds} seeds broke a rule:\n{}",
-            explain(*seed, &run(*seed, |_| {})),
+            explain(
+                *seed,
+                &run(*seed, |world| world.list_members_by_chance(*seed))
+            ),
             list.len(),
             list.join("\n")
         );
@@ -179,7 +183,10 @@ fn work(next: &AtomicU64, end: u64) -> Seen {
             return seen;
         }
         // No trace is recorded here. The first failing seed is run again with one.
-        let world = run(seed, |world| world.no_trace = true);
+        let world = run(seed, |world| {
+            world.no_trace = true;
+            world.list_members_by_chance(seed);
+        });
         if let Some(violation) = &world.violation {
             let what = format!("{}: {}", violation.rule, violation.detail);
             println!("{seed}: {what}");
@@ -193,7 +200,7 @@ fn work(next: &AtomicU64, end: u64) -> Seen {
 #[test]
 fn one_seed() {
     let seed = number("HOWDAH_SIM_SEED").unwrap_or(1);
-    let world = run(seed, |_| {});
+    let world = run(seed, |world| world.list_members_by_chance(seed));
     if number("HOWDAH_SIM_SEED").is_some() {
         for line in &world.trace {
             println!("{line}");

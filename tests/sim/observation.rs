@@ -36,6 +36,7 @@ pub(crate) fn plain(
         postgres: server(&Pg::empty()),
         job: JobView::Idle,
         peers: None,
+        listed: howdah::ha::observation::Listed::Nobody,
         watchdog: WatchdogView {
             is_ready: true,
             usable: true,
@@ -80,6 +81,7 @@ pub(crate) fn server(pg: &Pg) -> Local {
         missing_slots: Vec::new(),
         missing_wal: None,
         is_astray: false,
+        is_left_behind: false,
         cut: None,
         received_at: None,
         refusal: None,
@@ -168,6 +170,7 @@ pub(crate) fn member(
         pause: false,
         cannot_serve: None,
         last_failure: None,
+        data_problem: None,
         progress: None,
         resignation: None,
         disconnected: Default::default(),

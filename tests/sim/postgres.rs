@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use howdah::cluster::Waypoint;
+use howdah::cluster::{Cluster, Waypoint};
 use howdah::ha::observation::{
     Control, ControlState, Damage, Directory, Position, Process, Upstream,
 };
@@ -278,10 +278,17 @@ impl Pg {
     }
 
     /// See `Local::lacks`.
-    pub(crate) fn lacks(&self, waypoint: &Waypoint) -> bool {
+    pub(crate) fn lacks(&self, me: &MemberName, cluster: &Cluster, waypoint: &Waypoint) -> bool {
+        // No WAL is recycled here, so every position that was reached has some digest.
+        let other = (waypoint.lsn.0 <= self.end).then_some(u32::MAX);
+        let evidence = howdah::ha::WalEvidence {
+            timeline: Timeline(self.timeline()),
+            reached: Lsn(self.end),
+            digest: self.digest(waypoint.timeline, waypoint.lsn).or(other),
+            restarted_at: None,
+        };
         self.present
-            && self.timeline() <= waypoint.timeline.0
-            && self.digest(waypoint.timeline, waypoint.lsn) != Some(waypoint.digest)
+            && howdah::ha::lacks_waypoint(me, cluster, waypoint, evidence)
             && crate::store::system_id(self.edition) == waypoint.system_id
     }
 

@@ -43,14 +43,14 @@ pub(crate) struct Client {
     pub(crate) ttl: Duration,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 struct Session {
     id: String,
     client: Client,
     expires: Moment,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug, Default, Clone)]
 pub(crate) struct Store {
     pub(crate) cluster: Arc<Cluster>,
     /// The settings that the operator has chosen.

@@ -8,6 +8,7 @@ mod disk;
 mod init;
 mod instance;
 mod job;
+mod listed;
 mod log;
 mod logical;
 mod malfunction;
@@ -40,6 +41,7 @@ use crate::store::{Dynamic, Store};
 
 pub(crate) use disk::Unreadable;
 pub(crate) use instance::Command;
+pub(crate) use listed::Disk;
 pub(crate) use logical::Consumed;
 pub(crate) use malfunction::Stall;
 use network::Network;
@@ -87,6 +89,8 @@ pub(crate) enum Planted {
     BreaksItsPromise,
     /// Histories are compared by timeline number and position, and not by content.
     ComparesNumbers,
+    /// A member starts its node of the embedded store without a roll call.
+    OpensAtOnce,
 }
 
 /// What the settings of a run allow.
@@ -133,6 +137,10 @@ pub(crate) struct World {
     settings: Vec<(Dynamic, Allowed)>,
     /// The members run as services on hosts, where PostgreSQL can outlive init.
     pub(crate) on_hosts: bool,
+    /// The configuration lists the members, as in the production mode.
+    pub(crate) is_listed: bool,
+    /// Set once the store has been started from the members' disks.
+    embedded: Option<listed::EmbeddedStore>,
     /// The faults that the seed has planned.
     pub(crate) faults: Vec<Fault>,
     /// A search for a planted bug leaves this run out, because it lacks what the bug needs.
@@ -269,6 +277,11 @@ impl World {
         world
     }
 
+    /// Lists the members in some runs. The searches for planted bugs do without, because the roll call hides some of those.
+    pub(crate) fn list_members_by_chance(&mut self, seed: u64) {
+        self.is_listed = Rng::new(seed ^ (23 * STREAM)).per_mille(150);
+    }
+
     /// Creates a world without tags, slow standbys, mishaps or planned faults.
     pub(crate) fn calm(seed: u64, count: usize, dynamic: Dynamic) -> Self {
         let mut rng = Rng::new(seed);
@@ -306,6 +319,8 @@ impl World {
             spawned: Vec::new(),
             settings: Vec::new(),
             on_hosts: false,
+            is_listed: false,
+            embedded: None,
             faults: Vec::new(),
             is_skipped: false,
             ends_early: None,

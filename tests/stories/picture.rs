@@ -1,6 +1,7 @@
 //! Parses the lines of a story. Each changes one fact in the `Picture`, which is the core's input.
 
 mod availability;
+mod listed;
 mod primaries;
 mod server;
 mod sites;
@@ -81,6 +82,7 @@ fn member(who: &str, role: Role) -> Member {
         pause: false,
         cannot_serve: None,
         last_failure: None,
+        data_problem: None,
         progress: None,
         resignation: None,
         disconnected: Default::default(),
@@ -218,6 +220,7 @@ impl Picture {
                 missing_slots: Vec::new(),
                 missing_wal: None,
                 is_astray: false,
+                is_left_behind: false,
                 cut: None,
                 received_at: None,
                 refusal: None,
@@ -228,6 +231,7 @@ impl Picture {
             },
             job: JobView::Idle,
             peers: None,
+            listed: howdah_core::ha::observation::Listed::Nobody,
             watchdog: WatchdogView {
                 is_ready: true,
                 usable: true,
@@ -468,6 +472,8 @@ impl Picture {
                     _ => None,
                 }
             }
+            "listed" => listed::change(&mut self.obs, rest)?,
+            "left" => self.obs.postgres.is_left_behind = true,
             "astray" => self.obs.postgres.is_astray = true,
             "reloaded" => self.obs.tried.reloaded = true,
             "agent" => {

@@ -11,7 +11,7 @@ use crate::postgres::process::Postmaster;
 use crate::postgres::ready::{self, Readiness};
 use crate::postgres::{
     Settings,
-    directory::{cut, former_primary, promotion},
+    directory::{cut, former_primary, left_behind, promotion},
     upgrade::marks,
 };
 use crate::types::{MemberName, PgVersion, Revision, SystemId, Timeline};
@@ -34,6 +34,9 @@ pub(in crate::agent) struct Files {
     /// The data was upgraded, and no server has been started on it since.
     pub(in crate::agent) unused: bool,
     pub(in crate::agent) unusable: Option<Unusable>,
+    pub(in crate::agent) is_left_behind: bool,
+    /// A copy that was left behind and then set aside.
+    pub(in crate::agent) kept: Option<PathBuf>,
     /// The timeline on which this member was a primary, if it has since been started for reads only.
     pub(in crate::agent) was_primary_on: Option<Timeline>,
     /// The last timeline that was opened in the data's history, and the member that opened it.
@@ -62,6 +65,8 @@ impl Files {
             succeeds: None,
             unused: false,
             unusable: None,
+            is_left_behind: false,
+            kept: None,
             was_primary_on: None,
             opener: None,
             standby: false,
@@ -100,6 +105,8 @@ impl Files {
             succeeds: marks::predecessor(data_dir),
             unused: marks::is_unused(data_dir),
             unusable: directory::unusable::read(data_dir),
+            is_left_behind: left_behind::is_marked(data_dir),
+            kept: left_behind::kept(data_dir),
             was_primary_on: former_primary::read(data_dir, me),
             opener: former_primary::read_opener(data_dir),
             standby: directory::is_standby(data_dir),
@@ -111,7 +118,9 @@ impl Files {
     }
 }
 
-async fn inspect_directory(settings: &Settings) -> (Directory, Option<ControlData>) {
+pub(in crate::agent) async fn inspect_directory(
+    settings: &Settings,
+) -> (Directory, Option<ControlData>) {
     let data_dir = &settings.data_dir;
     let control = match crate::postgres::operations::observe(data_dir) {
         Err(error) => return (Directory::Inaccessible(error.to_string()), None),

@@ -10,6 +10,7 @@ use crate::mutex::lock;
 use crate::postgres::directory::unusable;
 use crate::postgres::skipped_history;
 use crate::postgres::wal::content::LocalWal;
+use crate::postgres::wal::records;
 use crate::postgres::wal::replayed::Replayed;
 use crate::types::{Lsn, ReplicationState, Timeline};
 use crate::{clock, ha};
@@ -59,17 +60,22 @@ impl Host {
         if is_known || control.system_id != waypoint.system_id || timeline > waypoint.timeline {
             return None;
         }
-        let lsn = waypoint.lsn;
-        let digest = self.with_wal(agent, waypoint.timeline, move |wal| {
-            let is_of_timeline = wal.file(wal.segment_before(lsn))?.1 == waypoint.timeline;
-            wal.digest(lsn).filter(|_| is_of_timeline)
+        let (lsn, checkpoint) = (waypoint.lsn, control.checkpoint);
+        let evidence = self.with_wal(agent, waypoint.timeline, move |wal| {
+            let file = wal.file(wal.segment_before(lsn));
+            let is_of_timeline = file.is_some_and(|(_, it)| it == waypoint.timeline);
+            let digest = wal.digest(lsn).filter(|_| is_of_timeline);
+            ha::WalEvidence {
+                timeline,
+                reached,
+                digest,
+                restarted_at: (digest.is_none())
+                    .then(|| records::restart_in(&wal, checkpoint))
+                    .flatten(),
+            }
         });
-        let has = match digest.await? {
-            Some(digest) => digest == waypoint.digest,
-            // A file that the server has passed may have been recycled.
-            None => timeline == waypoint.timeline && reached >= lsn,
-        };
-        if has {
+        let (evidence, cluster) = (evidence.await?, agent.last_cluster.as_ref()?);
+        if !ha::lacks_waypoint(&agent.me, cluster, &waypoint, evidence) {
             self.instance.wal.has = Some(waypoint);
             return None;
         }

@@ -64,6 +64,8 @@ impl JobContext {
             skipped_history::skip_to(settings, self.version, current, reserved)
                 .with_context(|| format!("make PostgreSQL take timeline {reserved}"))?;
         }
+        // Data with this mark is promoted only if an operator has chosen it.
+        crate::postgres::directory::left_behind::unmark(&settings.data_dir)?;
         // The point of no return. Nothing may come between these checks and the signal.
         self.clearance.check_promotion().map_err(Error::msg)?;
         promote::promote(settings, &postmaster).await?;

@@ -63,6 +63,9 @@ impl JobContext {
             }
         };
         let agrees = matches!(divergence, Divergence::Prefix { .. });
+        if agrees {
+            directory::left_behind::unmark(&self.settings().data_dir)?;
+        }
         if agrees && !running {
             // The server would take the newest of them for its target.
             for timeline in &compared.abandoned {

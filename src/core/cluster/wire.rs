@@ -308,6 +308,7 @@ impl Member {
             pause: false,
             cannot_serve: None,
             last_failure: None,
+            data_problem: None,
             progress: None,
             resignation: None,
             disconnected: Default::default(),
@@ -389,6 +390,7 @@ pub fn parse_member(name: MemberName, session: Option<&str>, text: &str) -> Memb
     member.pause = data.get("pause").is_some_and(truthy);
     member.cannot_serve = owned("cannot_serve");
     member.last_failure = data.get("last_failure").and_then(failure::parse_failure);
+    member.data_problem = owned("data_problem");
     member.progress = owned("progress");
     member.resignation = owned("resignation");
     let disconnected = data.get("disconnected").and_then(Value::as_array);
@@ -469,6 +471,10 @@ pub fn member_text(member: &Member) -> String {
     put(
         "last_failure",
         member.last_failure.as_ref().map(failure_value),
+    );
+    put(
+        "data_problem",
+        member.data_problem.as_deref().map(Value::from),
     );
     put("progress", member.progress.as_deref().map(Value::from));
     put(

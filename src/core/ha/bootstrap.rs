@@ -10,8 +10,8 @@ use super::facts::upstream::{as_upstream, named};
 use super::facts::{election, histories};
 use super::memory::Bootstrap;
 use super::observation::{Directory, JobView, Outcome, Position, Process, Upstream};
-use super::recovery;
 use super::turn::{Choice, PASS, Turn, stop};
+use super::{best_copy, recovery};
 
 /// Stops a running server whose data directory was removed or moved away. Any writes that it takes would be lost, so the stop comes before anything
 /// else (spec/ha.md §5.6).
@@ -124,8 +124,10 @@ fn without_leader(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
             (Step::Rest, Why::WatchdogUnusable)
         }
         (Initialize::Absent, _) if may_create => {
-            turn.memory.bootstrap.phase = Bootstrap::Claiming;
-            (Step::Write(Write::ClaimInitialize), Why::ClaimingBootstrap)
+            best_copy::before_creation(turn).unwrap_or_else(|| {
+                turn.memory.bootstrap.phase = Bootstrap::Claiming;
+                (Step::Write(Write::ClaimInitialize), Why::ClaimingBootstrap)
+            })
         }
         (Initialize::InProgress, Bootstrap::InDoubt(since)) if may_create => {
             in_doubt(turn, cluster, since)

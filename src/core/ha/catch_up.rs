@@ -30,6 +30,7 @@ pub(super) fn fetch(
     let lacks_wal = matches!(
         verdict,
         Why::PeerAhead { .. }
+            | Why::BetterCopy { .. }
             | Why::LagsBehind { .. }
             | Why::BehindTimeline { .. }
             | Why::LacksPublishedWal { .. }
@@ -90,7 +91,8 @@ fn may_receive(turn: &Turn<'_>) -> bool {
     let history = &turn.memory.history;
     let may_differ = history.was_primary_on.is_some()
         || history.diverged.is_some()
-        || history.differs_from.is_some();
+        || history.differs_from.is_some()
+        || history.is_left_behind;
     !may_differ && !turn.obs.tags.nostream
 }
 

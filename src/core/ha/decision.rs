@@ -36,6 +36,8 @@ pub enum Step {
         /// The members to ask, with their addresses and timeouts.
         targets: Vec<PeerTarget>,
     },
+    /// Ask the listed members what they hold, then decide again with their answers.
+    CallRoll,
     /// In failsafe mode, ask these members whether this leader may continue. They are asked in parallel, together with the store if that is not
     /// answering. If all of them agree, the lease lasts another `ttl` from the moment of asking.
     AskFailsafe {

@@ -90,6 +90,9 @@ pub fn of_other(
     if let Some(failure) = &member.last_failure {
         explanation.add(failure);
     }
+    if let Some(problem) = &member.data_problem {
+        explanation.add(problem);
+    }
     explanation
 }
 

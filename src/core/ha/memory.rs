@@ -27,6 +27,7 @@ pub struct Memory {
     /// The position at the previous decision in an election. It shows whether WAL is still arriving.
     pub(super) previous_lsn: Option<(Moment, Lsn)>,
     pub(super) bootstrap: BootstrapMemory,
+    pub(super) best_copy: BestCopyMemory,
     pub(super) history: HistoryMemory,
     pub(super) downtime: DowntimeMemory,
     pub(super) comparison: ComparisonMemory,
@@ -112,6 +113,21 @@ pub(super) struct BootstrapMemory {
     pub(super) claim_idle: Option<(Option<Revision>, Moment)>,
     /// Until when a shutdown waits for the running bootstrap to finish.
     pub(super) finish_until: Option<Moment>,
+}
+
+/// What this agent has learnt from the listed members (`best_copy`).
+#[derive(Debug, Clone, PartialEq, Default)]
+pub(super) struct BestCopyMemory {
+    /// The server has been a primary or has followed one since this agent started.
+    pub(super) has_served: bool,
+    /// The last roll call had no objection to this member as the leader, or an operator has named it.
+    pub(super) is_cleared: bool,
+    /// When the members first answered.
+    pub(super) since: Option<Moment>,
+    /// When the server of a better copy was first seen running.
+    pub(super) running_since: Option<Moment>,
+    /// The members whose last answer showed a database.
+    pub(super) holders: BTreeSet<String>,
 }
 
 /// What has happened since PostgreSQL last ran. It is reset as a whole when the server answers again.
@@ -434,6 +450,11 @@ impl Memory {
         if let Some(failure) = self.fails_clients() {
             return Some(failure);
         }
+        if self.history.is_left_behind {
+            return Some(
+                "the cluster has gone on without its data, which may hold acknowledged commits that the cluster lacks".to_owned(),
+            );
+        }
         let impairment = self
             .health
             .impairment
@@ -521,6 +542,10 @@ pub(super) struct HistoryMemory {
     pub(super) diverged: Option<Source>,
     /// The member whose waypoint this standby has passed with other WAL.
     pub(super) differs_from: Option<MemberName>,
+    /// The listed member beyond whose WAL the local WAL has been reset.
+    pub(super) has_skipped: Option<MemberName>,
+    /// See [`super::observation::Local::is_left_behind`].
+    pub(super) is_left_behind: bool,
     /// This agent has seen the server run, so the disk has not been reverted since the server's last write.
     pub(super) has_run: bool,
     /// The highest position that a standby has reported on this stopped primary's timeline.

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::cluster::{Cluster, CrossSite, Grant, Tags, WalLink, Waypoint};
+use crate::holdings::{self, Database, RollCall};
 use crate::types::{
     Lsn, MemberName, Moment, PgState, PgVersion, ReplicationState, Revision, Role, SystemId,
     Timeline, WallTime,
@@ -38,6 +39,7 @@ pub struct Observation {
     pub job_stalled_since: Option<Moment>,
     /// The answers of peers, or `None` if they have not been asked in this turn.
     pub peers: Option<Vec<Peer>>,
+    pub listed: Listed,
     pub watchdog: WatchdogView,
     /// Local requests (REST) that wait for a decision, oldest first.
     pub requests: Vec<Request>,
@@ -63,6 +65,16 @@ pub struct Observation {
     pub holder: HolderView,
     /// This member's record of how it has extended another leader's members' lease.
     pub grant: Option<Grant>,
+}
+
+/// What the members hold that the configuration lists.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Listed {
+    /// The configuration lists no other member.
+    Nobody,
+    /// They have not been asked in this turn.
+    NotAsked,
+    Answered(Box<RollCall>),
 }
 
 /// Proof that every process of a leader's container has ended.
@@ -371,6 +383,8 @@ pub struct Local {
     pub opener: Option<(Timeline, MemberName)>,
     /// Set if the directory's files do not belong together. No server may run there.
     pub unusable: Option<Unusable>,
+    /// The cluster has gone on without this data, which may have acknowledged commits that exist nowhere else.
+    pub is_left_behind: bool,
     /// The waypoint in `status`, if it is of this data's system and the local WAL does not hold it. Data on a later timeline lacks nothing.
     pub lacks: Option<Waypoint>,
     /// The server's position, if it is running and has answered in this turn.
@@ -541,6 +555,21 @@ pub enum Directory {
         /// The control file's facts, if readable.
         control: Option<Control>,
     },
+}
+
+impl Directory {
+    /// Describes the directory for the roll call. `database` has the facts other than its system identifier.
+    #[must_use]
+    pub fn holding(&self, database: Database) -> holdings::Data {
+        match self {
+            Directory::Empty => holdings::Data::Empty,
+            Directory::Inaccessible(_) => holdings::Data::Unread,
+            Directory::Present { system_id, .. } => holdings::Data::Present(Database {
+                system_id: system_id.clone(),
+                ..database
+            }),
+        }
+    }
 }
 
 /// Facts from the control file the core needs.

@@ -13,7 +13,9 @@ use super::facts::peers::{Backlog, Limitation, limitation};
 use super::facts::{election, histories, sites, upstream};
 use super::observation::{Observation, Outcome, PeerAnswer, Position};
 use super::turn::{Choice, PASS, Turn, Vacancy};
-use super::{catch_up, death, disk, failsafe, serving, standby, timelines, unleased, waypoint};
+use super::{
+    best_copy, catch_up, death, disk, failsafe, serving, standby, timelines, unleased, waypoint,
+};
 
 /// How long the election waits for the last leader's answer.
 const LAST_LEADER_TIMEOUT: Duration = Duration::from_millis(300);
@@ -38,6 +40,7 @@ pub(super) fn as_standby(turn: &mut Turn<'_>, cluster: &Cluster, vacancy: &Vacan
             .or_else(|| barred(turn, cluster))
             .or_else(|| unleased::await_end(turn, cluster))
             .or_else(|| take_if_named(turn, cluster))
+            .or_else(|| best_copy::before_election(turn, cluster))
             .or_else(|| unfit(turn, cluster)),
     };
     let previous = turn.my_lsn();
@@ -305,6 +308,7 @@ pub(super) fn as_candidate(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why
         }
     }
     turn.memory.sync.elected_under = None;
+    turn.memory.best_copy.is_cleared = true;
     let overruling =
         unleased::other_primary(turn, cluster).map(|member| Why::Overruling { member });
     (Step::Acquire, overruling.unwrap_or(Why::RacingAsCandidate))

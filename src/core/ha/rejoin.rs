@@ -102,7 +102,10 @@ pub(super) fn as_standby(turn: &mut Turn<'_>, cluster: &Cluster, name: &MemberNa
     };
     // While this was a standby cluster, a former primary may have been started as a standby of the remote primary without a verdict.
     let below_a_remote = matches!(turn.obs.postgres.follows, Some(Upstream::Remote { .. }));
-    let doubtful = could_not_start || left || (below_a_remote && !turn.memory.downtime.fresh);
+    let doubtful = could_not_start
+        || left
+        || turn.obs.postgres.is_left_behind
+        || (below_a_remote && !turn.memory.downtime.fresh);
     // Any other standby is compared too if that is possible, because its upstream would overwrite the WAL that shows a divergence.
     let is_copy = turn.memory.downtime.fresh || turn.control().is_some_and(|it| it.backup_label);
     let was_tried = turn.ended(|job| matches!(job, Job::CheckDivergence { .. }));
@@ -285,8 +288,8 @@ pub(super) fn repair(turn: &mut Turn<'_>, leader: &Reference, diverged: Diverged
                 ..
             }
         );
-    let allowed =
-        settings.may_remove_diverged || (failed && settings.may_remove_after_failed_rewind);
+    let allowed = !turn.obs.postgres.is_left_behind
+        && (settings.may_remove_diverged || (failed && settings.may_remove_after_failed_rewind));
     let because = match failed {
         _ if is_permanent && !allowed => ReplaceReason::Irreparable,
         true => ReplaceReason::RewindFailedOrWalGone,

@@ -4,7 +4,7 @@
 //! member once had. The waypoint shows what it has.
 
 use crate::cluster::{Cluster, Waypoint};
-use crate::types::{Lsn, MemberName};
+use crate::types::{Lsn, MemberName, Timeline};
 
 use super::decision::{Data, Job, Step, StopMode, StopPurpose, Why};
 use super::facts::election;
@@ -57,6 +57,38 @@ pub fn next(obs: &Observation, memory: &Memory) -> Option<Waypoint> {
     (lsn > begin && is_record_end && !is_old && lacks_own(&turn, cluster).is_none()).then_some(next)
 }
 
+/// What a member finds in its own WAL at the place of a waypoint.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct WalEvidence {
+    /// The data's latest timeline.
+    pub timeline: Timeline,
+    /// A position that the data is known to have reached.
+    pub reached: Lsn,
+    /// The digest of the WAL before the waypoint, or `None` if that WAL is not there.
+    pub digest: Option<u32>,
+    /// See [`crate::holdings::Database::restarted_at`].
+    pub restarted_at: Option<Lsn>,
+}
+
+/// Whether the member `me` lacks this waypoint of its own system.
+#[must_use]
+pub fn is_lacked(
+    me: &MemberName,
+    cluster: &Cluster,
+    waypoint: &Waypoint,
+    wal: WalEvidence,
+) -> bool {
+    if wal.timeline > waypoint.timeline {
+        return false;
+    }
+    if let Some(digest) = wal.digest {
+        return digest != waypoint.digest;
+    }
+    // A file that the server has passed may have been recycled. pg_resetwal skips it instead, which is the best that a lone member can do.
+    let has_skipped = wal.restarted_at > Some(waypoint.lsn) && !others_of(me, cluster).is_empty();
+    wal.timeline < waypoint.timeline || wal.reached < waypoint.lsn || has_skipped
+}
+
 /// Voids the waypoint during a restore, and notes whether this standby has other WAL in the waypoint's place.
 pub(super) fn note(turn: &mut Turn<'_>) {
     if let JobView::Running { job, .. } | JobView::Finished { job, .. } = &turn.obs.job
@@ -84,9 +116,13 @@ fn lacked<'a>(turn: &Turn<'a>) -> Option<&'a Waypoint> {
 
 /// The slots of the other members that the cluster has had lately, whether or not they are in the store.
 fn others(turn: &Turn<'_>, cluster: &Cluster) -> Vec<String> {
+    others_of(&turn.obs.me, cluster)
+}
+
+fn others_of(me: &MemberName, cluster: &Cluster) -> Vec<String> {
     let members = cluster.members.keys().chain(&cluster.sync.standbys);
     let slots = members.map(|name| slot_of(cluster, name));
-    let mine = slot_of(cluster, &turn.obs.me);
+    let mine = slot_of(cluster, me);
     slots
         .chain(cluster.status.retain_slots.clone())
         .filter(|slot| *slot != mine)

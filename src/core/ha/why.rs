@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use crate::holdings::Hosts;
 use crate::types::{Lsn, MemberName, Moment, SystemId, Timeline};
 
 use super::observation::{Malfunction, Source};
@@ -154,6 +155,26 @@ pub enum Why {
     ClaimingBootstrap,
     /// The cluster does not exist yet, and this member's configuration does not allow it to create one.
     MayNotBootstrap,
+    /// Ask the listed members what they hold.
+    CallingRoll,
+    /// These listed members have yet to say what they hold.
+    AwaitingListed {
+        hosts: Hosts,
+    },
+    /// These listed members have a database, so this member creates none.
+    DatabaseExists {
+        hosts: Hosts,
+    },
+    /// These listed members have another database, and the store does not say which is the cluster's.
+    OtherDatabases {
+        hosts: Hosts,
+    },
+    /// This listed member may have commits that the local data lacks.
+    BetterCopy {
+        host: String,
+    },
+    /// The cluster has gone on without this data, which has not been compared with a leader's since.
+    LeftBehind,
     /// Another member claimed the creation of the cluster first.
     LostBootstrapRace,
     /// It is unknown whether this member's claim on `initialize` succeeded.

@@ -201,6 +201,20 @@ impl Why {
                 "waiting for leader to bootstrap: the configuration file of this node has no bootstrap section, so it does not create the cluster",
             )
             .waits_for("another node to create the cluster"),
+            Why::CallingRoll => says("asking the listed members what they hold").waits_for(MEMBER_RESPONSES),
+            Why::AwaitingListed { hosts } => says(format!("waiting to hear what these members hold: {hosts}")).waits_for(MEMBER_RESPONSES),
+            Why::DatabaseExists { hosts } => says(format!("creating no database, because these members have one: {hosts}"))
+                .waits_for("one of them to lead"),
+            Why::OtherDatabases { hosts } => says(format!(
+                "not leading: this member has a different database than {hosts}, and the store does not say which is the cluster's; \
+                 to choose this one, run `patronictl failover` with this member as the candidate"
+            ))
+            .waits_for("another leader, or an operator"),
+            Why::BetterCopy { host } => says(format!("not leading: {host} has a better copy of the data")).waits_for("that member to lead, or its WAL"),
+            Why::LeftBehind => says(
+                "not leading: the cluster has gone on without this data; to give up what was written since, run `patronictl failover` with this member as the candidate",
+            )
+            .waits_for("another leader, or an operator"),
             Why::LostBootstrapRace => says("failed to acquire initialize lock; waiting for leader to bootstrap")
                 .that_is("another node creates the cluster")
                 .waits_for("its leader, to copy from"),
@@ -247,9 +261,9 @@ impl Why {
             )
             .waits_for("an operator to restore or reinitialize it"),
             Why::SystemIdMismatch { me, mine, theirs } => says(format!(
-                "system ID mismatch, node {me} belongs to a different cluster: {theirs} != {mine}; remove or move its data directory"
+                "system ID mismatch, node {me} belongs to a different cluster: {theirs} != {mine}; check which is the right one, and move the other data directory to a safe place, because it may be the only copy"
             ))
-            .waits_for("an operator to remove or move the directory"),
+            .waits_for("an operator to move the directory"),
             Why::RecordingUpgrade => says("the data is upgraded; recording its previous system identifier"),
             Why::UpgradeTakesEffect => says("the cluster continues with the upgraded data"),
             Why::CancellingUpgrade => says("cancelling the last leader's unfinished upgrade before the promotion").waits_for(STORE_RESPONSE),

@@ -5,6 +5,7 @@
 //! never on the runtime.
 
 mod machine;
+pub(in crate::dcs) mod stored;
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -48,6 +49,8 @@ type Result<T, E = StorageError<NodeId>> = std::result::Result<T, E>;
 const MAX_READ_BYTES: usize = 1 << 20;
 /// Once the log file has grown by this many bytes, it is rewritten with only the records that are still needed.
 const REWRITE_AFTER_BYTES: usize = 4 << 20;
+/// The node's directory below `raft.data_dir`.
+const DIRECTORY_NAME: &str = "howdah.raft";
 const MAGIC: &[u8; 4] = b"HWR1";
 const HEADER_BYTES: usize = 16;
 
@@ -96,7 +99,7 @@ impl Directory {
     /// # Errors
     /// Fails if the directory cannot be written, or if another process has locked it.
     pub(crate) fn open(data_dir: &Path) -> anyhow::Result<Directory> {
-        let path = data_dir.join("howdah.raft");
+        let path = data_dir.join(DIRECTORY_NAME);
         std::fs::DirBuilder::new()
             .recursive(true)
             .mode(0o700)
@@ -125,7 +128,7 @@ impl Directory {
         let path = self.path.join("node.json");
         match std::fs::read(&path) {
             Ok(bytes) => Ok(Some(serde_json::from_slice(&bytes).with_context(|| {
-                format!("{} is damaged; remove the directory to let this node join again with an empty disk", path.display())
+                format!("{} is damaged; move the directory away to let this node join again with an empty disk", path.display())
             })?)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(error).with_context(|| format!("cannot read {}", path.display())),
@@ -270,6 +273,22 @@ impl LogMemory {
 fn read_log(file: &mut File, path: &Path) -> io::Result<LogMemory> {
     let mut bytes = Vec::new();
     file.read_to_end(&mut bytes)?;
+    let memory = parse_log(&bytes, path)?;
+    let at = memory.file_bytes;
+    if at < bytes.len() {
+        tracing::warn!(
+            "raft: the last write to {} was cut off at byte {at}; it was never acknowledged and is dropped",
+            path.display()
+        );
+        file.set_len(at as u64)?;
+        file.sync_all()?;
+    }
+    file.seek(SeekFrom::Start(at as u64))?;
+    Ok(memory)
+}
+
+/// Parses the log file up to a record that is cut off at its end.
+fn parse_log(bytes: &[u8], path: &Path) -> io::Result<LogMemory> {
     let mut memory = LogMemory::default();
     let mut at = 0;
     while at < bytes.len() {
@@ -279,16 +298,10 @@ fn read_log(file: &mut File, path: &Path) -> io::Result<LogMemory> {
                 .any(|next| bytes[next..].starts_with(MAGIC) && unframe(&bytes[next..]).is_some());
             if whole_after {
                 return Err(io_corrupt(format!(
-                    "the Raft log {} is damaged at byte {at}; remove the directory to let this node join again with an empty disk",
+                    "the Raft log {} is damaged at byte {at}; move the directory away to let this node join again with an empty disk",
                     path.display()
                 )));
             }
-            tracing::warn!(
-                "raft: the last write to {} was cut off at byte {at}; it was never acknowledged and is dropped",
-                path.display()
-            );
-            file.set_len(at as u64)?;
-            file.sync_all()?;
             break;
         };
         let line = serde_json::from_slice(payload)
@@ -296,7 +309,6 @@ fn read_log(file: &mut File, path: &Path) -> io::Result<LogMemory> {
         memory.take(line);
         at += HEADER_BYTES + payload.len();
     }
-    file.seek(SeekFrom::Start(at as u64))?;
     memory.file_bytes = at;
     Ok(memory)
 }
@@ -341,6 +353,7 @@ impl LogStore {
             Ok((directory, file, memory))
         })
         .await?;
+        *lock(&shared.last_written) = memory.entries.last_key_value().map(|(_, it)| it.log_id);
         let (jobs, queue) = mpsc::unbounded_channel();
         tokio::spawn(write_log(directory, file, queue, Arc::clone(shared)));
         Ok(LogStore {

@@ -3,6 +3,7 @@
 //! The node id belongs to the disk. A node that has lost its disk is a new node to Raft, so it cannot vote twice. It votes again once the leader has
 //! replaced the old node with it. A cluster is founded only by nodes that have all seen each other with empty disks.
 
+mod alone;
 mod answers;
 mod formation;
 mod network;
@@ -34,6 +35,7 @@ use super::messages::{Numbered, Reply, Request};
 use super::peer::{Peer, PeerSettings, ProblemLog};
 use super::state::{Action, Command, Expirations, Outcome, RequestId};
 use super::transport::{Connection, Credentials, Introduction};
+use crate::holdings::StoreCopy;
 use crate::mutex::lock;
 use crate::obstacle;
 use crate::types::Moment;
@@ -68,10 +70,14 @@ struct NodeInfo {
 
 impl NodeInfo {
     fn credentials(&self) -> Credentials {
+        let (formation, history) = self
+            .shared
+            .read(|p| (p.state.identity.clone(), p.history()));
         Credentials {
             introduction: Introduction {
                 cluster: self.settings.cluster.clone(),
-                formation: self.shared.read(|p| p.state.identity.clone()),
+                formation,
+                history: Some((history.applied, history.marks)),
                 node: *lock(&self.id),
                 address: self.settings.self_addr.clone(),
                 ..Introduction::default()
@@ -131,12 +137,13 @@ impl Drop for Running {
 /// # Errors
 /// Fails if the directory is unusable or in use, or if the address cannot be bound.
 pub(crate) async fn start(settings: Settings, clock: fn() -> Moment) -> anyhow::Result<Running> {
-    let data_dir = settings.data_dir.clone();
+    let (data_dir, address) = (settings.data_dir.clone(), settings.self_addr.clone());
     let (directory, file) = tokio::task::spawn_blocking(move || {
         let directory = Directory::open(&data_dir).or_else(|error| {
             obstacle::writable(&data_dir)?;
             Err(error)
         })?;
+        directory.continue_alone_if_requested(&address)?;
         let file = directory.read_node()?;
         anyhow::Ok((directory, file))
     })
@@ -179,7 +186,7 @@ pub(crate) async fn start(settings: Settings, clock: fn() -> Moment) -> anyhow::
     });
     let mut tasks = JoinSet::new();
     tasks.spawn(Arc::clone(&node).listen(listener));
-    tasks.spawn(Arc::clone(&node).live(Arc::new(directory), file));
+    tasks.spawn(Arc::clone(&node).live_and_take_requests(Arc::new(directory), file));
     Ok(Running { node, tasks })
 }
 
@@ -205,6 +212,15 @@ impl Node {
     /// The applied state.
     pub(crate) fn shared(&self) -> &Shared {
         &self.who.shared
+    }
+
+    /// What this node holds, or `None` before the store is formed.
+    pub(crate) fn copy(&self) -> Option<StoreCopy> {
+        let mut copy = self.shared().read(|it| it.copy())?;
+        let written = self.shared().last_written();
+        copy.last = copy.last.max(written.unwrap_or_default());
+        (copy.is_open, copy.is_current) = (self.raft().is_some(), self.is_recent());
+        Some(copy)
     }
 
     fn id(&self) -> Option<NodeId> {
@@ -530,7 +546,7 @@ impl Node {
         let metrics = metrics.borrow();
         match metrics.current_leader {
             None => Route::Nowhere(format!(
-                "no Raft leader: a majority of {} is not reachable or an election is under way",
+                "no Raft leader: a majority of {} is not reachable or an election is under way; if that majority is lost for good, run `patronictl continue-alone` on the survivor",
                 voters(&metrics.membership_config)
             )),
             Some(leader) if Some(leader) == self.id() => {

@@ -191,9 +191,25 @@ async fn run(settings: PeerSettings, mut queue: mpsc::Receiver<Call>) {
 
 async fn connect(settings: &PeerSettings) -> io::Result<Connection> {
     let credentials = (settings.credentials)();
-    match connect_with(settings, &credentials).await {
+    connect_to(
+        &settings.dialled,
+        settings.wanted,
+        settings.timeout,
+        &credentials,
+    )
+    .await
+}
+
+/// Opens one connection, with the other secret if the first is refused.
+pub(super) async fn connect_to(
+    address: &str,
+    wanted: Option<NodeId>,
+    limit: Duration,
+    credentials: &Credentials,
+) -> io::Result<Connection> {
+    match connect_with(address, wanted, limit, credentials).await {
         Err(error) => match credentials.fallback(&error) {
-            Some(other) => connect_with(settings, &other).await,
+            Some(other) => connect_with(address, wanted, limit, &other).await,
             None => Err(error),
         },
         connected => connected,
@@ -201,17 +217,16 @@ async fn connect(settings: &PeerSettings) -> io::Result<Connection> {
 }
 
 async fn connect_with(
-    settings: &PeerSettings,
+    address: &str,
+    wanted: Option<NodeId>,
+    limit: Duration,
     credentials: &Credentials,
 ) -> io::Result<Connection> {
-    let (host, port) = dial::parts(&settings.dialled)?;
-    let stream = dial::dial(host, port, settings.timeout).await?;
-    tokio::time::timeout(
-        settings.timeout,
-        credentials.connect(stream, settings.wanted),
-    )
-    .await
-    .map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?
+    let (host, port) = dial::parts(address)?;
+    let stream = dial::dial(host, port, limit).await?;
+    tokio::time::timeout(limit, credentials.connect(stream, wanted))
+        .await
+        .map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?
 }
 
 /// Sends requests until the connection breaks (`Some`) or is no longer needed (`None`). Then fails the requests that are still waiting.

@@ -21,6 +21,12 @@ pub(crate) const MAX_VALUE_BYTES: usize = 1 << 20;
 /// The limit on the total size of one command's keys and other names, in bytes.
 const MAX_KEY_BYTES: usize = 1 << 16;
 
+/// How many marks of the log are kept. They must fit into a handshake.
+const MAX_MARKS: usize = 32;
+
+/// The keys that name the stores which this one has replaced. The paths of clusters begin with a slash.
+pub(crate) const REPLACED_PREFIX: &str = "replaced-stores/";
+
 /// Identifies one request of one process. A retry carries the same id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RequestId {
@@ -205,11 +211,38 @@ pub(crate) struct State {
     /// The records, by full key.
     pub(crate) records: BTreeMap<String, Record>,
     answered: VecDeque<(RequestId, Outcome)>,
+    /// See [`crate::holdings::LogHistory::marks`]. A term's blank entry has the value zero. Its first command has the random number of the process
+    /// that sent it, because two histories can elect the same leader at the same index.
+    #[serde(default)]
+    pub(crate) marks: Vec<(u64, u64)>,
 }
 
 impl State {
+    /// Applies the blank entry with which a leader begins its term.
+    pub(crate) fn begin_term(&mut self, index: u64) {
+        self.mark(index, 0);
+    }
+
+    fn mark(&mut self, index: u64, value: u64) {
+        self.marks.push((index, value));
+        self.marks
+            .drain(..self.marks.len().saturating_sub(MAX_MARKS));
+    }
+
+    /// Makes this the state of another store, which remembers the one that it replaces.
+    pub(crate) fn replace_identity(&mut self, identity: String, index: u64) {
+        if let Some(old) = self.identity.replace(identity) {
+            let changes = vec![Change::permanent(format!("{REPLACED_PREFIX}{old}"), "")];
+            let guards = Vec::new();
+            self.act(index, Action::Write { guards, changes });
+        }
+    }
+
     /// Applies one committed command found at `index`.
     pub(crate) fn apply(&mut self, index: u64, command: Command) -> Applied {
+        if self.marks.last().is_some_and(|(_, value)| *value == 0) {
+            self.mark(index, command.request.origin.max(1));
+        }
         let seen = self.answered.iter().find(|(id, _)| *id == command.request);
         if let Some((_, outcome)) = seen {
             return Applied {

@@ -36,6 +36,7 @@ use self::noise::KeyAgreement;
 use self::proofs::{ProofInput, hex, unhex};
 use super::disk::NodeId;
 use crate::config::Secret;
+use crate::holdings::LogHistory;
 
 /// The protocol name that opens a connection. It is the same in both protocols.
 const PROTOCOL: &str = "howdah-raft/1";
@@ -51,6 +52,9 @@ pub(crate) struct Introduction {
     pub(crate) cluster: String,
     /// Identity of the cluster of nodes, once known.
     pub(crate) formation: Option<String>,
+    /// The fields of the node's [`LogHistory`], unless it is of a release that keeps none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) history: Option<(u64, Vec<(u64, u64)>)>,
     /// The Raft node id, or `None` for a client or a node that has no id yet.
     pub(crate) node: Option<NodeId>,
     /// The node's `self_addr`, or a fixed label for a client.
@@ -68,6 +72,11 @@ pub(crate) struct Introduction {
 }
 
 impl Introduction {
+    fn history(&self) -> LogHistory {
+        let (applied, marks) = self.history.clone().unwrap_or_default();
+        LogHistory { applied, marks }
+    }
+
     /// Whether the sender has a secret but supports only the first protocol.
     pub(crate) fn is_outdated(&self) -> bool {
         self.secured && self.agreement.is_none()
@@ -163,6 +172,11 @@ impl Credentials {
         match (&mine.formation, &peer.formation) {
             (Some(a), Some(b)) if a != b => Some(
                 "it belongs to another Raft cluster (formed separately); one of the two data directories is stale"
+                    .to_owned(),
+            ),
+            // Raft would leave each side with its own state.
+            (Some(_), Some(_)) if mine.history().has_forked_from(&peer.history()) => Some(
+                "its Raft log has another history, because most disks were restored without the others; move the Raft directory of the minority away"
                     .to_owned(),
             ),
             _ => None,

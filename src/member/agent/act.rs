@@ -7,8 +7,9 @@ use crate::clock;
 use crate::cluster::{FailoverRequest, HistoryEntry, wire};
 use crate::dcs::{self, Document, Expect, Freshness};
 use crate::ha::decision::{Job, PeerTarget, Write};
-use crate::ha::observation::{Directory, Observation, Outcome, Peer, Process};
+use crate::ha::observation::{Directory, Listed, Observation, Outcome, Peer, Process};
 use crate::ha::{Step, Why};
+use crate::roll_call::ANSWER_TIMEOUT;
 use crate::types::{Lsn, MemberName};
 
 use super::leadership::lease::HeldLease;
@@ -36,6 +37,12 @@ impl Agent {
         match step {
             Step::Rest => {}
             Step::AskPeers { targets } => obs.peers = Some(self.ask_peers(&targets).await),
+            Step::CallRoll => {
+                if let Some(roll) = &self.roll {
+                    let answers = roll.call(self.budget(ANSWER_TIMEOUT), |_| false).await;
+                    obs.listed = Listed::Answered(Box::new(answers));
+                }
+            }
             Step::AskFailsafe { targets } => self.ask_failsafe(server, &targets, obs).await,
             Step::ReleasePromises => {
                 tracing::info!("{why}");

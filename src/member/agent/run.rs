@@ -11,7 +11,7 @@ use crate::agent::server::{Event, Notice, Server};
 use crate::clock;
 use crate::cluster::{Cluster, Initialize, Member};
 use crate::dcs::{Freshness, wakeup};
-use crate::ha::observation::{Heard, Observation, StoreView, Tried};
+use crate::ha::observation::{Heard, Listed, Observation, StoreView, Tried};
 use crate::ha::{self, Step};
 use crate::types::Moment;
 
@@ -444,6 +444,10 @@ impl Agent {
             job,
             job_stalled_since: vitals.job_stalled_since,
             peers: None,
+            listed: match self.roll {
+                Some(_) => Listed::NotAsked,
+                None => Listed::Nobody,
+            },
             watchdog: self.lead.watchdog_view(),
             requests: self
                 .inbox

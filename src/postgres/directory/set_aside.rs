@@ -28,6 +28,11 @@ const DIVERGED_SUFFIX: &str = ".diverged";
 /// The suffix of a data directory that cannot be rewound and that no setting allows to be deleted. Only an operator removes it (S4).
 const UNREWINDABLE_SUFFIX: &str = ".unrewindable";
 
+/// Where a directory is kept that must not be deleted.
+pub(super) fn unrewindable(data_dir: &Path) -> PathBuf {
+    with_suffix(&behind_link(data_dir), UNREWINDABLE_SUFFIX)
+}
+
 /// What became of a diverged directory that is about to be replaced.
 #[derive(Debug)]
 pub enum SetAside {

@@ -89,6 +89,13 @@ pub fn end_near(wal: &LocalWal, limit: Lsn) -> Option<End> {
     from(segment).or_else(|| from(wal.segment_before(segment)))
 }
 
+/// The first record of the segment that holds `at`, if it has no predecessor. initdb and pg_resetwal begin the WAL with such a record.
+#[must_use]
+pub fn restart_in(wal: &LocalWal, at: Lsn) -> Option<Lsn> {
+    let first = Reader::open(wal, at)?.record(at.0 - at.0 % wal.segment_bytes())?;
+    (first.previous == Lsn::ZERO).then_some(first.start)
+}
+
 /// Whether the segment that begins at `segment` has been written to. A recycled file has not.
 #[must_use]
 pub fn is_begun(wal: &LocalWal, segment: Lsn) -> bool {

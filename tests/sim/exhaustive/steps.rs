@@ -158,6 +158,7 @@ impl Model {
             | Step::ReleasePromises
             | Step::AskToStepDown { .. }
             | Step::Knock { .. }
+            | Step::CallRoll
             | Step::CancelJob
             | Step::Kill
             | Step::ArmWatchdog

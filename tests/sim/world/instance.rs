@@ -399,10 +399,8 @@ impl Server for Instance {
             agent.job.running(),
             None | Some(Job::CheckDivergence { .. })
         );
-        let waypoint = agent
-            .last_cluster
-            .as_ref()
-            .and_then(|it| it.status.waypoint.as_ref());
+        let cluster = agent.last_cluster.as_deref();
+        let waypoint = cluster.and_then(|it| it.status.waypoint.as_ref());
         let has_crashed = process == (Process::Down { crashed: true })
             && agent.settings.synchronous != Synchronous::Off;
         with(|world| {
@@ -418,7 +416,10 @@ impl Server for Instance {
                     120_000
                 })),
                 lacks: waypoint
-                    .filter(|it| n.unreadable.is_none() && n.pg.lacks(it))
+                    .filter(|it| {
+                        n.unreadable.is_none()
+                            && cluster.is_some_and(|cluster| n.pg.lacks(&n.name, cluster, it))
+                    })
                     .cloned(),
                 malfunction: world
                     .malfunction(self.host.0)
@@ -673,6 +674,7 @@ impl Server for Instance {
                 Directory::Present { system_id, .. } => system_id.clone(),
                 Directory::Empty | Directory::Inaccessible(_) => None,
             };
+            view.holdings = howdah::ha::holdings(obs, &agent.memory, &view.holdings);
             view.tags = agent.member_tags();
             view.watchdog_failed = !obs.watchdog.usable;
             view.cannot_serve = agent.memory.cannot_serve().is_some();

@@ -36,6 +36,7 @@ pub(super) struct View {
     pub(super) wal_link: WalLink,
     pub(super) suspects: Option<MemberName>,
     pub(super) received: Option<Received>,
+    pub(super) holdings: howdah::holdings::Holdings,
 }
 
 /// A request that takes effect even if it arrives after its sender has given up.
@@ -111,7 +112,7 @@ pub(super) fn node_at(url: &str) -> usize {
 
 impl Host {
     /// Waits until the agent on `to` takes a request, and returns its process ID. Returns `None` if the connection is refused.
-    async fn connect(self, to: usize) -> Option<u64> {
+    pub(super) async fn connect(self, to: usize) -> Option<u64> {
         pause(1, 4).await;
         while with(|world| !world.reaches(self.0, to) || world.frozen(to)) {
             sleep(RETRANSMISSION).await;

@@ -145,6 +145,7 @@ async fn start(
     };
     spawn_local(peers::serve(host, startup.responder.clone(), api));
     let leftover = Leftover::of(host, dynamic.ttl, dynamic.pause, inherited.has_deadline);
+    let roll = host.begin_roll_call().await;
     startup
         .responder
         .open_early(dynamic.failsafe, dynamic.ttl, leftover.as_ref());
@@ -162,7 +163,7 @@ async fn start(
     );
     let settings = observation::settings(dynamic, allowed);
     let mut agent = Agent::new(startup, &predecessor, settings, tags, addresses, watchdog);
-    agent.decide = decisions::decide;
+    (agent.decide, agent.roll) = (decisions::decide, roll);
     Ok((agent, instance))
 }
 

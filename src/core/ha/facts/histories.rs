@@ -107,7 +107,7 @@ pub(in crate::ha) fn restores_the_same(
 pub(in crate::ha) struct Diverged {
     pub(in crate::ha) detail: String,
     /// The histories differ within a timeline of the same number. pg_rewind compares timelines by number, so it would miss that.
-    /// It is also set for data that must not be rewound ([`predates_restore`]).
+    /// It is also set for data that must not be rewound ([`predates_restore`], and data that was left behind).
     pub(in crate::ha) same_number: bool,
 }
 
@@ -153,6 +153,7 @@ fn judge(turn: &Turn<'_>, cluster: &Cluster, leader: &Reference) -> Option<Diver
         }
     );
     let same_number = is_hidden
+        || turn.obs.postgres.is_left_behind
         || (number.is_some() && number == leader.timeline)
         || number.is_some_and(|it| predates_restore(turn, cluster, it));
     same_timeline(turn, cluster).or_else(|| {
@@ -277,6 +278,9 @@ pub(in crate::ha) fn must_not_lead(turn: &Turn<'_>, cluster: &Cluster) -> Option
     // No timeline can be reserved for data of an unknown system.
     if turn.system_id().is_none() {
         return Some(Why::DirectoryBroken);
+    }
+    if turn.obs.postgres.is_left_behind && !is_forced(turn, cluster) {
+        return Some(Why::LeftBehind);
     }
     if turn.memory.has_diverged_from_remote() {
         return None;

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io::{self, Cursor};
+use std::path::Path;
 use std::sync::{Arc, Mutex};
 
 use openraft::storage::RaftStateMachine;
@@ -13,7 +14,8 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use super::super::election_timeout::FlushLatency;
-use super::super::state::{Outcome, Renewals, State};
+use super::super::state::{Applied, Outcome, REPLACED_PREFIX, Renewals, State};
+use crate::holdings::{LogHistory, StoreCopy};
 use crate::mutex::lock;
 use crate::types::Moment;
 
@@ -27,6 +29,7 @@ pub(crate) struct Shared {
     applied: Mutex<AppliedState>,
     /// When each entry that is not applied yet was written to this node's log, by index.
     pub(super) written: Mutex<BTreeMap<u64, (LogId<NodeId>, Moment)>>,
+    pub(super) last_written: Mutex<Option<LogId<NodeId>>>,
     pub(super) clock: fn() -> Moment,
     /// Counts the changes that are visible to readers.
     pub(crate) changes: watch::Sender<u64>,
@@ -50,11 +53,72 @@ pub(crate) struct AppliedState {
     membership: Membership,
 }
 
+impl AppliedState {
+    pub(super) fn of(snapshot: Option<SnapshotFile>) -> AppliedState {
+        snapshot.map_or_else(AppliedState::default, |stored| AppliedState {
+            state: stored.state,
+            renewals: Renewals::default(),
+            last: stored.meta.last_log_id,
+            membership: stored.meta.last_membership,
+        })
+    }
+
+    fn apply(&mut self, entry: Entry) -> Applied {
+        let index = entry.log_id.index;
+        self.last = Some(entry.log_id);
+        match entry.payload {
+            EntryPayload::Blank => self.state.begin_term(index),
+            EntryPayload::Membership(membership) => {
+                self.membership = StoredMembership::new(Some(entry.log_id), membership);
+            }
+            EntryPayload::Normal(command) => return self.state.apply(index, command),
+        }
+        Applied {
+            outcome: Outcome::Done(index),
+            visible: false,
+        }
+    }
+
+    /// Applies those of the entries that come after the last applied one.
+    pub(super) fn apply_new<'a>(&mut self, entries: impl Iterator<Item = &'a Entry>) {
+        for entry in entries {
+            if Some(entry.log_id.index) > self.last.map(|last| last.index) {
+                self.apply(entry.clone());
+            }
+        }
+    }
+
+    pub(crate) fn history(&self) -> LogHistory {
+        LogHistory {
+            applied: self.last.map_or(0, |last| last.index),
+            marks: self.state.marks.clone(),
+        }
+    }
+
+    /// Describes the state for the roll call, or returns `None` before the store is formed.
+    pub(crate) fn copy(&self) -> Option<StoreCopy> {
+        let (membership, last) = (self.membership.membership(), self.last?);
+        let voters = (membership.voter_ids()).filter_map(|id| membership.get_node(&id));
+        let keys = self.state.records.keys();
+        let replaced = keys.filter_map(|key| key.strip_prefix(REPLACED_PREFIX));
+        Some(StoreCopy {
+            identity: self.state.identity.clone()?,
+            replaces: replaced.map(str::to_owned).collect(),
+            voters: voters.map(|node| node.addr.clone()).collect(),
+            last: (last.leader_id.term, last.index),
+            history: self.history(),
+            is_open: false,
+            is_current: false,
+        })
+    }
+}
+
 impl Shared {
     pub(crate) fn new(clock: fn() -> Moment) -> Arc<Shared> {
         Arc::new(Shared {
             applied: Mutex::default(),
             written: Mutex::default(),
+            last_written: Mutex::default(),
             clock,
             changes: watch::Sender::new(0),
             index: watch::Sender::new(0),
@@ -69,12 +133,19 @@ impl Shared {
         look(&lock(&self.applied))
     }
 
+    /// The term and the index of the log's last entry.
+    pub(crate) fn last_written(&self) -> Option<(u64, u64)> {
+        let last = *lock(&self.last_written);
+        last.map(|it| (it.leader_id.term, it.index))
+    }
+
     /// Remembers when entries were written to the log, until they are applied.
     pub(super) fn written(&self, entries: &[Entry]) {
         let now = (self.clock)();
         let mut written = lock(&self.written);
         for entry in entries {
             written.insert(entry.log_id.index, (entry.log_id, now));
+            *lock(&self.last_written) = Some(entry.log_id);
         }
     }
 
@@ -110,9 +181,9 @@ impl Shared {
 
 /// The contents of the snapshot file.
 #[derive(Clone, Serialize, Deserialize)]
-struct SnapshotFile {
-    meta: SnapshotMeta<NodeId, openraft::BasicNode>,
-    state: State,
+pub(super) struct SnapshotFile {
+    pub(super) meta: SnapshotMeta<NodeId, openraft::BasicNode>,
+    pub(super) state: State,
 }
 
 /// The state machine. A new one is opened each time the node starts Raft.
@@ -138,38 +209,33 @@ impl Machine {
 
     fn restore(&self, stored: Option<SnapshotFile>) {
         self.shared.update(&[], |position| {
-            *position = match stored {
-                Some(stored) => AppliedState {
-                    state: stored.state,
-                    renewals: Renewals::default(),
-                    last: stored.meta.last_log_id,
-                    membership: stored.meta.last_membership,
-                },
-                None => AppliedState::default(),
-            };
+            *position = AppliedState::of(stored);
             1
         });
     }
 
     async fn load(&self) -> io::Result<Option<(SnapshotFile, Vec<u8>)>> {
-        let path = self.directory.path.join("snapshot");
-        blocking(move || {
-            let bytes = match std::fs::read(&path) {
-                Ok(bytes) => bytes,
-                Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-                Err(error) => return Err(error),
-            };
-            let payload = unframe(&bytes).ok_or_else(|| {
-                io_corrupt(format!(
-                    "the Raft snapshot {} is damaged; remove the directory to let this node join again with an empty disk",
-                    path.display()
-                ))
-            })?;
-            let stored = serde_json::from_slice(payload)?;
-            Ok(Some((stored, payload.to_vec())))
-        })
-        .await
+        let directory = Arc::clone(&self.directory);
+        blocking(move || read_snapshot(&directory.path)).await
     }
+}
+
+/// Reads the snapshot of a node's directory, and the bytes that are sent to other nodes. Blocking.
+pub(super) fn read_snapshot(directory: &Path) -> io::Result<Option<(SnapshotFile, Vec<u8>)>> {
+    let path = directory.join("snapshot");
+    let bytes = match std::fs::read(&path) {
+        Ok(bytes) => bytes,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        Err(error) => return Err(error),
+    };
+    let payload = unframe(&bytes).ok_or_else(|| {
+        io_corrupt(format!(
+            "the Raft snapshot {} is damaged; move the directory away to let this node join again with an empty disk",
+            path.display()
+        ))
+    })?;
+    let stored = serde_json::from_slice(payload)?;
+    Ok(Some((stored, payload.to_vec())))
 }
 
 /// Writes a snapshot durably and returns the bytes that are sent to other nodes.
@@ -229,19 +295,9 @@ impl RaftStateMachine<TypeConfig> for Machine {
         self.shared.update(&ids, |position| {
             let mut visible = 0;
             for entry in entries {
-                position.last = Some(entry.log_id);
-                outcomes.push(match entry.payload {
-                    EntryPayload::Blank => Outcome::Done(entry.log_id.index),
-                    EntryPayload::Membership(membership) => {
-                        position.membership = StoredMembership::new(Some(entry.log_id), membership);
-                        Outcome::Done(entry.log_id.index)
-                    }
-                    EntryPayload::Normal(command) => {
-                        let applied = position.state.apply(entry.log_id.index, command);
-                        visible += u64::from(applied.visible);
-                        applied.outcome
-                    }
-                });
+                let applied = position.apply(entry);
+                visible += u64::from(applied.visible);
+                outcomes.push(applied.outcome);
             }
             visible
         });

@@ -485,6 +485,7 @@ pub(super) fn member(index: usize) -> Member {
         pause: false,
         cannot_serve: None,
         last_failure: None,
+        data_problem: None,
         progress: None,
         resignation: None,
         disconnected: Default::default(),
@@ -580,6 +581,7 @@ pub(super) fn base_observation(me: usize, cluster: Cluster) -> Observation {
             missing_slots: Vec::new(),
             missing_wal: None,
             is_astray: false,
+            is_left_behind: false,
             cut: None,
             received_at: None,
             refusal: None,
@@ -590,6 +592,7 @@ pub(super) fn base_observation(me: usize, cluster: Cluster) -> Observation {
         },
         job: JobView::Idle,
         peers: None,
+        listed: crate::ha::observation::Listed::Nobody,
         watchdog: WatchdogView {
             is_ready: true,
             usable: true,

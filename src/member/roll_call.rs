@@ -1,0 +1,130 @@
+//! Asks the listed members what they hold: before this member's node joins the store, when the core wants to know, and now and then beside the
+//! loop. `holdings::opening` and `ha::best_copy` judge the answers.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use howdah_core::holdings::opening::{self, Hindrance};
+use howdah_core::holdings::{AWAY_TIMEOUT, Holdings, RollCall, poll_interval};
+use tokio::time::sleep;
+
+use crate::clock;
+use crate::types::Moment;
+
+/// How long a member may take to answer.
+pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+/// How often a running member asks.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+/// What a roll call needs from the host.
+#[async_trait(?Send)]
+pub trait ListedMembers {
+    /// What this member holds.
+    async fn own(&self) -> Holdings;
+    /// What the member at this entry of the list holds, or `None` if it does not answer within `limit`.
+    async fn ask(&self, host: &str, limit: Duration) -> Option<Holdings>;
+    /// The addresses of the store's configured nodes, under every name that this member's copy of the store has for them.
+    async fn nodes(&self) -> Vec<String>;
+    /// Marks the data as left behind, and then sets this member's copy of the store aside.
+    async fn give_way(&self) -> Result<(), String>;
+    /// Shows users why this member does not start.
+    fn show(&self, hindrance: &Hindrance);
+}
+
+/// The list of members, and what they have answered lately.
+pub struct Roll {
+    members: Box<dyn ListedMembers>,
+    host: String,
+    others: Vec<String>,
+    /// The last answers of members that are starting. Such a member may be too busy to answer every time.
+    starting: RefCell<BTreeMap<String, (Moment, Holdings)>>,
+}
+
+impl Roll {
+    /// `host` is this member's entry in the list.
+    #[must_use]
+    pub fn new(members: Box<dyn ListedMembers>, host: String, others: Vec<String>) -> Roll {
+        Roll {
+            members,
+            host,
+            others,
+            starting: RefCell::default(),
+        }
+    }
+
+    /// Asks all members in parallel, until their answers are `enough`.
+    pub async fn call(&self, limit: Duration, enough: impl Fn(&RollCall) -> bool) -> RollCall {
+        let mut roll = RollCall {
+            host: self.host.clone(),
+            own: self.members.own().await,
+            others: self.others.iter().map(|it| (it.clone(), None)).collect(),
+        };
+        let ask = async |at: usize| (at, self.members.ask(&self.others[at], limit).await);
+        let mut answers: FuturesUnordered<_> = (0..self.others.len()).map(ask).collect();
+        while !enough(&roll)
+            && let Some((at, answer)) = answers.next().await
+        {
+            roll.others[at].1 = self.remember(&self.others[at], answer);
+        }
+        roll
+    }
+
+    fn remember(&self, host: &str, answer: Option<Holdings>) -> Option<Holdings> {
+        let (mut starting, now) = (self.starting.borrow_mut(), clock::now());
+        let Some(answer) = answer else {
+            let last = starting.get(host);
+            let last = last.filter(|(at, _)| now.since(*at) < AWAY_TIMEOUT / 2);
+            return last.map(|(_, answer)| answer.clone());
+        };
+        match answer.has_served {
+            true => starting.remove(host),
+            false => starting.insert(host.to_owned(), (now, answer.clone())),
+        };
+        Some(answer)
+    }
+
+    /// Waits until this member may start its node of the embedded store.
+    ///
+    /// # Errors
+    /// Fails if an outdated copy of the store cannot be set aside.
+    pub async fn await_opening(&self) -> Result<(), String> {
+        let began = clock::now();
+        let mut shown = None;
+        loop {
+            let nodes = self.members.nodes().await;
+            let is_clear = |roll: &RollCall| {
+                let has_nothing = roll.own.store.is_none() && roll.own.database().is_none();
+                (has_nothing || !roll.is_start_of_all())
+                    && opening::hindrance(roll, &nodes, Duration::ZERO).is_none()
+            };
+            let roll = self.call(ANSWER_TIMEOUT, is_clear).await;
+            let Some(hindrance) = opening::hindrance(&roll, &nodes, clock::now().since(began))
+            else {
+                return Ok(());
+            };
+            if shown.as_ref() != Some(&hindrance) {
+                self.members.show(&hindrance);
+            }
+            match &hindrance {
+                Hindrance::LeftBehind(_) => self.members.give_way().await?,
+                _ => sleep(poll_interval(clock::now().since(began))).await,
+            }
+            shown = Some(hindrance);
+        }
+    }
+
+    /// Resolves when the other members show that this running member must stop.
+    pub async fn contradicted(&self) -> Hindrance {
+        loop {
+            sleep(RECHECK_INTERVAL).await;
+            let roll = self.call(ANSWER_TIMEOUT, |_| false).await;
+            if let Some(hindrance) = opening::hindrance_while_running(&roll) {
+                return hindrance;
+            }
+        }
+    }
+}

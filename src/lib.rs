@@ -20,6 +20,7 @@ use howdah_member::mutex;
 pub use howdah_member::{clock, histogram, timestamps};
 
 pub mod causes;
+mod durable;
 pub mod printable;
 mod private_directory;
 pub mod systemd;

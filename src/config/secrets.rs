@@ -5,9 +5,9 @@
 //! which `Config::load` enforces. Passwords in the file are never changed, only added, and never logged.
 
 use std::fmt;
-use std::fs::{self, Metadata, OpenOptions};
-use std::io::{self, Write};
-use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt, PermissionsExt as _};
+use std::fs::{self, Metadata};
+use std::io;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
 use rand::Rng;
@@ -363,15 +363,7 @@ fn write(path: &Path, passwords: &Map<String, Value>) -> io::Result<()> {
 /// Writes a temporary file and renames it, so that a crash leaves no partial file. Assumes that no other process uses the data directory.
 pub(crate) fn place(path: &Path, text: &[u8]) -> io::Result<()> {
     let temporary = path.with_extension(format!("json.{}", std::process::id()));
-    let mut file = OpenOptions::new()
-        .write(true)
-        .create(true)
-        .truncate(true)
-        .mode(0o600)
-        .open(&temporary)?;
-    file.write_all(text)?;
-    file.sync_all()?;
-    fs::rename(&temporary, path)
+    crate::durable::replace(path, &temporary, 0o600, text)
 }
 
 #[cfg(test)]

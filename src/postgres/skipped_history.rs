@@ -7,11 +7,10 @@
 //! PostgreSQL's `walreceiver.c`), and a restore looks for the latest timeline only up to the first number that the archive lacks.
 
 use std::fs::{self, File};
-use std::io::{self, Write as _};
+use std::io;
 use std::time::Duration;
 
 use crate::postgres::Settings;
-use crate::postgres::files::write::sync_directory;
 use crate::postgres::process::binaries::ToolError;
 use crate::postgres::wal::archive;
 use crate::postgres::wal::history::{history_file, newest_timeline, read_history};
@@ -41,11 +40,7 @@ pub fn skip_to(
         (current.0 + 1..reserved.0).map(|number| history_file(settings, version, Timeline(number)));
     for path in paths.filter(|path| !path.exists()) {
         let new = wal.join("howdah.history.new");
-        let mut file = File::create(&new)?;
-        file.write_all(PLACEHOLDER.as_bytes())?;
-        file.sync_all()?;
-        fs::rename(new, path)?;
-        sync_directory(&wal)?;
+        crate::durable::replace(&path, &new, 0o666, PLACEHOLDER.as_bytes())?;
     }
     Ok(())
 }

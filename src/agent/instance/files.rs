@@ -164,19 +164,7 @@ pub(in crate::agent) fn write_into_data(
         return Ok(false);
     }
     let mode = crate::postgres::files::write::file_mode(data_dir);
-    write_atomically(&data_dir.join(name), text, mode).map(|()| true)
-}
-
-fn write_atomically(path: &Path, text: &str, mode: u32) -> std::io::Result<()> {
-    use std::io::Write as _;
-    use std::os::unix::fs::OpenOptionsExt as _;
+    let path = data_dir.join(name);
     let draft = path.with_extension("json.new");
-    let mut file = std::fs::OpenOptions::new()
-        .create(true)
-        .write(true)
-        .truncate(true)
-        .mode(mode)
-        .open(&draft)?;
-    file.write_all(text.as_bytes())?;
-    std::fs::rename(&draft, path)
+    crate::durable::replace(&path, &draft, mode, text.as_bytes()).map(|()| true)
 }

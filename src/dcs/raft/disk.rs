@@ -145,17 +145,8 @@ impl Directory {
 
 /// Replaces a file as a whole and durably: after a crash it has the old or the new content. Blocking.
 fn replace(directory: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
-    let temporary = directory.join(format!("{name}.new"));
-    let mut file = OpenOptions::new()
-        .create(true)
-        .truncate(true)
-        .write(true)
-        .mode(0o600)
-        .open(&temporary)?;
-    file.write_all(bytes)?;
-    file.sync_all()?;
-    std::fs::rename(&temporary, directory.join(name))?;
-    File::open(directory)?.sync_all()
+    let draft = directory.join(format!("{name}.new"));
+    crate::durable::replace(&directory.join(name), &draft, 0o600, bytes)
 }
 
 /// One record of the log file.

@@ -74,8 +74,10 @@ pub(crate) fn truncate(path: &Path, length: usize) -> Result {
     sync(path)
 }
 
+/// Copies a file with its permissions, and syncs the copy's content.
 pub(crate) fn copy(from: &Path, to: &Path) -> Result {
-    call("copy", from, || fs::copy(from, to).map(drop))
+    call("copy", from, || fs::copy(from, to).map(drop))?;
+    sync(to)
 }
 
 pub(crate) fn set_mode(path: &Path, mode: u32) -> Result {

@@ -236,6 +236,7 @@ impl Replacement {
         }
         mark_in_use(data_dir)?;
         disk::write(&ready.join(REPLACEMENT_MARKER), "")?;
+        disk::sync(&ready)?;
         // Rename the replacement first. A directory with the unfinished name may be removed at any time, so the old data must never get that name.
         disk::rename(&ready, &kept)?;
         let error = match disk::swap(data_dir, &kept).map(|()| disk::sync(disk::parent(data_dir))) {

@@ -59,6 +59,7 @@ pub fn copy(
             gone.extend(unknown.iter().map(|setting| format!("{setting} ({shown})")));
         }
     }
+    disk::sync(to)?;
     gone.sort();
     Ok(gone)
 }
@@ -95,7 +96,37 @@ fn setting(line: &str) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
+    use std::cell::RefCell;
+    use std::path::PathBuf;
+
     use super::*;
+    use crate::postgres::test_hooks::{HOOKS, Hooks};
+
+    thread_local! {
+        static SYNCED: RefCell<BTreeSet<PathBuf>> = RefCell::default();
+    }
+
+    #[test]
+    fn every_copied_file_and_its_name_survive_a_power_failure() {
+        HOOKS.set(Some(Hooks {
+            before_call: |action, path| {
+                SYNCED.with_borrow_mut(|all| all.extend((action == "sync").then(|| path.into())));
+                Ok(())
+            },
+            run: |_| unreachable!("no program is run"),
+            ask_source: |_| Vec::new(),
+        }));
+        let (old, new) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        fs::create_dir(old.path().join("conf.d")).unwrap();
+        let files = ["own.key", "postgresql.auto.conf", "conf.d/more.conf"];
+        for name in files {
+            fs::write(old.path().join(name), "# text").unwrap();
+        }
+        copy(old.path(), new.path(), "postgresql", &BTreeSet::new()).unwrap();
+        HOOKS.set(None);
+        let all = files.into_iter().chain(["conf.d", ""]);
+        assert_eq!(SYNCED.take(), all.map(|it| new.path().join(it)).collect());
+    }
 
     #[test]
     fn settings_that_are_gone_stay_behind() {

@@ -1,8 +1,8 @@
 //! Runs pgBackRest, at low priority. The program never outlives its caller: dropping a call kills it with all its children.
 
 use std::fs;
-use std::io::{self, Write as _};
-use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
+use std::io;
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -93,15 +93,7 @@ pub(super) fn place(path: &Path, text: &str) -> io::Result<()> {
     create_directory(dir)?;
     // Write a temporary file and rename it, because the archiver may read the file at any moment.
     let draft = path.with_extension("conf.new");
-    let mut file = fs::OpenOptions::new()
-        .write(true)
-        .create(true)
-        .truncate(true)
-        .mode(0o600)
-        .open(&draft)?;
-    file.write_all(text.as_bytes())?;
-    file.sync_all()?;
-    fs::rename(&draft, path)
+    crate::durable::replace(path, &draft, 0o600, text.as_bytes())
 }
 
 /// Removes pgBackRest's configuration file, and so the secrets in it.

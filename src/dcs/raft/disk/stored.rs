@@ -65,8 +65,7 @@ pub(in crate::dcs) fn set_aside(data_dir: &Path) -> anyhow::Result<PathBuf> {
     let directory = Directory::open(data_dir)?;
     let mut names = (1..u32::MAX).map(|it| data_dir.join(format!("{DIRECTORY_NAME}.old{it}")));
     let name = names.find(|it| !it.exists()).context("no name is free")?;
-    fs::rename(&directory.path, &name)
-        .and_then(|()| File::open(data_dir)?.sync_all())
+    crate::durable::rename(&directory.path, &name)
         .with_context(|| format!("cannot rename {}", directory.path.display()))?;
     Ok(name)
 }

@@ -110,6 +110,13 @@ impl LocalWal {
         }
     }
 
+    /// The history up to `end`, without the timelines that begin there or later.
+    #[must_use]
+    pub fn up_to(mut self, end: Lsn) -> LocalWal {
+        self.lineage.0.retain(|(_, begin)| *begin < end);
+        self
+    }
+
     /// The same history, with its files in another directory.
     #[must_use]
     pub fn moved_to(&self, directory: PathBuf) -> LocalWal {

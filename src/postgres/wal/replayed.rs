@@ -37,6 +37,8 @@ impl Replayed {
         if end.0.is_multiple_of(wal.segment_bytes()) {
             return None;
         }
+        // The next timeline's file holds this WAL too, but only once the receiver has filled it that far.
+        let wal = wal.up_to(end);
         let stretch = match may_reconnect {
             true => wal.segment_before(end)..end,
             false => wal.window(end),
@@ -71,5 +73,39 @@ impl Replayed {
             self.file = now;
         }
         is_overwritten
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::content::Lineage;
+    use super::*;
+    use crate::types::Timeline;
+    use crate::types::history::HistoryEntry;
+
+    #[test]
+    fn a_segment_of_the_next_timeline_that_is_being_filled_overwrites_nothing() {
+        const SEGMENT_BYTES: u32 = 1 << 20;
+        let (dir, fork) = (tempfile::tempdir().unwrap(), Lsn(500_000));
+        let left = HistoryEntry {
+            timeline: Timeline(1),
+            switch_point: fork,
+            reason: String::new(),
+        };
+        let lineage = Lineage::new(&[left], Timeline(2));
+        let wal = LocalWal::fetched(dir.path().to_owned(), SEGMENT_BYTES, lineage);
+        let write = |timeline: u32, byte: u8, second: u64| {
+            let path = dir.path().join(format!("{timeline:08X}{:016X}", 0));
+            fs::write(&path, vec![byte; SEGMENT_BYTES as usize]).unwrap();
+            let time = SystemTime::UNIX_EPOCH + std::time::Duration::from_secs(second);
+            fs::File::open(path).unwrap().set_modified(time).unwrap();
+        };
+        write(1, 7, 1);
+        write(2, 0, 1);
+        let mut replayed = Replayed::up_to(wal, fork, true).unwrap();
+        write(2, 7, 2);
+        assert!(!replayed.is_overwritten());
+        write(1, 8, 3);
+        assert!(replayed.is_overwritten());
     }
 }

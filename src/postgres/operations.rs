@@ -177,11 +177,38 @@ pub(crate) async fn follow_upgrade<T>(
             clone.await?
         }
     };
+    take_second_copy(data_dir, Removal::ReplacedByUpgrade)?;
+    Ok(copied)
+}
+
+/// Replaces a stopped server's data on request. `clone` fills the staging directory, so that the old data stays if the clone fails. Where there can
+/// be no such directory, `replace` discards the old data first.
+pub(crate) async fn reinitialise<T>(
+    data_dir: &Path,
+    clone: impl Future<Output = Result<T>>,
+    replace: impl Future<Output = Result<T>>,
+) -> Result<T> {
+    let is_whole = matches!(directory::contents(data_dir), Ok(Contents::Cluster(_)))
+        && directory::unusable::read(data_dir).is_none();
+    if !is_whole {
+        return replace.await;
+    }
+    if let Err(reason) = begin_second_copy(Replacement::Upgrade, data_dir) {
+        tracing::warn!(target: REJOIN, "the old data cannot be kept until the new copy is complete, and is deleted first: {reason}");
+        return replace.await;
+    }
+    let copied = clone.await?;
+    take_second_copy(data_dir, Removal::Reinitialise)?;
+    Ok(copied)
+}
+
+/// Puts the staging directory in place of the data, and deletes that.
+fn take_second_copy(data_dir: &Path, removal: Removal) -> Result<()> {
     let before = Replacement::Upgrade.exchange(data_dir)?;
-    if let Err(error) = directory::remove(&before, Removal::ReplacedByUpgrade) {
+    if let Err(error) = directory::remove(&before, removal) {
         tracing::warn!(target: UPGRADE, "{} stays: {}", before.display(), error.source);
     }
-    Ok(copied)
+    Ok(())
 }
 
 /// Clones a cluster that has undone its upgrade. The upgraded data may be the only copy of the writes since the upgrade, so it stays.

@@ -203,6 +203,16 @@ impl JobContext {
         }
         let archive = self.archive_waiting(ARCHIVE_COMMAND_TIMEOUT);
         operations::prepare_replacement(self.settings(), archive).await;
-        self.copy_from(from, Some(because), reporter).await
+        let in_place = Box::pin(self.copy_from(from, Some(because), reporter));
+        // A user's own method may write to the data directory, whatever directory it is given.
+        let has_own_methods = self.plan.standby_cluster.is_some()
+            || (self.plan.effective.create_replica_methods.iter()).any(|it| it != "basebackup");
+        if because == ReplaceReason::RequestedFromLeader
+            || (because == ReplaceReason::Requested && !has_own_methods)
+        {
+            let beside = Box::pin(self.clone_beside(from, because, reporter));
+            return operations::reinitialise(&self.settings().data_dir, beside, in_place).await;
+        }
+        in_place.await
     }
 }

@@ -132,7 +132,7 @@ impl JobContext {
             self.caller.run_callback(&self.plan, CallbackState::stopped);
         }
         // These futures are too large to pass on the stack.
-        let clone = Box::pin(self.clone_beside(from, reporter));
+        let clone = Box::pin(self.clone_beside(from, because, reporter));
         if marks::predecessor(data_dir).is_some_and(|it| Some(&it) == self.system_id.as_ref()) {
             return operations::follow_undo(data_dir, clone).await;
         }
@@ -153,11 +153,14 @@ impl JobContext {
         beside
     }
 
-    async fn clone_beside(&self, from: &Upstream, reporter: &Reporter) -> anyhow::Result<Ended> {
+    pub(super) async fn clone_beside(
+        &self,
+        from: &Upstream,
+        because: ReplaceReason,
+        reporter: &Reporter,
+    ) -> anyhow::Result<Ended> {
         let beside = self.beside();
-        let copied = beside
-            .copy_from(from, Some(ReplaceReason::Upgraded), reporter)
-            .await?;
+        let copied = beside.copy_from(from, Some(because), reporter).await?;
         // The copy may include the old data that the leader kept from its own upgrade.
         Replacement::Upgrade.clear_copy(&beside.settings().data_dir)?;
         Ok(copied)

@@ -12,6 +12,7 @@
 mod act;
 mod blocking_worker;
 mod commands;
+mod damage;
 mod health;
 mod host;
 pub(crate) mod instance;

@@ -162,8 +162,8 @@ pub struct NodeView {
     pub commits_wait: bool,
     /// The step that keeps failing.
     pub last_failure: Option<Failure>,
-    /// Something about the data that an operator must look into.
-    pub data_problem: Option<String>,
+    /// How often PostgreSQL has read a page with a wrong checksum.
+    pub checksum_failures: u64,
     /// The member has data, in use or set aside, that may hold acknowledged commits which the cluster lacks.
     pub keeps_lost_commits: bool,
     /// The answer to a roll call, without what the running server and store add to it.
@@ -365,7 +365,7 @@ impl NodeView {
             fails_clients: false,
             commits_wait: false,
             last_failure: None,
-            data_problem: None,
+            checksum_failures: 0,
             keeps_lost_commits: false,
             holdings: Holdings::default(),
             data_dir: None,

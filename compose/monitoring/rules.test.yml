@@ -358,3 +358,15 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, scope: demo, name: db1}
             exp_annotations: {summary: "db1 keeps data that may hold acknowledged commits which the cluster lacks. Run patronictl check."}
+
+  - name: a page is damaged
+    interval: 1m
+    input_series:
+      - {series: 'howdah_checksum_failures{scope="demo", name="db1"}', values: '0 0 1 1'}
+    alert_rule_test:
+      - {eval_time: 1m, alertname: DamagedPages, exp_alerts: []}
+      - eval_time: 3m
+        alertname: DamagedPages
+        exp_alerts:
+          - exp_labels: {severity: critical, scope: demo, name: db1}
+            exp_annotations: {summary: "PostgreSQL on db1 has read damaged pages. Check its disk, and run patronictl check."}

@@ -27,6 +27,11 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.name }} keeps data that may hold acknowledged commits which the cluster lacks. Run patronictl check."
+      - alert: DamagedPages
+        expr: howdah_checksum_failures > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "PostgreSQL on {{ $labels.name }} has read damaged pages. Check its disk, and run patronictl check."
       - alert: NotServing
         expr: howdah_serving == 0 and patroni_postgres_running == 1
         for: 1m

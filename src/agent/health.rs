@@ -22,6 +22,7 @@ pub(super) struct Health {
     replay: ReplayWatch,
     job: Option<JobWatch>,
     pub(super) last_failure: Option<Failure>,
+    pub(super) checksum_failures: super::damage::ChecksumFailures,
 }
 
 impl Health {
@@ -31,6 +32,7 @@ impl Health {
             replay: ReplayWatch::default(),
             job: None,
             last_failure: None,
+            checksum_failures: Default::default(),
         }
     }
 

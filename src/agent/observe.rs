@@ -100,6 +100,7 @@ impl Host {
             was_primary_on: self.instance.files.was_primary_on,
             opener: self.instance.files.opener.clone(),
             unusable: self.instance.files.unusable.clone(),
+            is_damaged: self.health.checksum_failures.count > 0,
             is_left_behind: self.instance.files.is_left_behind,
             position,
             refusal: self.instance.refusal.clone(),
@@ -354,7 +355,10 @@ impl Host {
             } => {}
             Job::Restart { .. } => self.instance.run_callback(CallbackState::restarted),
             Job::Promote => self.instance.follows = None,
-            Job::Clone { .. } | Job::Replace { .. } => self.instance.caller.known().replaced(),
+            Job::Clone { .. } | Job::Replace { .. } => {
+                self.health.checksum_failures = Default::default();
+                self.instance.caller.known().replaced();
+            }
             Job::Stop { .. }
             | Job::Bootstrap
             | Job::StartStandby { .. }
@@ -418,6 +422,10 @@ impl Host {
             }
             let limit = agent.budget(UPKEEP_TIMEOUT);
             self.keep_following(agent, limit).await;
+            let limit = agent.budget(UPKEEP_TIMEOUT);
+            if self.count_checksum_failures(clock::now(), limit).await {
+                agent.wake_by(clock::now());
+            }
         }
         // This comes before the checkpoint after a promotion, which would remove WAL that has not been taken over.
         if matches!(agent.job.running(), None | Some(Job::Promote)) {

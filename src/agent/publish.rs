@@ -167,8 +167,8 @@ impl Host {
         if let Some(failure) = &next.last_failure {
             next.explanation.add(failure);
         }
-        next.data_problem = self.data_problem();
-        if let Some(problem) = &next.data_problem {
+        next.checksum_failures = self.health.checksum_failures.count;
+        if let Some(problem) = self.data_problem() {
             next.explanation.add(problem);
         }
         next.keeps_lost_commits = local.is_left_behind || self.instance.files.kept.is_some();
@@ -204,12 +204,18 @@ impl Host {
     pub(super) fn data_problem(&self) -> Option<String> {
         let files = &self.instance.files;
         let lacked = "which may hold acknowledged commits that the cluster lacks";
-        match &files.kept {
+        let kept = match &files.kept {
             Some(place) => Some(format!("it keeps {}, {lacked}", place.display())),
             None => {
                 (files.is_left_behind).then(|| format!("it keeps its data directory, {lacked}"))
             }
-        }
+        };
+        let failures = self.health.checksum_failures.count;
+        let damage = (failures > 0)
+            .then(|| format!("PostgreSQL has read damaged pages (checksum failures: {failures})"));
+        kept.into_iter()
+            .chain(damage)
+            .reduce(|all, it| format!("{all}; {it}"))
     }
 
     fn view_settings(&self, agent: &Agent) -> ViewSettings {

@@ -399,6 +399,11 @@ fn howdah_metrics(page: &mut Page, view: &NodeView, now: Moment) {
         u8::from(view.keeps_lost_commits),
     );
     page.gauge(
+        "howdah_checksum_failures",
+        "How often PostgreSQL has read a page with a wrong checksum, since its statistics were reset.",
+        view.checksum_failures,
+    );
+    page.gauge(
         "howdah_step_failures",
         "How often in a row a start, clone or rewind has failed.",
         view.last_failure.as_ref().map_or(0, |it| it.count),

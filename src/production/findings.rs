@@ -156,7 +156,7 @@ pub fn of_data(problem: &str) -> Finding {
     finding(
         "data",
         problem,
-        "Decide what becomes of that data: see \"A member keeps or has damaged data\" in the troubleshooting guide.",
+        "Take what you need from a kept copy, and move it away. Replace damaged pages with `patronictl reinit`, after a switchover if the member leads.",
     )
 }
 

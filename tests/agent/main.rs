@@ -25,6 +25,7 @@ mod command_line;
 mod commits;
 mod configuration;
 mod copies;
+mod damage;
 mod disk;
 mod drivers;
 mod extraction;

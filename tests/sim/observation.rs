@@ -82,6 +82,7 @@ pub(crate) fn server(pg: &Pg) -> Local {
         missing_wal: None,
         is_astray: false,
         is_left_behind: false,
+        is_damaged: false,
         cut: None,
         received_at: None,
         refusal: None,

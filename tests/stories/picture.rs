@@ -221,6 +221,7 @@ impl Picture {
                 missing_wal: None,
                 is_astray: false,
                 is_left_behind: false,
+                is_damaged: false,
                 cut: None,
                 received_at: None,
                 refusal: None,
@@ -474,6 +475,7 @@ impl Picture {
             }
             "listed" => listed::change(&mut self.obs, rest)?,
             "left" => self.obs.postgres.is_left_behind = true,
+            "damaged" => self.obs.postgres.is_damaged = true,
             "astray" => self.obs.postgres.is_astray = true,
             "reloaded" => self.obs.tried.reloaded = true,
             "agent" => {

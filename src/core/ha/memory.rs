@@ -245,6 +245,8 @@ pub(super) struct FailsafeMemory {
 pub(super) struct HealthMemory {
     /// The problem that keeps this member from serving.
     pub(super) impairment: Option<Impairment>,
+    /// This member does not lead, and has pages with wrong checksums.
+    pub(super) is_damaged: bool,
     /// How long the disk has hung, once that exceeds `disk_timeout`.
     pub(super) disk_hangs: Option<Duration>,
     /// This leader does not look for a healthier successor before then.
@@ -454,6 +456,9 @@ impl Memory {
             return Some(
                 "the cluster has gone on without its data, which may hold acknowledged commits that the cluster lacks".to_owned(),
             );
+        }
+        if self.health.is_damaged {
+            return Some("its data has pages with wrong checksums".to_owned());
         }
         let impairment = self
             .health

@@ -383,6 +383,8 @@ pub struct Local {
     pub opener: Option<(Timeline, MemberName)>,
     /// Set if the directory's files do not belong together. No server may run there.
     pub unusable: Option<Unusable>,
+    /// PostgreSQL has found pages with wrong checksums.
+    pub is_damaged: bool,
     /// The cluster has gone on without this data, which may have acknowledged commits that exist nowhere else.
     pub is_left_behind: bool,
     /// The waypoint in `status`, if it is of this data's system and the local WAL does not hold it. Data on a later timeline lacks nothing.

@@ -20,6 +20,8 @@ const SWITCHOVER_COOLDOWN_TTLS: u32 = 10;
 
 /// Updates the memory with the problem in the observation.
 pub(super) fn note(turn: &mut Turn<'_>) {
+    // A leader's damage is only reported, because the standbys that were cloned from it may have the same pages without knowing.
+    turn.memory.health.is_damaged = turn.obs.postgres.is_damaged && turn.obs.lease.is_none();
     let (now, settings) = (turn.obs.now, &turn.obs.settings);
     match (
         &turn.obs.serving_problem,

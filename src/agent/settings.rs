@@ -114,6 +114,11 @@ impl Host {
             {
                 tracing::warn!("{warning}");
             }
+            if self.loaded.config.production.is_some()
+                && let Some(warning) = crate::config::production::missed_defaults(&document.data)
+            {
+                tracing::warn!("{warning}");
+            }
         }
         match Dynamic::read(&document.data) {
             Ok((dynamic, mut warnings)) => {

@@ -163,25 +163,11 @@ impl Production {
                 ("router.wait", json!(30)),
                 ("router.replica_affinity", json!(true)),
                 ("postgresql.extensions", json!(["pg_stat_statements"])),
-                ("bootstrap.dcs.synchronous_mode", json!("quorum")),
-                ("bootstrap.dcs.failsafe_mode", json!(true)),
-                ("bootstrap.dcs.postgresql.use_pg_rewind", json!(true)),
-                (
-                    "bootstrap.dcs.postgresql.parameters.password_encryption",
-                    json!("scram-sha-256"),
-                ),
-                // With the client's port, `patronictl clients` finds who is behind a line.
-                (
-                    "bootstrap.dcs.postgresql.parameters.log_line_prefix",
-                    json!("%m [%p] %q%r "),
-                ),
-                (
-                    "bootstrap.dcs.postgresql.parameters.max_slot_wal_keep_size",
-                    json!("10GB"),
-                ),
             ]
             .map(|(key, value)| (key.to_owned(), value)),
         );
+        defaults
+            .extend(cluster_defaults().map(|(key, value)| (format!("bootstrap.dcs.{key}"), value)));
         if is_from_file {
             let initdb = json!([{"encoding": "UTF8"}, "data-checksums"]);
             defaults.push(("bootstrap.initdb".to_owned(), initdb));
@@ -299,6 +285,44 @@ impl Production {
         }
         all
     }
+}
+
+/// The mode's defaults in the dynamic configuration. They are written when the cluster is created.
+fn cluster_defaults() -> [(&'static str, Value); 6] {
+    [
+        ("synchronous_mode", json!("quorum")),
+        ("failsafe_mode", json!(true)),
+        ("postgresql.use_pg_rewind", json!(true)),
+        // With the client's port, `patronictl clients` finds who is behind a line.
+        (
+            "postgresql.parameters.log_line_prefix",
+            json!("%m [%p] %q%r "),
+        ),
+        (
+            "postgresql.parameters.password_encryption",
+            json!("scram-sha-256"),
+        ),
+        (
+            "postgresql.parameters.max_slot_wal_keep_size",
+            json!("10GB"),
+        ),
+    ]
+}
+
+/// Names the mode's defaults that an existing cluster has no setting for.
+pub(crate) fn missed_defaults(existing: &Map<String, Value>) -> Option<String> {
+    let missed = cluster_defaults()
+        .into_iter()
+        .filter(|(key, _)| value::at(existing, key).is_none());
+    let options: Vec<_> = missed
+        .map(|(key, value)| format!("-s '{key}={value}'"))
+        .collect();
+    (!options.is_empty()).then(|| {
+        format!(
+            "the cluster was created without some of the production mode's defaults; to get them, run `patronictl edit-config {}`",
+            options.join(" ")
+        )
+    })
 }
 
 fn password(secret: &ClusterSecret, key_use: KeyUse) -> Value {
@@ -462,6 +486,18 @@ mod tests {
         );
         assert!(matches!(config.dcs, DcsSection::Etcd3(_)));
         assert_eq!(config.restapi.verify_client, VerifyClient::None);
+    }
+
+    #[test]
+    fn an_existing_cluster_is_told_which_defaults_it_lacks() {
+        let mut settings = load("db1", &[]).unwrap().config.bootstrap.dcs;
+        assert_eq!(super::missed_defaults(&settings), None);
+        settings.remove("synchronous_mode");
+        let told = super::missed_defaults(&settings).unwrap();
+        assert!(
+            told.ends_with(r#"edit-config -s 'synchronous_mode="quorum"'`"#),
+            "{told}"
+        );
     }
 
     #[test]

@@ -21,7 +21,6 @@ pub mod directory;
 pub mod drain;
 pub mod files;
 pub mod idle;
-pub mod imported_functions;
 pub mod loader;
 pub mod majors;
 pub mod observe;

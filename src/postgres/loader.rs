@@ -1,117 +1,237 @@
-//! The role that writes imported rows. Constraints, domains and generated columns call user-defined functions with the privileges of the role that
-//! writes the row. So this role has the privileges of one table owner at a time, and never those of a superuser.
+//! Loads a dump so that no code of an ordinary role runs with more rights than the owner of the object has.
+//!
+//! PostgreSQL evaluates users' expressions in many statements, and with the rights of whoever runs them. So the objects of each owner are loaded by a
+//! role that has only that owner's rights, and that is removed afterwards.
 
+mod admission;
+mod contents;
+mod plan;
+mod role;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::path::PathBuf;
+
+use anyhow::Context as _;
+use tokio::process::Command;
+
+use self::admission::Admission;
+use self::contents::{Entry, Section};
+use self::plan::{Batch, Rights};
+use self::role::Role;
 use super::bootstrap::quote_identifier;
-use super::provision::session;
-use super::session_settings;
-use super::sql::SqlError;
-use super::{Credentials, Settings};
+use super::process::binaries;
+use super::sql::{Session, SqlError};
+use super::{Settings, provision, session_settings};
+use crate::config::Secret;
+use crate::config::cluster_secret::ClusterSecret;
+use crate::types::PgVersion;
 
-const NAME: &str = "howdah_import";
+/// Returns [`Dump::inheritance`] on the source.
+pub const INHERITANCE_SQL: &str = "SELECT inhrelid, inhparent FROM pg_catalog.pg_inherits";
 
-/// Lists the grants that are needed to write an owner's tables but that the owner lacks, having revoked them. The statements have no `TO` clause yet.
-const MISSING_GRANTS_SQL: &str = "WITH own AS (SELECT c.oid, c.relname, n.oid AS schema, n.nspname FROM pg_catalog.pg_class c \
-         JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace \
-         WHERE c.relkind IN ('r', 'p') AND pg_catalog.pg_get_userbyid(c.relowner) = $1::text::name) \
-     SELECT DISTINCT pg_catalog.format('GRANT USAGE ON SCHEMA %I', nspname) FROM own \
-         WHERE NOT pg_catalog.has_schema_privilege($1::text::name, schema, 'USAGE') \
-     UNION ALL SELECT pg_catalog.format('GRANT INSERT ON TABLE %I.%I', nspname, relname) FROM own \
-         WHERE NOT pg_catalog.has_table_privilege($1::text::name, oid, 'INSERT')";
-
-/// The import role, which exists from [`Loader::create`] to [`Loader::remove`].
+/// A dump in `pg_dump`'s directory format and in its database's encoding.
 #[derive(Debug)]
-pub struct Loader<'a> {
-    /// The superuser's connection settings. With these, the server accepts every role without a password.
-    inside: &'a Settings,
+pub struct Dump {
+    pub directory: PathBuf,
+    /// The OIDs of each child or partition and of its parent. The dump does not tell a parent from a table that is only mentioned.
+    pub inheritance: BTreeSet<(u32, u32)>,
+    pub destination: Destination,
 }
 
-impl<'a> Loader<'a> {
-    /// Creates the role.
+#[derive(Debug)]
+pub enum Destination {
+    /// The dump creates its database. With `replaces`, a database of that name is dropped first.
+    NewDatabase { replaces: bool },
+    /// The dump adds tables to a database. `used_schemas` pairs each owner with a schema whose types or functions its tables use.
+    ExistingDatabase { used_schemas: Vec<(String, String)> },
+}
+
+/// Loads a dump into the local server.
+#[derive(Debug)]
+pub struct Loader<'a> {
+    pub settings: &'a Settings,
+    pub version: PgVersion,
+    /// The name of the dump's database.
+    pub database: &'a str,
+    pub dump: &'a Dump,
+    /// How many tables are filled or indexed at once.
+    pub jobs: usize,
+}
+
+impl Loader<'_> {
+    /// Loads the dump. Its commits do not wait for standbys.
     ///
     /// # Errors
-    /// The server cannot be reached or rejects a statement, for example because a role of this name exists.
-    pub async fn create(inside: &'a Settings) -> Result<Loader<'a>, SqlError> {
-        let session = session(inside, &inside.database).await?;
-        let role = format!("CREATE ROLE {NAME} LOGIN");
-        session.execute(&role).await?;
-        // Only a superuser may set lc_messages, so the role cannot do it itself.
-        let language = format!("ALTER ROLE {NAME} SET lc_messages TO 'C'");
-        session.execute(&language).await?;
-        Ok(Loader { inside })
-    }
-
-    /// The connection settings and `PGOPTIONS` for tools that connect as this role.
-    #[must_use]
-    pub fn login(&self) -> (Settings, String) {
-        let superuser = Credentials {
-            username: Some(NAME.to_owned()),
-            ..Credentials::default()
+    /// The dump cannot be read, or the server rejects a statement. What has been loaded until then stays.
+    pub async fn load(&self) -> anyhow::Result<()> {
+        let (is_of_database, entries): (Vec<_>, Vec<_>) = (self.contents().await?.into_iter())
+            .partition(|it| {
+                it.schema.is_empty()
+                    && (it.kind.starts_with("DATABASE") || it.tag.starts_with("DATABASE "))
+            });
+        let Destination::NewDatabase { replaces } = self.dump.destination else {
+            return self.load_entries(&entries).await;
         };
-        let settings = Settings {
-            superuser,
-            ..self.inside.clone()
-        };
-        let mut options = self.inside.disabled_timeouts();
-        options.push(("synchronous_commit", "local"));
-        (settings, session_settings::options(&options))
-    }
+        let mut create = self.as_superuser(self.other_database());
+        create.arg("--create");
+        if replaces {
+            create.args(["--clean", "--if-exists"]);
+        }
+        self.restore(create, &Vec::from_iter(&is_of_database))
+            .await?;
 
-    /// Grants the role the privileges of `owner` and access to the database, and lifts the database's connection limit. Returns the previous limit,
-    /// for [`Loader::revoke_owner`].
-    ///
-    /// # Errors
-    /// The server cannot be reached or rejects a statement.
-    pub async fn grant_owner(&self, owner: &str, database: &str) -> Result<i32, SqlError> {
-        let session = session(self.inside, database).await?;
+        // Unlike the superuser, the loading role is subject to the connection limit.
+        let session = self.session(self.other_database()).await?;
         let limit = "SELECT datconnlimit FROM pg_catalog.pg_database WHERE datname = $1::text";
-        let limit: i32 = session.query_one(limit, &[&database]).await?.get(0);
-        if limit >= 0 {
-            session.execute(&limited(database, -1)).await?;
-        }
-        for right in [
-            format!("GRANT {}", quote_identifier(owner)),
-            format!("GRANT CONNECT ON DATABASE {}", quote_identifier(database)),
-        ] {
-            session.execute(&format!("{right} TO {NAME}")).await?;
-        }
-        for row in session.query(MISSING_GRANTS_SQL, &[&owner]).await? {
-            let right: String = row.get(0);
-            session.execute(&format!("{right} TO {NAME}")).await?;
-        }
-        Ok(limit)
+        let limit: i32 = session.query_one(limit, &[&self.database]).await?.get(0);
+        let database = quote_identifier(self.database);
+        let limited = |limit: i32| format!("ALTER DATABASE {database} CONNECTION LIMIT {limit}");
+        session.execute(&limited(-1)).await?;
+        self.load_entries(&entries).await?;
+        Ok(session.execute(&limited(limit)).await?)
     }
 
-    /// Revokes what the role was granted, drops what it has created, and restores the database's connection limit.
-    ///
-    /// # Errors
-    /// The server cannot be reached or rejects a statement.
-    pub async fn revoke_owner(
-        &self,
-        owner: &str,
-        database: &str,
-        limit: i32,
-    ) -> Result<(), SqlError> {
-        let session = session(self.inside, database).await?;
-        session.execute(&format!("DROP OWNED BY {NAME}")).await?;
-        let member = format!("REVOKE {} FROM {NAME}", quote_identifier(owner));
-        session.execute(&member).await?;
-        if limit >= 0 {
-            session.execute(&limited(database, limit)).await?;
+    /// A database that exists while the dump's own is created.
+    fn other_database(&self) -> &str {
+        match self.database == self.settings.database {
+            true => "template1",
+            false => &self.settings.database,
+        }
+    }
+
+    async fn session(&self, database: &str) -> Result<Session, SqlError> {
+        let session = provision::session(self.settings, database).await?;
+        session
+            .execute("SET session_replication_role = replica")
+            .await?;
+        Ok(session)
+    }
+
+    async fn contents(&self) -> anyhow::Result<Vec<Entry>> {
+        const TO_UTF8: &str = "SELECT it, pg_catalog.convert(it, $2::text::name, 'UTF8') FROM pg_catalog.unnest($1::bytea[]) AS it";
+
+        let path = self.dump.directory.join("toc.dat");
+        let file = tokio::fs::read(&path).await;
+        let file = file.with_context(|| format!("read {}", path.display()))?;
+        let unknown = || {
+            format!(
+                "{} has a format that this release of Howdah does not know: update Howdah",
+                path.display()
+            )
+        };
+        let mut foreign = Vec::new();
+        let entries = contents::parse(&file, |name| {
+            foreign.extend((!name.is_ascii()).then(|| name.to_vec()));
+            String::from_utf8_lossy(name).into_owned()
+        });
+        let entries = entries.with_context(unknown)?;
+        // As in `SET client_encoding = 'LATIN1';`.
+        let encoding = entries.iter().find(|it| it.kind == "ENCODING");
+        let encoding = encoding.and_then(|it| it.definition.split('\'').nth(1));
+        let Some(encoding) = encoding.filter(|it| !matches!(*it, "UTF8" | "SQL_ASCII")) else {
+            return Ok(entries);
+        };
+        let session = self.session(&self.settings.database).await?;
+        let rows = session.query(TO_UTF8, &[&foreign, &encoding]).await?;
+        let converted: BTreeMap<&[u8], &[u8]> =
+            rows.iter().map(|row| (row.get(0), row.get(1))).collect();
+        let decode = |name: &[u8]| {
+            String::from_utf8_lossy(converted.get(name).copied().unwrap_or(name)).into_owned()
+        };
+        contents::parse(&file, decode).with_context(unknown)
+    }
+
+    async fn load_entries(&self, entries: &[Entry]) -> anyhow::Result<()> {
+        let session = self.session(self.database).await?;
+        let superusers = "SELECT rolname::text FROM pg_catalog.pg_roles WHERE rolsuper";
+        let superusers = session.query(superusers, &[]).await?;
+        let superusers: BTreeSet<String> = superusers.iter().map(|row| row.get(0)).collect();
+        remove_leftover_roles(&session).await?;
+        let role = Role {
+            session: &session,
+            name: &format!("{}{:08x}", role::PREFIX, rand::random::<u32>()),
+        };
+        let mut admission = Admission::default();
+        for batch in plan::batches(entries, self.dump, &superusers) {
+            let Some(rights) = &batch.rights else {
+                self.restore_batch(self.as_superuser(self.database), &batch)
+                    .await?;
+                continue;
+            };
+            let loaded = self.load_as(&role, &mut admission, &batch, rights).await;
+            let removed = role.remove().await;
+            loaded.with_context(|| match (&batch.entries[..], rights.is_stand_in) {
+                ([entry], true) => format!("load {}.{} without the superuser's rights, because it may use code of an ordinary role", entry.schema, entry.tag),
+                _ => format!("load the objects of the role {} with its own rights", rights.owner),
+            })?;
+            removed?;
         }
         Ok(())
     }
 
-    /// Removes the role.
-    ///
-    /// # Errors
-    /// The server cannot be reached or rejects the statement.
-    pub async fn remove(self) -> Result<(), SqlError> {
-        let session = session(self.inside, &self.inside.database).await?;
-        session.execute(&format!("DROP ROLE {NAME}")).await
+    async fn load_as(
+        &self,
+        role: &Role<'_>,
+        admission: &mut Admission,
+        batch: &Batch<'_>,
+        rights: &Rights<'_>,
+    ) -> anyhow::Result<()> {
+        let password = Secret::new(ClusterSecret::generate());
+        let stored = role.create(&password, rights).await?;
+        let mut login = self.settings.clone();
+        login.superuser.username = Some(role.name.to_owned());
+        login.superuser.password = Some(password);
+        admission
+            .ensure(role.session, &login, role.name, self.database)
+            .await?;
+        let mut options = login.disabled_timeouts();
+        options.push(("synchronous_commit", "local"));
+        let mut restore = login.client("dbname", "pg_restore", self.database, self.version);
+        restore.env("PGOPTIONS", session_settings::options(&options));
+        restore.arg("--no-owner");
+        self.restore_batch(restore, batch).await?;
+        role.hand_over(rights, &batch.entries, &stored).await
+    }
+
+    /// Event triggers do not fire for this command, because their functions may belong to ordinary roles.
+    fn as_superuser(&self, database: &str) -> Command {
+        let options = [
+            ("synchronous_commit", "local"),
+            ("session_replication_role", "replica"),
+        ];
+        let mut restore = (self.settings).client("dbname", "pg_restore", database, self.version);
+        restore.env("PGOPTIONS", self.settings.program_options(&options));
+        restore
+    }
+
+    async fn restore_batch(&self, mut restore: Command, batch: &Batch<'_>) -> anyhow::Result<()> {
+        if batch.section != Section::PreData {
+            restore.arg(format!("--jobs={}", self.jobs.min(batch.entries.len())));
+        }
+        self.restore(restore, &batch.entries).await
+    }
+
+    async fn restore(&self, mut restore: Command, entries: &[&Entry]) -> anyhow::Result<()> {
+        let list = self.dump.directory.join("list");
+        let ids: String = entries.iter().map(|it| format!("{}\n", it.id)).collect();
+        fs::write(&list, ids).with_context(|| format!("write {}", list.display()))?;
+        restore
+            .args(["--exit-on-error", "--no-tablespaces", "--use-list"])
+            .args([&list, &self.dump.directory]);
+        binaries::run_checked(restore).await?;
+        Ok(())
     }
 }
 
-fn limited(database: &str, connections: i32) -> String {
-    let name = quote_identifier(database);
-    format!("ALTER DATABASE {name} CONNECTION LIMIT {connections}")
+/// Removes the roles of loads that were interrupted. One that has privileges in another database stays, but cannot log in.
+async fn remove_leftover_roles(session: &Session) -> Result<(), SqlError> {
+    let query = "SELECT rolname::text FROM pg_catalog.pg_roles WHERE rolname ~ ('^' || $1::text || '[0-9a-f]{8}$')";
+    for row in session.query(query, &[&role::PREFIX]).await? {
+        let name = row.get(0);
+        if let Err(error) = (Role { session, name }).remove().await {
+            tracing::warn!("{error:#}");
+        }
+    }
+    Ok(())
 }

@@ -490,7 +490,7 @@ impl SqlError {
     }
 
     /// Whether the server rejected the user's authentication on this kind of connection.
-    fn is_refusal(&self) -> bool {
+    pub(super) fn is_refusal(&self) -> bool {
         self.code().is_some_and(|code| code.starts_with("28"))
     }
 

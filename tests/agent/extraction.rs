@@ -79,10 +79,9 @@ fn tables_come_back_beside_the_writes_made_since() {
         "Old one",
     ])
     .unwrap();
-    assert!(
-        said.contains("no foreign keys") && said.contains("NOT VALID"),
-        "{said}"
-    );
+    assert!(said.contains("no foreign keys"), "{said}");
+    let unchecked = "SELECT count(*) FROM pg_constraint WHERE NOT convalidated";
+    assert_eq!(app(node, unchecked), "0");
     let counts = r#"SET ROLE ann; SELECT (SELECT count(*) FROM "Old one".orders), (SELECT count(*) FROM "Old one".events), count(*) FROM customers"#;
     assert_eq!(app(node, counts), "2|1|2");
     let refused = extract(&["--table", "orders", "--as", "Old one"]).unwrap_err();

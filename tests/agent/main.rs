@@ -37,6 +37,7 @@ mod identity;
 mod imports;
 mod isolation;
 mod limits;
+mod loading;
 mod log_lines;
 mod lost;
 mod maintenance;

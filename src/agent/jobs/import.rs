@@ -3,9 +3,9 @@
 //!
 //! Versions, extensions and locales are checked first, because they would otherwise fail after hours of copying.
 
-mod tables;
+mod namesakes;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, DirBuilder};
 use std::num::NonZero;
 use std::os::unix::fs::DirBuilderExt as _;
@@ -20,7 +20,7 @@ use crate::postgres::Settings;
 use crate::postgres::bootstrap::{quote_identifier, suppress_logging};
 use crate::postgres::files::conninfo::TCP_TIMEOUTS;
 use crate::postgres::files::locales::Locales;
-use crate::postgres::imported_functions;
+use crate::postgres::loader::{Destination, Dump, INHERITANCE_SQL, Loader};
 use crate::postgres::process::binaries;
 use crate::postgres::session_settings;
 use crate::types::PgVersion;
@@ -31,8 +31,6 @@ use super::JobContext;
 const DEFAULT_DATABASE: &str = "postgres";
 /// The superuser's name if none is configured.
 const DEFAULT_SUPERUSER: &str = "postgres";
-/// A database that always exists and is never copied. pg_restore connects to it while it replaces the database `postgres`.
-const TEMPLATE_DATABASE: &str = "template1";
 /// Separates the columns of a result. It is unlikely to occur in a name.
 const FIELD_SEPARATOR: char = '\u{1f}';
 
@@ -76,8 +74,14 @@ impl JobContext {
         let dumps = inside.data_dir.join("import");
         let created = DirBuilder::new().mode(0o700).create(&dumps);
         created.with_context(|| format!("create {}", dumps.display()))?;
+        let superuser = inside.superuser.username.as_deref();
+        let superuser = superuser.unwrap_or(DEFAULT_SUPERUSER);
+        let interim = match copy.has_ordinary_role(superuser).await? {
+            true => Some(namesakes::move_superuser_aside(inside, superuser).await?),
+            false => None,
+        };
+        copy.inside = interim.as_ref().unwrap_or(inside);
         copy.roles(&dumps.join("roles.sql")).await?;
-        imported_functions::watch(inside).await?;
         for (number, database) in databases.iter().enumerate() {
             tracing::info!(
                 "importing the database {} ({} of {})",
@@ -92,8 +96,11 @@ impl JobContext {
             fs::remove_dir_all(&dump).with_context(|| format!("remove {}", dump.display()))?;
         }
         fs::remove_dir_all(&dumps).with_context(|| format!("remove {}", dumps.display()))?;
-        imported_functions::end(inside).await?;
         copy.analyze().await?;
+        if let Some(interim) = &interim {
+            namesakes::restore_superuser(interim, superuser).await?;
+        }
+        namesakes::set_service_roles_apart(inside).await?;
         tracing::info!("imported in {} s", clock::now().since(begun).as_secs());
         Ok(())
     }
@@ -229,6 +236,12 @@ impl Importer<'_> {
         )
     }
 
+    async fn has_ordinary_role(&self, name: &str) -> anyhow::Result<bool> {
+        let query = "SELECT rolname FROM pg_catalog.pg_roles WHERE NOT rolsuper";
+        let roles = rows(self.outside("psql", &self.first), query).await?;
+        Ok(roles.iter().any(|role| *role == [name]))
+    }
+
     /// Copies all roles except the new server's own superuser, with their passwords and memberships.
     async fn roles(&self, script: &Path) -> anyhow::Result<()> {
         let query = "SELECT rolsuper FROM pg_catalog.pg_roles WHERE rolname = current_user";
@@ -266,29 +279,35 @@ impl Importer<'_> {
         save.arg(format!("--encoding={}", database.encoding))
             .args(["--format=directory", "--no-tablespaces", &jobs, "--file"])
             .arg(dump);
-        // Read the owners before and after the dump, because a table in the dump may have been created or dropped in between.
-        let mut owners = self.owners(name).await?;
+        // Ask before and after the dump, because a table in the dump may have been created or dropped in between.
+        let mut inheritance = self.inheritance(name).await?;
         binaries::run_checked(save).await?;
-        owners.extend(self.owners(name).await?);
-
-        let connected_to = if *name == DEFAULT_DATABASE {
-            TEMPLATE_DATABASE
-        } else {
-            DEFAULT_DATABASE
+        inheritance.extend(self.inheritance(name).await?);
+        let dump = Dump {
+            directory: dump.to_owned(),
+            inheritance,
+            destination: Destination::NewDatabase {
+                replaces: *name == DEFAULT_DATABASE,
+            },
         };
-        let mut tables = self.inside("pg_restore", connected_to);
-        tables.args(["--create", "--section=pre-data"]);
-        if *name == DEFAULT_DATABASE {
-            tables.args(["--clean", "--if-exists"]);
-        }
-        tables.args(["--exit-on-error", "--no-tablespaces"]);
-        tables.arg(dump);
-        binaries::run_checked(tables).await?;
-        for section in ["data", "post-data"] {
-            self.restore(section, name, dump, &owners).await?;
-        }
-        imported_functions::release(self.inside, name).await?;
-        Ok(())
+        let settings = Settings {
+            database: DEFAULT_DATABASE.to_owned(),
+            ..self.inside.clone()
+        };
+        let loader = Loader {
+            settings: &settings,
+            version: self.version,
+            database: name,
+            dump: &dump,
+            jobs: self.jobs,
+        };
+        loader.load().await
+    }
+
+    async fn inheritance(&self, database: &str) -> anyhow::Result<BTreeSet<(u32, u32)>> {
+        let found = rows(self.outside("psql", database), INHERITANCE_SQL).await?;
+        let pair = |row: &Vec<String>| row.first()?.parse().ok().zip(row.get(1)?.parse().ok());
+        Ok(found.iter().filter_map(pair).collect())
     }
 
     /// Analyses all databases, because the first queries would be slow without statistics.

@@ -24,13 +24,14 @@ use crate::config::Backup;
 use crate::postgres::Settings;
 use crate::postgres::bootstrap::quote_identifier;
 use crate::postgres::directory::{self, Removal};
+use crate::postgres::loader::{self, Dump, INHERITANCE_SQL, Loader};
 use crate::postgres::process::binaries;
 use crate::postgres::sql::{Session, Target};
 use crate::types::PgVersion;
 use crate::{causes, clock};
 
-/// The name of a copied database until it is complete.
-const UNFINISHED_DATABASE: &str = "howdah_unfinished_extraction";
+/// The name of the new database or schema until it is complete.
+const UNFINISHED: &str = "howdah_unfinished_extraction";
 
 /// Serves one request at a time, until the agent ends.
 pub(super) async fn serve(
@@ -251,7 +252,7 @@ impl<'a> Task<'a> {
             work_dir: &work_dir,
             options: self.options.clone(),
         };
-        let (notes, warnings) = recovery
+        let ((dump, notes), warnings) = recovery
             .run(|| Ok(()), async |scratch| self.dump(scratch, &dump).await)
             .await?;
         // Loading takes space on the same volume.
@@ -266,14 +267,14 @@ impl<'a> Task<'a> {
         let done = match destination {
             Destination::Dump => format!(
                 "The dump of {target} is in {} on the leader, until you remove it",
-                self.hand_out(&dump)?.display()
+                self.hand_out(&dump.directory)?.display()
             ),
             Destination::Cluster(_) if tables.is_empty() => {
-                self.load_database(&dump).await?;
+                self.load(&dump).await?;
                 format!("The database {name} has {database} as it was at {target}")
             }
             Destination::Cluster(_) => {
-                self.load(database, "--single-transaction", &dump).await?;
+                self.load(&dump).await?;
                 format!("The schema {name} in {database} has the tables as they were at {target}")
             }
         };
@@ -283,8 +284,12 @@ impl<'a> Task<'a> {
         Ok(warnings.chain(notes).chain([done]).collect())
     }
 
-    /// Dumps what was asked for from the scratch server. Returns notes on how the copy differs from its original.
-    async fn dump(&self, scratch: &Settings, dump: &Path) -> anyhow::Result<Vec<String>> {
+    /// Dumps what was asked for from the scratch server. Also returns notes on how the copy differs from its original.
+    async fn dump(
+        &self,
+        scratch: &Settings,
+        path: &Path,
+    ) -> anyhow::Result<(Dump, Option<String>)> {
         let Extraction {
             database,
             tables,
@@ -297,14 +302,25 @@ impl<'a> Task<'a> {
             .execute("SET session_replication_role = replica")
             .await?;
         let chosen = reshape::find(&session, tables).await?;
-        let (mut source, mut options, mut notes) = (database.as_str(), Vec::new(), Vec::new());
+        let inheritance = session.query(INHERITANCE_SQL, &[]).await?;
+        let mut dump = Dump {
+            directory: path.to_owned(),
+            inheritance: (inheritance.iter().map(|row| (row.get(0), row.get(1)))).collect(),
+            destination: loader::Destination::NewDatabase { replaces: false },
+        };
+        let encoding = session.query_one("SHOW server_encoding", &[]).await?;
+        let mut options = vec![
+            "--format=directory".to_owned(),
+            format!("--encoding={}", encoding.get::<_, &str>(0)),
+        ];
+        let (mut source, mut note) = (database.as_str(), None);
         if *destination == Destination::Dump {
+            options = vec!["--format=custom".to_owned()];
             options.extend(chosen.iter().map(|table| format!("--table={}", table.name)));
         } else if tables.is_empty() {
-            notes.extend(reshape::run_no_code(&session, None).await?);
             drop(session);
             let rename = format!(
-                "ALTER DATABASE {} RENAME TO {UNFINISHED_DATABASE}",
+                "ALTER DATABASE {} RENAME TO {UNFINISHED}",
                 quote_identifier(database)
             );
             let other = match database.as_str() {
@@ -312,26 +328,26 @@ impl<'a> Task<'a> {
                 _ => "template1",
             };
             connect(scratch, other).await?.execute(&rename).await?;
-            source = UNFINISHED_DATABASE;
+            source = UNFINISHED;
             options.push("--no-subscriptions".to_owned());
         } else {
-            reshape::check_types(&session, &connect(self.settings, database).await?, &chosen)
-                .await?;
-            notes.extend(reshape::set_apart(&session, &chosen, &self.name).await?);
-            notes.extend(reshape::run_no_code(&session, Some(&chosen)).await?);
+            reshape::detach(&session, scratch, database, &chosen).await?;
+            note = reshape::set_apart(&session, &chosen, UNFINISHED).await?;
+            let used_schemas = reshape::used_schemas(&session, &chosen).await?;
+            dump.destination = loader::Destination::ExistingDatabase { used_schemas };
             options.extend([
-                format!("--schema={}", quote_identifier(&self.name)),
+                format!("--schema={UNFINISHED}"),
                 "--no-publications".to_owned(),
             ]);
         }
         let mut command = scratch.client("dbname", "pg_dump", source, self.version);
         command
-            .args(["--format=custom", "--no-tablespaces"])
+            .arg("--no-tablespaces")
             .args(options)
             .arg("--file")
-            .arg(dump);
+            .arg(path);
         binaries::run_checked(command).await?;
-        Ok(notes)
+        Ok((dump, note))
     }
 
     /// Moves the dump to where it stays.
@@ -345,32 +361,44 @@ impl<'a> Task<'a> {
         Ok(path)
     }
 
-    async fn load(&self, database: &str, option: &str, dump: &Path) -> anyhow::Result<()> {
-        let mut command = self
-            .settings
-            .client("dbname", "pg_restore", database, self.version);
-        command
-            .args(["--exit-on-error", "--no-tablespaces", option])
-            .arg(dump);
-        binaries::run_checked(command)
-            .await
-            .context("cannot load the copy into the cluster; use --dump to write it to a file")?;
-        Ok(())
-    }
-
-    async fn load_database(&self, dump: &Path) -> anyhow::Result<()> {
-        let own = &self.settings.database;
-        let remove = format!("DROP DATABASE IF EXISTS {UNFINISHED_DATABASE}");
-        connect(self.settings, own).await?.execute(&remove).await?;
-        let loaded = self.load(own, "--create", dump).await;
-        let rename = format!(
-            "ALTER DATABASE {UNFINISHED_DATABASE} RENAME TO {}",
-            quote_identifier(&self.name)
-        );
-        connect(self.settings, own)
-            .await?
-            .execute(if loaded.is_ok() { &rename } else { &remove })
-            .await?;
-        loaded
+    /// Loads the dump, and gives the database or schema its name once it is complete.
+    async fn load(&self, dump: &Dump) -> anyhow::Result<()> {
+        let (kind, option, around, database) = match dump.destination {
+            loader::Destination::NewDatabase { .. } => {
+                ("DATABASE", "", &self.settings.database, UNFINISHED)
+            }
+            loader::Destination::ExistingDatabase { .. } => {
+                let database = &self.extraction.database;
+                ("SCHEMA", "CASCADE", database, database.as_str())
+            }
+        };
+        let execute = async |statement: &str| {
+            let session = connect(self.settings, around).await?;
+            // The functions of event triggers may belong to ordinary roles.
+            session
+                .execute("SET session_replication_role = replica")
+                .await?;
+            anyhow::Ok(session.execute(statement).await?)
+        };
+        let remove = format!("DROP {kind} IF EXISTS {UNFINISHED} {option}");
+        execute(&remove).await?;
+        let loader = Loader {
+            settings: self.settings,
+            version: self.version,
+            database,
+            dump,
+            jobs: 1,
+        };
+        let name = quote_identifier(&self.name);
+        let loaded = match loader.load().await {
+            Ok(()) => execute(&format!("ALTER {kind} {UNFINISHED} RENAME TO {name}")).await,
+            failed => failed,
+        };
+        if loaded.is_err()
+            && let Err(error) = execute(&remove).await
+        {
+            tracing::warn!("the next extraction will remove {UNFINISHED}: {error:#}");
+        }
+        loaded.context("cannot load the copy into the cluster; use --dump to write it to a file")
     }
 }

@@ -1,15 +1,13 @@
 //! Changes the scratch server's schema so that its dump can be loaded beside the original.
-//!
-//! The superuser loads the dump, so loading must not evaluate anything that another role has written. Indexes and materialized views are safe,
-//! because PostgreSQL builds them with their owner's rights.
 
 use anyhow::{Context as _, bail};
 
+use crate::postgres::Settings;
 use crate::postgres::bootstrap::quote_identifier;
-use crate::postgres::sql::Session;
+use crate::postgres::sql::{Session, Target};
 
-/// The roles whose code the superuser does not run.
-const ORDINARY_ROLES: &str = "(SELECT oid FROM pg_catalog.pg_roles WHERE NOT rolsuper)";
+/// The role that detaches tables from their parents.
+const DETACHER: &str = "howdah_detacher";
 
 pub(super) struct Table {
     oid: u32,
@@ -65,9 +63,6 @@ pub(super) async fn set_apart(
         UNION ALL SELECT pg_catalog.format('DROP TRIGGER IF EXISTS %I ON %s', tgname, tgrelid::pg_catalog.regclass)
             FROM pg_catalog.pg_trigger AS t WHERE NOT tgisinternal AND tgrelid = ANY ($1) AND NOT EXISTS (SELECT FROM pg_catalog.pg_depend
                 WHERE classid = 'pg_catalog.pg_trigger'::pg_catalog.regclass AND objid = t.oid AND deptype = 'P')";
-    const PARENTS: &str = "SELECT pg_catalog.format(CASE WHEN relispartition THEN 'ALTER TABLE %2$s DETACH PARTITION %1$s' ELSE 'ALTER TABLE %s NO INHERIT %s' END,
-            inhrelid::pg_catalog.regclass, inhparent::pg_catalog.regclass)
-        FROM pg_catalog.pg_inherits JOIN pg_catalog.pg_class AS c ON c.oid = inhrelid WHERE inhrelid = ANY ($1) AND inhparent <> ALL ($1)";
     const OWNERS: &str = "SELECT DISTINCT relowner::pg_catalog.regrole::text FROM pg_catalog.pg_class WHERE oid = ANY ($1)";
 
     let (oids, schema) = (oids(tables), quote_identifier(schema));
@@ -75,9 +70,6 @@ pub(super) async fn set_apart(
         let rows = session.query(query, &[&oids]).await?;
         anyhow::Ok(rows.iter().map(|row| row.get(0)).collect::<Vec<String>>())
     };
-    for statement in texts(PARENTS).await? {
-        session.execute(&statement).await?;
-    }
     let ties = texts(TIES).await?;
     let create = format!(
         "CREATE SCHEMA {schema}; GRANT USAGE ON SCHEMA {schema} TO {}",
@@ -96,58 +88,67 @@ pub(super) async fn set_apart(
     Ok((!ties.is_empty()).then(|| note.to_owned()))
 }
 
-/// Makes the dump add the checks of ordinary roles without evaluating them, and refuses what cannot be loaded that way. `tables` is `None` for the
-/// whole database. May return a note for the user.
-pub(super) async fn run_no_code(
+/// Detaches the tables from parents that are not copied. PostgreSQL evaluates a partition key for that, and even on the scratch server the superuser
+/// could run programs. So it is done by a role that owns nothing but the two tables.
+pub(super) async fn detach(
     session: &Session,
-    tables: Option<&[Table]>,
-) -> anyhow::Result<Option<String>> {
-    let oids = tables.map(oids);
-    let computing = format!(
-        "SELECT c.oid::pg_catalog.regclass::text FROM pg_catalog.pg_class AS c JOIN pg_catalog.pg_depend AS d
-            ON d.classid = 'pg_catalog.pg_class'::pg_catalog.regclass AND d.objid = c.oid
-            OR d.classid = 'pg_catalog.pg_attrdef'::pg_catalog.regclass AND d.objid IN (SELECT f.oid FROM pg_catalog.pg_attrdef AS f
-                JOIN pg_catalog.pg_attribute AS a ON (a.attrelid, a.attnum) = (f.adrelid, f.adnum) WHERE f.adrelid = c.oid AND a.attgenerated <> '')
-        WHERE c.relkind IN ('r', 'p') AND ($1::pg_catalog.oid[] IS NULL OR c.oid = ANY ($1)) AND (
-            d.refclassid = 'pg_catalog.pg_proc'::pg_catalog.regclass AND d.refobjid IN (SELECT oid FROM pg_catalog.pg_proc WHERE proowner IN {ORDINARY_ROLES})
-            OR d.refclassid = 'pg_catalog.pg_operator'::pg_catalog.regclass AND d.refobjid IN (SELECT oid FROM pg_catalog.pg_operator WHERE oprowner IN {ORDINARY_ROLES}))"
-    );
-    if let Some(row) = session.query(&computing, &[&oids]).await?.first() {
-        bail!(
-            "loading {} would run its owner's functions as the superuser: use --dump, and restore the file as the owner",
-            row.get::<_, String>(0)
-        );
-    }
-    let postpone = format!(
-        "UPDATE pg_catalog.pg_constraint SET convalidated = false WHERE contype = 'c' AND convalidated AND ($1::pg_catalog.oid[] IS NULL OR conrelid = ANY ($1))
-            AND (conrelid IN (SELECT oid FROM pg_catalog.pg_class WHERE relowner IN {ORDINARY_ROLES})
-                OR contypid IN (SELECT oid FROM pg_catalog.pg_type WHERE typowner IN {ORDINARY_ROLES})) RETURNING 1"
-    );
-    let note = "Note: check constraints are marked NOT VALID. They apply to new rows, and their owner can run VALIDATE CONSTRAINT";
-    let postponed = session.query(&postpone, &[&oids]).await?;
-    Ok((!postponed.is_empty()).then(|| note.to_owned()))
-}
-
-/// Refuses tables whose rows might have to pass the check of an ordinary role's domain in the cluster, where it cannot be put off.
-pub(super) async fn check_types(
-    scratch: &Session,
-    cluster: &Session,
+    scratch: &Settings,
+    database: &str,
     tables: &[Table],
 ) -> anyhow::Result<()> {
-    let columns = format!(
-        "SELECT attrelid::pg_catalog.regclass::text FROM pg_catalog.pg_attribute
-        WHERE attrelid = ANY ($1) AND atttypid IN (SELECT oid FROM pg_catalog.pg_type WHERE typowner IN {ORDINARY_ROLES})"
+    const PAIRS: &str = "SELECT inhrelid::pg_catalog.regclass::text, inhparent::pg_catalog.regclass::text, c.relispartition, c.relowner::pg_catalog.regrole::text,
+            pg_catalog.concat_ws(', ', c.relnamespace::pg_catalog.regnamespace, p.relnamespace::pg_catalog.regnamespace)
+        FROM pg_catalog.pg_inherits JOIN pg_catalog.pg_class AS c ON c.oid = inhrelid JOIN pg_catalog.pg_class AS p ON p.oid = inhparent
+        WHERE inhrelid = ANY ($1) AND inhparent <> ALL ($1)";
+    // Rows that refer to a partition would keep it from being detached.
+    const REFERENCES: &str = "SELECT pg_catalog.format('ALTER TABLE %s DROP CONSTRAINT IF EXISTS %I', conrelid::pg_catalog.regclass, conname)
+        FROM pg_catalog.pg_constraint WHERE contype = 'f' AND conparentid = 0 AND confrelid IN (SELECT relid FROM pg_catalog.pg_partition_ancestors($1::text::pg_catalog.regclass))";
+
+    let pairs = session.query(PAIRS, &[&oids(tables)]).await?;
+    if pairs.is_empty() {
+        return Ok(());
+    }
+    let quoted = quote_identifier(database);
+    let create = format!(
+        "CREATE ROLE {DETACHER} LOGIN; ALTER ROLE {DETACHER} SET session_replication_role = replica;
+        GRANT CONNECT ON DATABASE {quoted} TO {DETACHER}; ALTER DATABASE {quoted} CONNECTION LIMIT -1"
     );
-    let domains = format!(
-        "SELECT FROM pg_catalog.pg_constraint WHERE contype = 'c' AND contypid IN (SELECT oid FROM pg_catalog.pg_type WHERE typowner IN {ORDINARY_ROLES})"
-    );
-    if let Some(row) = scratch.query(&columns, &[&oids(tables)]).await?.first()
-        && !cluster.query(&domains, &[]).await?.is_empty()
-    {
-        bail!(
-            "loading {} might run the check of an ordinary role's domain as the superuser: extract the whole database, or use --dump",
-            row.get::<_, String>(0)
+    session.execute(&create).await?;
+    let mut login = scratch.clone();
+    login.superuser.username = Some(DETACHER.to_owned());
+    let target = Target::local(&login).database(database);
+    let detacher = target.statement_limit(None).connect().await?;
+    for pair in pairs {
+        let [child, parent, owner, schemas]: [&str; 4] = [0, 1, 3, 4].map(|at| pair.get(at));
+        for row in session.query(REFERENCES, &[&parent]).await? {
+            session.execute(row.get(0)).await?;
+        }
+        let lend = format!(
+            "GRANT USAGE ON SCHEMA {schemas} TO {DETACHER}; ALTER TABLE {child} OWNER TO {DETACHER}; ALTER TABLE {parent} OWNER TO {DETACHER}"
         );
+        session.execute(&lend).await?;
+        let detach = match pair.get(2) {
+            true => format!("ALTER TABLE {parent} DETACH PARTITION {child}"),
+            false => format!("ALTER TABLE {child} NO INHERIT {parent}"),
+        };
+        detacher.execute(&detach).await.context(detach)?;
+        let give_back = format!("ALTER TABLE {child} OWNER TO {owner}");
+        session.execute(&give_back).await?;
     }
     Ok(())
+}
+
+/// Pairs each owner with the schemas of what its tables use, also in their defaults, constraints, indexes and policies.
+pub(super) async fn used_schemas(
+    session: &Session,
+    tables: &[Table],
+) -> anyhow::Result<Vec<(String, String)>> {
+    const QUERY: &str = "WITH part AS (SELECT relowner, tableoid AS classid, oid AS objid FROM pg_catalog.pg_class WHERE oid = ANY ($1)
+            UNION SELECT relowner, classid, objid FROM pg_catalog.pg_class AS c JOIN pg_catalog.pg_depend
+                ON refclassid = c.tableoid AND refobjid = c.oid AND deptype IN ('a', 'i') WHERE c.oid = ANY ($1))
+        SELECT DISTINCT pg_catalog.pg_get_userbyid(relowner)::text, nspname::text FROM part JOIN pg_catalog.pg_depend USING (classid, objid)
+        JOIN pg_catalog.pg_namespace ON pg_catalog.quote_ident(nspname) = (pg_catalog.pg_identify_object(refclassid, refobjid, 0)).schema";
+
+    let rows = session.query(QUERY, &[&oids(tables)]).await?;
+    Ok(rows.iter().map(|row| (row.get(0), row.get(1))).collect())
 }

@@ -7,6 +7,8 @@ pub(crate) mod check;
 pub(crate) mod client;
 pub(crate) mod expiry;
 pub(crate) mod issued;
+pub(crate) mod legacy;
+pub(crate) mod libpq;
 pub(crate) mod pem;
 pub(crate) mod self_signed;
 pub(crate) mod system;

@@ -11,6 +11,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use rand::Rng as _;
 use ring::hkdf;
+use sha2::{Digest as _, Sha256};
 
 use super::Secret;
 
@@ -18,6 +19,10 @@ const SALT: &[u8] = b"howdah cluster secret 1";
 const KEY_BYTES: usize = 32;
 /// Random bytes hardly repeat: 32 of them have about 30 different values. A repeated word or pattern has far fewer.
 const MIN_DISTINCT_BYTES: usize = 18;
+
+/// The length of a generated secret's text, and of the checksum at its end. The checksum shows where such a secret was appended to another.
+const GENERATED_CHARS: usize = 2 * KEY_BYTES;
+const CHECKSUM_CHARS: usize = 8;
 
 /// What a derived key is for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -48,16 +53,79 @@ pub struct ClusterSecret(Vec<u8>);
 )]
 pub struct WeakSecret;
 
+/// Why the contents of the secret's file cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub enum SecretsError {
+    #[error(transparent)]
+    Weak(#[from] WeakSecret),
+    #[error(
+        "has two secrets on one line, because the first had no line break after it: put one before the last 64 characters of that line"
+    )]
+    RunTogether,
+    #[error("holds more than two secrets; finish one rotation before the next")]
+    TooMany,
+}
+
+fn checksum(text: &[u8]) -> String {
+    hexadecimal(&Sha256::digest(text)[..CHECKSUM_CHARS / 2])
+}
+
+fn is_hexadecimal(text: &str) -> bool {
+    text.bytes().all(|byte| byte.is_ascii_hexdigit())
+}
+
+/// Whether a generated secret follows something else in this word.
+fn ends_with_another(word: &str) -> bool {
+    let generated = word.as_bytes().last_chunk::<GENERATED_CHARS>();
+    let parts = generated.map(|it| it.split_at(GENERATED_CHARS - CHECKSUM_CHARS));
+    word.len() > GENERATED_CHARS
+        && parts.is_some_and(|(text, sum)| checksum(text).as_bytes() == sum)
+}
+
+/// Joins the lines that an encoder has wrapped: `openssl` after 64 characters, `base64` after 76 and `xxd` after 60.
+fn unwrapped(lines: &[&str]) -> Vec<String> {
+    let is_continued = |line: &&str, next: &&str| {
+        let is_full = match is_hexadecimal(line) {
+            true => line.len() == 60,
+            false => matches!(line.len(), 64 | 76) && !line.ends_with('='),
+        };
+        let is_another = next.len() >= GENERATED_CHARS && is_hexadecimal(next);
+        is_full && next.len() <= line.len() && !is_another
+    };
+    lines.chunk_by(is_continued).map(<[_]>::concat).collect()
+}
+
 impl ClusterSecret {
     /// Returns the text of a new secret.
     #[must_use]
     pub fn generate() -> String {
         loop {
-            let text = hexadecimal(&rand::rng().random::<[u8; KEY_BYTES]>());
+            let random = hexadecimal(&rand::rng().random::<[u8; KEY_BYTES - CHECKSUM_CHARS / 2]>());
+            let text = format!("{random}{}", checksum(random.as_bytes()));
             if text.parse::<ClusterSecret>().is_ok() {
                 return text;
             }
         }
+    }
+
+    /// Reads the secrets of a file, which may be none.
+    ///
+    /// # Errors
+    /// A secret is weak, two have run together, or there are more than two.
+    pub fn read_all(text: &str) -> Result<Vec<ClusterSecret>, SecretsError> {
+        fn parse(words: &[impl AsRef<str>]) -> Result<Vec<ClusterSecret>, SecretsError> {
+            let secrets = words.iter().map(|word| word.as_ref().parse());
+            let secrets = secrets.collect::<Result<Vec<_>, WeakSecret>>()?;
+            (secrets.len() <= 2)
+                .then_some(secrets)
+                .ok_or(SecretsError::TooMany)
+        }
+        let words: Vec<&str> = text.split_whitespace().collect();
+        if words.iter().any(|word| ends_with_another(word)) {
+            return Err(SecretsError::RunTogether);
+        }
+        // Two lines that are secrets by themselves stay two secrets, because running clusters have their keys from them.
+        parse(&words).or_else(|_| parse(&unwrapped(&words)))
     }
 
     #[must_use]
@@ -82,7 +150,7 @@ impl FromStr for ClusterSecret {
     type Err = WeakSecret;
 
     fn from_str(text: &str) -> Result<Self, WeakSecret> {
-        let bytes = if text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+        let bytes = if is_hexadecimal(text) {
             let pairs = (0..text.len()).step_by(2);
             pairs
                 .map(|at| u8::from_str_radix(text.get(at..at + 2)?, 16).ok())
@@ -133,6 +201,50 @@ mod tests {
             STANDARD.encode(bytes).parse::<ClusterSecret>().unwrap(),
             secret
         );
+    }
+
+    fn wrapped(text: &str, width: usize) -> String {
+        let lines = text.as_bytes().chunks(width);
+        lines
+            .map(|line| format!("{}\r\n", str::from_utf8(line).unwrap()))
+            .collect()
+    }
+
+    #[test]
+    fn a_wrapped_secret_is_one_secret_also_during_a_rotation() {
+        let new = ClusterSecret::generate();
+        let bytes = |count: u8| Vec::from_iter((0..count).map(|it| it.wrapping_mul(37)));
+        for (old, width) in [
+            (STANDARD.encode(bytes(64)), 64),
+            (STANDARD.encode(bytes(64)), 76),
+            (STANDARD.encode(bytes(128)), 64),
+            (hexadecimal(&bytes(32)), 60),
+        ] {
+            let (file, [old, added]) = (
+                wrapped(&old, width),
+                [&old, &new].map(|it| it.parse::<ClusterSecret>().unwrap()),
+            );
+            let read = |text: &str| ClusterSecret::read_all(text).unwrap();
+            assert_eq!(read(&file), std::slice::from_ref(&old));
+            assert_eq!(
+                read(&format!("{file}{new}\n")),
+                [old.clone(), added.clone()]
+            );
+            assert_eq!(read(&format!("{new}\n{file}")), [added, old]);
+        }
+        let two = wrapped(&STANDARD.encode(bytes(96)), 64);
+        assert_eq!(ClusterSecret::read_all(&two).unwrap().len(), 2);
+    }
+
+    #[test]
+    fn a_secret_that_is_appended_without_a_line_break_is_noticed() {
+        let bytes: Vec<u8> = (0..64).collect();
+        for old in [ClusterSecret::generate(), STANDARD.encode(&bytes[..48])] {
+            let read = ClusterSecret::read_all(&format!("{old}{}\n", ClusterSecret::generate()));
+            assert!(matches!(read, Err(SecretsError::RunTogether)), "{read:?}");
+        }
+        let long = ClusterSecret::read_all(&hexadecimal(&bytes)).unwrap();
+        assert_eq!(long, [ClusterSecret(bytes)]);
     }
 
     #[test]

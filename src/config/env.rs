@@ -538,10 +538,7 @@ pub(super) fn text_of(
         (None, Some(path)) => match environment.read(Path::new(&path)) {
             Ok(text) => (file_name, line_of(&text).to_owned()),
             Err(error) => {
-                return Err(Fault::new(
-                    &file_name,
-                    format!("cannot read {path}: {error}"),
-                ));
+                return Err(Fault::new(&file_name, unreadable(&path, &error)));
             }
         },
     };
@@ -549,6 +546,17 @@ pub(super) fn text_of(
         return Err(Fault::new(&name, "is not UTF-8"));
     }
     Ok(Some((name, text)))
+}
+
+/// Why a secret's file cannot be read. A file that root has made is usually closed to the user that runs a container.
+fn unreadable(path: &str, error: &std::io::Error) -> String {
+    let user = rustix::process::geteuid().as_raw();
+    match error.kind() {
+        std::io::ErrorKind::PermissionDenied => format!(
+            "cannot read {path}: {error}; this program runs as user {user}, so give the file to that user with `chown {user} FILE`, on the host if it is mounted"
+        ),
+        _ => format!("cannot read {path}: {error}"),
+    }
 }
 
 /// The hint for `NAME="value"` in an environment file, which keeps the quotes.
@@ -783,6 +791,14 @@ mod tests {
             ]
         );
         assert!(faults[3].starts_with("PATRONI_ETCD_HOSTS: "), "{faults:?}");
+    }
+
+    #[test]
+    fn a_secret_that_is_closed_to_this_user_names_the_user() {
+        let said = |kind: std::io::ErrorKind| unreadable("/secret", &kind.into());
+        let advice = format!("`chown {} FILE`", rustix::process::geteuid().as_raw());
+        assert!(said(std::io::ErrorKind::PermissionDenied).contains(&advice));
+        assert!(!said(std::io::ErrorKind::NotFound).contains("chown"));
     }
 
     #[test]

@@ -15,6 +15,7 @@ use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::ServerCertVerifier;
 use rustls::crypto::{CryptoProvider, ring};
 use rustls::pki_types::{CertificateRevocationListDer, ServerName};
+use rustls::sign::SingleCertAndKey;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_postgres::tls::{ChannelBinding, TlsConnect, TlsStream};
 
@@ -22,6 +23,8 @@ use super::Credentials;
 use super::wire::Replication;
 use crate::config::Secret;
 use crate::tls::check::RelaxedVerifier;
+use crate::tls::legacy::certified_key;
+use crate::tls::libpq::LikeLibpq;
 use crate::tls::pem::{self, Pem};
 use crate::tls::self_signed::server_verifier;
 
@@ -138,16 +141,16 @@ impl Connector {
             .dangerous()
             .with_custom_certificate_verifier(verifier(credentials, mode, &provider)?);
         let config = match (&credentials.sslcert, &credentials.sslkey) {
-            (Some(certificate), Some(key)) => builder
-                .with_client_auth_cert(
-                    Pem::from(certificate)
-                        .certificates()
-                        .map_err(naming("sslcert", certificate))?,
-                    Pem::from(key)
-                        .key(credentials.sslpassword.as_ref().map(Secret::expose))
-                        .map_err(naming("sslkey", key))?,
-                )
-                .map_err(library)?,
+            (Some(certificate), Some(key)) => {
+                let chain = Pem::from(certificate).certificates();
+                let chain = chain.map_err(naming("sslcert", certificate))?;
+                let password = credentials.sslpassword.as_ref().map(Secret::expose);
+                let key = Pem::from(key)
+                    .key(password)
+                    .map_err(naming("sslkey", key))?;
+                let identity = certified_key(chain, key, &provider).map_err(library)?;
+                builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(identity)))
+            }
             (None, None) => builder.with_no_client_auth(),
             _ => {
                 return Err(TlsError::Unsupported(
@@ -184,16 +187,23 @@ fn verifier(
         .roots()
         .map_err(naming("sslrootcert", path))?;
     let revocations = revocations(credentials)?;
-    let chain: Arc<dyn ServerCertVerifier> = if revocations.is_empty() {
-        server_verifier(roots, Arc::clone(provider)).map_err(library)?
+    let usual: Arc<dyn ServerCertVerifier> = if revocations.is_empty() {
+        server_verifier(roots.clone(), Arc::clone(provider)).map_err(library)?
     } else {
         // Do not use `server_verifier` here. It accepts a CA's own certificate without building a chain, so it would miss a revocation.
-        WebPkiServerVerifier::builder_with_provider(Arc::new(roots), Arc::clone(provider))
-            .with_crls(revocations)
+        WebPkiServerVerifier::builder_with_provider(Arc::new(roots.clone()), Arc::clone(provider))
+            .with_crls(revocations.clone())
             .allow_unknown_revocation_status()
             .build()
             .map_err(library)?
     };
+    let rule = LikeLibpq {
+        usual,
+        authorities: roots,
+        revocations,
+        provider: Arc::clone(provider),
+    };
+    let chain = rule.into_verifier();
     Ok(match mode {
         SslMode::VerifyFull => chain,
         _ => RelaxedVerifier::any_name(chain, Arc::clone(provider)),

@@ -7,6 +7,8 @@ use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signat
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{CertificateError, DigitallySignedStruct, Error, SignatureScheme};
 
+use super::legacy::readable;
+
 /// Accepts more certificates than rustls does by itself. The handshake's signatures are always verified.
 #[derive(Debug)]
 pub(crate) struct RelaxedVerifier {
@@ -18,9 +20,9 @@ pub(crate) struct RelaxedVerifier {
 pub(super) struct Presented<'a> {
     pub(super) certificate: &'a CertificateDer<'a>,
     pub(super) name: &'a ServerName<'a>,
-    chain: &'a [CertificateDer<'a>],
+    pub(super) chain: &'a [CertificateDer<'a>],
     ocsp: &'a [u8],
-    now: UnixTime,
+    pub(super) now: UnixTime,
 }
 
 pub(super) type Verdict = Result<ServerCertVerified, Error>;
@@ -99,7 +101,7 @@ impl ServerCertVerifier for RelaxedVerifier {
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
         let algorithms = &self.provider.signature_verification_algorithms;
-        verify_tls12_signature(message, cert, signature, algorithms)
+        verify_tls12_signature(message, &readable(cert), signature, algorithms)
     }
 
     fn verify_tls13_signature(
@@ -109,7 +111,7 @@ impl ServerCertVerifier for RelaxedVerifier {
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
         let algorithms = &self.provider.signature_verification_algorithms;
-        verify_tls13_signature(message, cert, signature, algorithms)
+        verify_tls13_signature(message, &readable(cert), signature, algorithms)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {

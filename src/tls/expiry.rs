@@ -27,7 +27,8 @@ fn not_after(certificate: &[u8]) -> Option<WallTime> {
     since_1970.as_millis().try_into().ok().map(WallTime)
 }
 
-fn fields(sequence: AnyRef<'_>) -> Option<Vec<AnyRef<'_>>> {
+/// The elements of a DER sequence or set.
+pub(super) fn fields(sequence: AnyRef<'_>) -> Option<Vec<AnyRef<'_>>> {
     let mut reader = SliceReader::new(sequence.value()).ok()?;
     let mut fields = Vec::new();
     while !reader.is_finished() {

@@ -9,17 +9,18 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use p256::pkcs8::EncodePrivateKey as _;
+use p256::ecdsa::signature::Signer as _;
+use p256::ecdsa::{Signature, SigningKey};
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
-    Issuer, KeyPair, KeyUsagePurpose,
+    Issuer, KeyPair, KeyUsagePurpose, PublicKeyData, SignatureAlgorithm,
 };
 use rustix::process::{Signal, getpid, kill_process};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use rustls::sign::CertifiedKey;
 use sha2::{Digest as _, Sha256};
 
+use super::legacy::certified_key;
 use super::pem::Pem;
 use crate::config::Production;
 use crate::config::cluster_secret::{ClusterSecret, KeyUse, hexadecimal};
@@ -33,6 +34,7 @@ pub(crate) const POOLER_NAME: &str = "howdah-pooler";
 const DAY: Duration = Duration::from_secs(24 * 3600);
 /// Certificates are renewed at the start of each period of this length.
 const RENEWAL_PERIOD: Duration = DAY.saturating_mul(30);
+/// How long a certificate is valid from the start of its period.
 const VALIDITY: Duration = DAY.saturating_mul(90);
 /// How often the files are checked. The user's own certificate can be renewed at any time.
 const CHECK_INTERVAL: Duration = clock::BEAT.saturating_mul(8);
@@ -54,21 +56,51 @@ pub(crate) struct Edition(String);
 
 struct Authority {
     certificate: String,
-    issuer: Issuer<'static, KeyPair>,
+    issuer: Issuer<'static, AuthorityKey>,
+}
+
+/// A key whose signatures have no random part (RFC 6979), so that every member makes the same certificate for the authority.
+struct AuthorityKey {
+    private: SigningKey,
+    public: Vec<u8>,
+}
+
+impl PublicKeyData for AuthorityKey {
+    fn der_bytes(&self) -> &[u8] {
+        &self.public
+    }
+
+    fn algorithm(&self) -> &'static SignatureAlgorithm {
+        &rcgen::PKCS_ECDSA_P256_SHA256
+    }
+}
+
+impl rcgen::SigningKey for AuthorityKey {
+    fn sign(&self, message: &[u8]) -> Result<Vec<u8>, rcgen::Error> {
+        let signature: Signature =
+            (self.private.try_sign(message)).map_err(|_| rcgen::Error::RemoteKeyError)?;
+        Ok(signature.to_der().as_bytes().to_vec())
+    }
 }
 
 impl Authority {
-    /// The certificates that two calls make differ in their signatures. They have the same name and key, so either verifies what the other signs.
     fn of(secret: &ClusterSecret) -> anyhow::Result<Authority> {
-        let key = p256::SecretKey::from_slice(&secret.key(KeyUse::Authority)).ok();
-        let key = key.and_then(|key| key.to_pkcs8_der().ok());
-        let key =
-            key.context("no key follows from this secret; make another with `howdah secret`")?;
-        let key = KeyPair::try_from(key.as_bytes())?;
+        let private = SigningKey::from_slice(&secret.key(KeyUse::Authority)).ok();
+        let private = private
+            .context("no key follows from this secret; make another with `howdah secret`")?;
+        let public = private
+            .verifying_key()
+            .to_encoded_point(false)
+            .as_bytes()
+            .to_vec();
+        let digest = Sha256::digest(&public);
+        let key = AuthorityKey { private, public };
         // Verifiers look an authority up by its name, and there are two during a rotation.
-        let id = hexadecimal(&Sha256::digest(key.public_key_raw())[..4]);
+        let id = hexadecimal(&digest[..4]);
         let mut wanted = CertificateParams::default();
         wanted.distinguished_name = named(&format!("Howdah cluster {id}"));
+        // The default serial number is taken. Earlier releases have given it to certificates with this name and key, and with other signatures.
+        wanted.serial_number = Some(digest[16..].to_vec().into());
         wanted.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         wanted.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         wanted.not_before = rcgen::date_time_ymd(2020, 1, 1);
@@ -79,8 +111,8 @@ impl Authority {
         })
     }
 
-    /// Returns a new certificate and its key. It is for a server if it has `hosts`, and otherwise for a client. `now` counts from 1970.
-    fn issue(&self, name: &str, hosts: Vec<String>, now: Duration) -> anyhow::Result<String> {
+    /// Returns a new certificate and its key. It is for a server if it has `hosts`, and otherwise for a client. `start` counts from 1970.
+    fn issue(&self, name: &str, hosts: Vec<String>, start: Duration) -> anyhow::Result<String> {
         let purpose = match hosts.is_empty() {
             true => ExtendedKeyUsagePurpose::ClientAuth,
             false => ExtendedKeyUsagePurpose::ServerAuth,
@@ -91,9 +123,9 @@ impl Authority {
         wanted.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         wanted.extended_key_usages = vec![purpose];
         wanted.use_authority_key_identifier_extension = true;
-        let now = rcgen::date_time_ymd(1970, 1, 1) + now;
+        let start = rcgen::date_time_ymd(1970, 1, 1) + start;
         // Another host's clock may be behind.
-        (wanted.not_before, wanted.not_after) = (now - DAY, now + VALIDITY);
+        (wanted.not_before, wanted.not_after) = (start - DAY, start + VALIDITY);
         let key = KeyPair::generate()?;
         Ok(wanted.signed_by(&key, &self.issuer)?.pem() + &key.serialize_pem())
     }
@@ -126,7 +158,7 @@ impl OwnFiles {
             let chain =
                 CertificateDer::pem_slice_iter(identity.as_bytes()).collect::<Result<_, _>>()?;
             let key = PrivateKeyDer::from_pem_slice(identity.as_bytes())?;
-            Ok(CertifiedKey::from_der(
+            Ok(certified_key(
                 chain,
                 key,
                 &rustls::crypto::ring::default_provider(),
@@ -157,7 +189,9 @@ pub(crate) fn provide(production: &Production) -> anyhow::Result<Edition> {
 fn provide_at(production: &Production, now: Duration) -> anyhow::Result<Edition> {
     let own = production.own_certificate.as_ref();
     let own = own.map(OwnFiles::read).transpose()?;
-    let mut edition = (now.as_secs() / RENEWAL_PERIOD.as_secs()).to_string();
+    // The dates depend only on the period. So whatever the clock said, a certificate is valid for as long as its edition is the current one.
+    let start = Duration::from_secs(now.as_secs() - now.as_secs() % RENEWAL_PERIOD.as_secs());
+    let mut edition = start.as_secs().to_string();
     if let Some(own) = &own {
         let digest = Sha256::new()
             .chain_update(&own.identity)
@@ -178,15 +212,15 @@ fn provide_at(production: &Production, now: Duration) -> anyhow::Result<Edition>
         authorities.push_str(&Authority::of(other)?.certificate);
     }
     let hosts = production.server_names.iter().cloned().collect();
-    let server = authority.issue("Howdah server", hosts, now)?;
+    let server = authority.issue("Howdah server", hosts, start)?;
     for file in FILES {
         let text = match (file, &own) {
             (TlsFile::ServerAuthorities, Some(own)) => format!("{authorities}{}", own.authorities),
             (TlsFile::Server, Some(own)) => own.identity.clone(),
             (TlsFile::Authorities | TlsFile::ServerAuthorities, _) => authorities.clone(),
             (TlsFile::Server | TlsFile::Api, _) => server.clone(),
-            (TlsFile::Member, _) => authority.issue(MEMBER_NAME, Vec::new(), now)?,
-            (TlsFile::Pooler, _) => authority.issue(POOLER_NAME, Vec::new(), now)?,
+            (TlsFile::Member, _) => authority.issue(MEMBER_NAME, Vec::new(), start)?,
+            (TlsFile::Pooler, _) => authority.issue(POOLER_NAME, Vec::new(), start)?,
         };
         replace(directory, &production.path(file), &text)?;
     }
@@ -306,6 +340,26 @@ mod tests {
         assert!(!trusts(&member, &member, "db1", expired));
         assert_ne!(provide_at(&member, TODAY + RENEWAL_PERIOD).unwrap(), first);
         assert!(trusts(&member, &member, "db1", expired));
+    }
+
+    #[test]
+    fn a_certificate_from_a_wrong_clock_is_valid_or_renewed_once_the_clock_is_right() {
+        let place = tempfile::tempdir().unwrap();
+        for days in [19_000, 19_985, 20_005, 20_015, 21_000] {
+            let member = member(place.path(), &secret(), None);
+            fs::remove_dir_all(&member.directory).unwrap();
+            provide_at(&member, DAY * days).unwrap();
+            provide_at(&member, TODAY).unwrap();
+            assert!(trusts(&member, &member, "db1", TODAY), "{days}");
+        }
+    }
+
+    #[test]
+    fn all_members_have_the_same_certificate_of_the_authority() {
+        let (place, secret) = (tempfile::tempdir().unwrap(), secret());
+        let members = [(); 2].map(|()| member(place.path(), &secret, None));
+        let [one, other] = members.map(|it| fs::read(it.path(TlsFile::Authorities)).unwrap());
+        assert_eq!(one, other);
     }
 
     #[test]

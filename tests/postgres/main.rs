@@ -9,5 +9,6 @@ mod drain;
 mod failover;
 mod life;
 mod queries;
+mod tls;
 
 use testkit::port;

@@ -3,7 +3,6 @@
 
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
 use std::{fs, io};
 
 use chrono::{DateTime, Datelike as _, Days, NaiveDate};
@@ -22,9 +21,9 @@ use crate::peers::host_of;
 
 use super::program::{self, place};
 
-/// How long a certificate is valid. It is replaced much sooner, after [`RENEWAL_INTERVAL`], and allows for clocks that differ by a day.
+/// How long a certificate is valid. It is replaced much sooner, after [`RENEWAL_DAYS`], and allows for clocks that differ by a day.
 const CERTIFICATE_VALIDITY: Days = Days::new(60);
-const RENEWAL_INTERVAL: Duration = Duration::from_secs(20 * 24 * 3600);
+const RENEWAL_DAYS: i64 = 20;
 
 /// Keeps a key and a certificate ready for as long as replicas are to make backups.
 pub(super) async fn keep(
@@ -32,7 +31,7 @@ pub(super) async fn keep(
     mut view: ViewReceiver,
     tls_identity: watch::Sender<Option<Arc<TlsIdentity>>>,
 ) {
-    let mut made_at = clock::now();
+    let mut made_on = today();
     let mut made_for = None;
     let mut can = None;
     loop {
@@ -52,7 +51,7 @@ pub(super) async fn keep(
             can = None;
             continue;
         }
-        let is_old = clock::now().since(made_at) >= RENEWAL_INTERVAL;
+        let is_old = is_due(made_on, today());
         // If the store does not provide the host, keep the previous one.
         if let Some(host) = host.or_else(|| made_for.clone())
             && (made_for.as_ref() != Some(&host) || is_old)
@@ -64,7 +63,7 @@ pub(super) async fn keep(
                     tls_identity.send_replace(None)
                 }
             };
-            (made_for, made_at) = (Some(host), clock::now());
+            (made_for, made_on) = (Some(host), today());
         }
         tokio::select! {
             changed = backup_config.changed() => if changed.is_err() { return },
@@ -98,6 +97,11 @@ fn own_host(view: &NodeView) -> Option<String> {
 fn today() -> NaiveDate {
     let now = DateTime::from_timestamp_millis(clock::wall().0);
     now.unwrap_or_default().date_naive()
+}
+
+/// Whether a certificate must be replaced. It is judged by its dates, because the clock may have been wrong when it was made.
+fn is_due(made_on: NaiveDate, today: NaiveDate) -> bool {
+    !(0..RENEWAL_DAYS).contains(&(today - made_on).num_days())
 }
 
 fn make(host: &str, today: NaiveDate) -> Result<TlsIdentity, rcgen::Error> {
@@ -159,6 +163,13 @@ mod tests {
     use std::os::unix::fs::PermissionsExt as _;
 
     use super::*;
+
+    #[test]
+    fn a_certificate_from_a_wrong_clock_is_replaced() {
+        let today = today();
+        assert!(!is_due(today - Days::new(19), today));
+        assert!(is_due(today - Days::new(20), today) && is_due(today + Days::new(2), today));
+    }
 
     #[tokio::test]
     async fn a_key_is_for_its_owner_alone() {

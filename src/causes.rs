@@ -1,5 +1,20 @@
 //! Formats an error and its causes as one line for users.
 
+/// Precedes what a program has printed, at the end of a message. That may hold rows or credentials.
+pub const PRINTED: &str = ", and printed: ";
+
+/// Ends a message whose details are not for everyone.
+pub const WITHHELD: &str = " (the member's log has the details)";
+
+/// The message as everyone may read it.
+#[must_use]
+pub fn without_output(message: &str) -> String {
+    match message.split_once(PRINTED) {
+        Some((ours, _)) => format!("{ours}{WITHHELD}"),
+        None => message.to_owned(),
+    }
+}
+
 /// Joins an error with its causes. A cause is skipped if the line already contains it, because some errors include their cause's text.
 #[must_use]
 pub fn line(error: &anyhow::Error) -> String {

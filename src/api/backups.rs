@@ -1,12 +1,15 @@
 //! `GET /backups`, `POST /backup` and `POST /restore` (not in Patroni): list the backups, make one, or restore the cluster to an earlier point
 //! in time.
 
+mod details;
+
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
 use axum::extract::{Extension, Request, State};
 use axum::http::Response;
+use axum::http::request::Parts;
 use serde_json::{Map, Value, json};
 
 use crate::backup::inventory::{BackupInfo, Kind};
@@ -14,11 +17,11 @@ use crate::backup::inventory::{Inventory, Part};
 use crate::backup::replica::Task;
 use crate::backup::report::{BackupRequest, Backups, Report, RequestOutcome, Restoration};
 use crate::backup::restoring::RestoreSpec;
-use crate::clock;
 use crate::config::restore::{LATEST, TARGETS, Target, is_timeline};
 use crate::node::NodeView;
 use crate::timestamps::iso_utc;
 use crate::types::WallTime;
+use crate::{causes, clock};
 
 use super::actions::Answer;
 use super::{Api, BodyRequirement, Context, ask_through, read_object};
@@ -123,7 +126,7 @@ pub(super) fn remarks(view: &NodeView) -> Vec<Value> {
         .iter()
         .map(|text| json!({"text": text, "warning": true}));
     remarks
-        .map(|remark| json!({"text": remark.text, "warning": remark.is_warning}))
+        .map(|remark| json!({"text": causes::without_output(&remark.text), "warning": remark.is_warning}))
         .chain(outdated)
         .collect()
 }
@@ -142,7 +145,7 @@ impl Api {
     }
 }
 
-pub(super) async fn get(State(api): State<Arc<Api>>) -> Answer {
+pub(super) async fn get(State(api): State<Arc<Api>>, request: Parts) -> Answer {
     let backups = api.backups()?;
     let is_fresh = backups.report.borrow().is_fresh(clock::wall());
     if !is_fresh {
@@ -150,7 +153,7 @@ pub(super) async fn get(State(api): State<Arc<Api>>) -> Answer {
         ask_through(&backups.requests, Some(WORKER_TIMEOUT), BackupRequest::Look).await;
     }
     let report = backups.report.borrow().clone();
-    Ok(api.json(&document(&report)))
+    Ok(api.json(&api.shown_to(&request, document(&report)).await))
 }
 
 /// `POST /backup`. The body is `{"type": "full" | "diff" | "incr"}`, or empty for the kind that is due.

@@ -7,6 +7,7 @@ use std::time::Duration;
 use axum::body::Body;
 use axum::extract::{Extension, Request, State};
 use axum::http::Response;
+use axum::http::request::Parts;
 use serde_json::{Map, Value, json};
 
 use crate::timestamps::iso_utc;
@@ -59,13 +60,13 @@ impl Api {
     }
 }
 
-pub(super) async fn get(State(api): State<Arc<Api>>) -> Answer {
+pub(super) async fn get(State(api): State<Arc<Api>>, request: Parts) -> Answer {
     let upgrades = api.upgrades()?;
     let time_limit = Some(LIST_BINARIES_TIMEOUT);
     // On a timeout, answer with the previous report.
     ask_through(&upgrades.requests, time_limit, UpgradeRequest::Look).await;
     let report = upgrades.report.borrow().clone();
-    Ok(api.json(&document(&report)))
+    Ok(api.json(&api.shown_to(&request, document(&report)).await))
 }
 
 /// `POST /upgrade` with `{"to": "18"}`. With `"check": true` nothing is changed. Returns the findings, with status 202 if the upgrade has begun.

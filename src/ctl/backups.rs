@@ -370,11 +370,21 @@ pub(super) async fn ask(target: &Target) -> Result<Value, Failure> {
 
 async fn get_json(client: &Client, api_url: &str, endpoint: &str) -> Result<Value, Failure> {
     let call = client.call(Method::GET, api_url, endpoint, None, REQUEST_TIMEOUT);
-    let answer = call
+    let mut answer = call
         .await
         .map_err(|error| Failure::Error(error.to_string()))?;
     if answer.status != 200 {
         return Err(Failure::Error(answer.body));
+    }
+    // A caller that may not make changes does without the details.
+    if answer.body.contains(crate::causes::WITHHELD) {
+        let whole = format!("{endpoint}?details=on");
+        let call = client.call(Method::GET, api_url, &whole, None, REQUEST_TIMEOUT);
+        answer = call
+            .await
+            .ok()
+            .filter(|it| it.status == 200)
+            .unwrap_or(answer);
     }
     serde_json::from_str(&answer.body).map_err(|error| {
         Failure::Error(format!(

@@ -195,3 +195,41 @@ fn a_kept_backup_outlives_its_neighbours_and_is_restored_as_it_is() {
     ctl(node, &["backup", "now", "--type", "full"]).unwrap();
     assert_eq!(node.kinds(), ["full"]);
 }
+
+#[test]
+fn a_failure_shows_its_rows_only_to_a_caller_with_a_credential() {
+    let dir = repository();
+    let login = [
+        ("PATRONI_RESTAPI_USERNAME", "admin"),
+        ("PATRONI_RESTAPI_PASSWORD", "chosen"),
+    ];
+    let cluster = Cluster::start_with(1, &[at(dir.path()), login[0], login[1]]);
+    let node = &cluster.nodes[0];
+    node.await_backups(&["full"]);
+    node.query("CREATE TYPE address AS (street text); CREATE TABLE people AS SELECT ROW('Confidential Lane')::address AS home");
+    node.query("SELECT pg_create_restore_point('then')");
+    node.query("ALTER TYPE address ADD ATTRIBUTE town text");
+    let extract = [
+        "extract",
+        "--to-name",
+        "then",
+        "--database",
+        "postgres",
+        "--table",
+        "people",
+    ];
+    let refused = ctl(node, &extract).unwrap_err();
+    assert!(refused.contains("Confidential"), "{refused}");
+    assert!(node.backups()["extraction"]["failed"].is_string());
+    for path in [
+        "/backups",
+        "/backups?details=on",
+        "/explain",
+        "/patroni",
+        "/cluster",
+        "/metrics",
+    ] {
+        let (_, body) = node.ask("GET", path, "").unwrap();
+        assert!(!body.contains("Confidential"), "{path}: {body}");
+    }
+}

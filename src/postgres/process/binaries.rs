@@ -74,7 +74,7 @@ pub enum ToolError {
         program: String,
         source: std::io::Error,
     },
-    #[error("{program} ended with {status}: {stderr}")]
+    #[error("{program} ended with {status}{}{stderr}", crate::causes::PRINTED)]
     Failed {
         /// The program's path or name.
         program: String,

@@ -170,7 +170,10 @@ pub enum HookError {
     #[error("{setting}: {source}")]
     NotRun { setting: String, source: ToolError },
     /// The command exited with an error.
-    #[error("{setting}: the command ended with {status}: {stderr}")]
+    #[error(
+        "{setting}: the command ended with {status}{}{stderr}",
+        crate::causes::PRINTED
+    )]
     Failed {
         setting: String,
         /// Exit code or signal.

@@ -143,6 +143,10 @@ pub(super) async fn execute(
     let output = binaries::run(command).await?;
     match output.status.success() && !output.stderr.contains("ERROR:") {
         true => Ok(()),
-        false => Err(UpgradeError::Refused(report_of(&output.stderr))),
+        false => Err(UpgradeError::Refused(format!(
+            "PostgreSQL failed in the database {database}{}{}",
+            crate::causes::PRINTED,
+            report_of(&output.stderr)
+        ))),
     }
 }

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use crate::backup::inventory::BackupInfo;
 use crate::backup::options::{Address, WorkDirectory};
+use crate::causes::PRINTED;
 use crate::postgres::process::binaries::{self, ToolError};
 use crate::postgres::sql::{SqlError, Target};
 use crate::postgres::wal::beside;
@@ -183,5 +184,8 @@ async fn read(settings: &Settings) -> Result<(), TrialError> {
         .filter(|it| !it.is_empty())
         .take(4)
         .collect();
-    Err(TrialError::Damaged(format!("{tool}: {}", first.join("; "))))
+    Err(TrialError::Damaged(format!(
+        "{tool} failed{PRINTED}{}",
+        first.join("; ")
+    )))
 }

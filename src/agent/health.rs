@@ -48,7 +48,7 @@ impl Health {
             JobEnd::Failed(message) => {
                 self.last_failure = Some(Failure {
                     step: step.to_owned(),
-                    message: shortened(message),
+                    message: shortened(&crate::causes::without_output(message)),
                     count: before.map_or(0, |it| it.count) + 1,
                     at: timestamps::iso_utc(clock::wall()),
                 });

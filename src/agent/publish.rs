@@ -163,6 +163,7 @@ impl Host {
         next.watchdog_failed = !obs.watchdog.usable;
         next.cannot_serve = agent.memory.cannot_serve();
         next.explanation = crate::ha::explain::own(obs, why);
+        next.explanation.sentence = crate::causes::without_output(&next.explanation.sentence);
         next.last_failure.clone_from(&self.health.last_failure);
         if let Some(failure) = &next.last_failure {
             next.explanation.add(failure);

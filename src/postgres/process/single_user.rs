@@ -22,7 +22,10 @@ pub enum SingleUserError {
     #[error(transparent)]
     Tool(#[from] ToolError),
     /// The server failed.
-    #[error("PostgreSQL in single-user mode ended with {status}: {output}")]
+    #[error(
+        "PostgreSQL in single-user mode ended with {status}{}{output}",
+        crate::causes::PRINTED
+    )]
     Failed {
         status: std::process::ExitStatus,
         /// The server's standard output and standard error, shortened if long.

@@ -672,7 +672,9 @@ fn error_summary(said: &str) -> String {
     });
     let lines = said[at..].lines().map(str::trim);
     let text = lines.filter(|line| !line.is_empty()).collect::<Vec<_>>();
-    let mut text = text.join("; ");
+    // A refused request is followed by its headers and the whole response.
+    let mut text =
+        (text.join("; ")).replacen("; *** ", &format!("{}*** ", crate::causes::PRINTED), 1);
     if text.contains("'sftp' is not allowed") {
         text.push_str(
             ": that needs pgBackRest 2.46 or later, and this member has an older version",

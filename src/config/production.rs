@@ -3,7 +3,7 @@
 //! The mode only fills in settings that the user has left out, so everything else reads an ordinary configuration. Members log in to each other's
 //! PostgreSQL and REST API with certificates. Unlike a role's password, those can have two valid authorities while the secret is rotated.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::PathBuf;
 
@@ -15,7 +15,7 @@ use super::cluster_secret::{ClusterSecret, KeyUse, hexadecimal};
 use super::env::{self, Environment};
 use super::reader::Reader;
 use super::store_table::STORE_SECTIONS;
-use super::{HostPort, Purpose, value};
+use super::{HostPort, Purpose, sample, value};
 
 /// The keys that define the mode. They are read once, because the paths of all certificates depend on them.
 pub(super) const KEYS: [&str; 3] = ["members", "secret", "tls"];
@@ -30,8 +30,18 @@ const LISTENERS: [(&str, u16); 3] = [
     ("pooler.listen", 6432),
 ];
 
+/// The credentials that take the place of the mode's own.
+const CREDENTIALS: [&str; 4] = [
+    "restapi.authentication",
+    "restapi.auth",
+    "raft.password",
+    "raft.other_password",
+];
+
+const RULES: &str = "postgresql.pg_hba";
+
 /// A file that is made from the secret.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum TlsFile {
     /// The cluster's authorities. Only they can vouch for a member.
     Authorities,
@@ -70,6 +80,10 @@ pub struct Production {
     pub own_certificate: Option<OwnCertificate>,
     /// The private directory of the [`TlsFile`]s.
     pub directory: PathBuf,
+    /// The files that are not in `directory`, because this process keeps them in its memory.
+    pub in_memory: BTreeMap<TlsFile, PathBuf>,
+    /// The configured access rules are those of the sample configuration, and give way to the mode's.
+    pub ignores_sample_rules: bool,
     /// The operating system's user that runs the member.
     pub system_user: String,
 }
@@ -77,6 +91,9 @@ pub struct Production {
 impl Production {
     #[must_use]
     pub fn path(&self, file: TlsFile) -> PathBuf {
+        if let Some(path) = self.in_memory.get(&file) {
+            return path.clone();
+        }
         self.directory.join(match file {
             TlsFile::Authorities => "authorities.crt",
             TlsFile::ServerAuthorities => "server-authorities.crt",
@@ -147,14 +164,28 @@ impl Production {
             server_names,
             own_certificate,
             directory: directory.into(),
+            in_memory: BTreeMap::new(),
+            ignores_sample_rules: ignores_sample_rules(reader, environment),
             system_user: system_user.unwrap_or_else(|| "postgres".to_owned()),
         })
     }
 
     /// Adds the mode's defaults to the user's settings.
     pub(super) fn complete(&self, local: &mut Map<String, Value>, is_from_file: bool) {
+        if self.ignores_sample_rules
+            && has_sample_rules(local)
+            && let Some(Value::Object(postgresql)) = local.get_mut("postgresql")
+        {
+            postgresql.shift_remove("pg_hba");
+        }
+        for key in CREDENTIALS {
+            unset_if_empty(local, key);
+        }
         let mut defaults = self.addresses(local);
-        defaults.extend(self.security(local));
+        for (key, default) in self.security(local) {
+            unset_if_empty(local, &key);
+            defaults.push((key, default));
+        }
         defaults.extend(
             [
                 ("scope", json!("postgres")),
@@ -325,6 +356,42 @@ pub(crate) fn missed_defaults(existing: &Map<String, Value>) -> Option<String> {
     })
 }
 
+/// Templates leave empty values behind, and those must not turn a protection off.
+fn unset_if_empty(local: &mut Map<String, Value>, key: &str) {
+    if value::at(local, key).is_some_and(|given| *given == json!("") || *given == json!({})) {
+        env::put(local, key, Value::Null);
+    }
+}
+
+/// Whether the rules are the two of the sample configuration. Nobody writes those for this mode, in which the second never applies.
+fn has_sample_rules(local: &Map<String, Value>) -> bool {
+    let user = value::at(local, "postgresql.authentication.replication.username");
+    let user = user.map_or_else(|| "replicator".to_owned(), value::text);
+    value::at(local, RULES) == Some(&sample::access_rules(&user, "scram-sha-256"))
+}
+
+/// The sample's rules admit clients without TLS. They stay only on a member that has already run in this mode with them, because its clients may need them.
+fn ignores_sample_rules(reader: &mut Reader<'_>, environment: &dyn Environment) -> bool {
+    if !has_sample_rules(&reader.layers.local) || reader.layers.variable_of(RULES).is_some() {
+        return false;
+    }
+    let directory = reader
+        .path("postgresql.config_dir")
+        .or_else(|| reader.path("postgresql.data_dir"));
+    let in_force = directory.and_then(|it| environment.read(&it.join("pg_hba.conf")).ok());
+    let are_in_force = in_force
+        .is_some_and(|it| it.contains(CERTIFICATE_MAP) && it.contains("\nhost all all all "));
+    let effect = match are_in_force {
+        true => "which admit clients without TLS",
+        false => "which are ignored because they would admit clients without TLS",
+    };
+    let name = reader.layers.name_of(RULES);
+    reader.warnings.push(format!(
+        "{name} has the rules of the sample configuration, {effect}; remove them"
+    ));
+    !are_in_force
+}
+
 fn password(secret: &ClusterSecret, key_use: KeyUse) -> Value {
     json!(secret.password(key_use).expose())
 }
@@ -351,17 +418,14 @@ fn hosts(reader: &mut Reader<'_>, key: &str) -> Option<Vec<String>> {
 
 fn secrets(reader: &mut Reader<'_>) -> Option<(ClusterSecret, Option<ClusterSecret>)> {
     let text = reader.text("secret").unwrap_or_default();
-    let secrets: Result<Vec<ClusterSecret>, _> = text.split_whitespace().map(str::parse).collect();
-    match secrets.as_deref() {
-        Ok([secret]) => return Some((secret.clone(), None)),
-        Ok([secret, other]) => return Some((secret.clone(), Some(other.clone()))),
+    match ClusterSecret::read_all(&text).as_deref() {
+        Ok([secret, others @ ..]) => return Some((secret.clone(), others.first().cloned())),
         Ok([]) => reader.missing(
             "secret",
             "PATRONI_SECRET_FILE",
             "is required with PATRONI_MEMBERS: a file with the cluster's secret, which `howdah secret` makes",
         ),
-        Ok(_) => reader.fault("secret", "holds more than two secrets; finish one rotation before the next"),
-        Err(weak) => reader.fault("secret", weak.to_string()),
+        Err(unusable) => reader.fault("secret", unusable.to_string()),
     }
     None
 }
@@ -498,6 +562,64 @@ mod tests {
             told.ends_with(r#"edit-config -s 'synchronous_mode="quorum"'`"#),
             "{told}"
         );
+    }
+
+    #[test]
+    fn an_empty_value_turns_no_protection_off() {
+        let closed = load(
+            "db1",
+            &[("PATRONI_CONFIGURATION", "{postgresql: {data_dir: /d}}")],
+        )
+        .unwrap()
+        .config;
+        for empty in [
+            "restapi: {authentication: {}}",
+            "restapi: {auth: ''}",
+            "restapi: {certfile: '', verify_client: ''}",
+            "raft: {password: ''}",
+        ] {
+            let document = format!("{{postgresql: {{data_dir: /d}}, {empty}}}");
+            let config = load("db1", &[("PATRONI_CONFIGURATION", &document)])
+                .unwrap()
+                .config;
+            assert_eq!(
+                (&config.restapi, &config.dcs),
+                (&closed.restapi, &closed.dcs),
+                "{empty}"
+            );
+            assert_eq!(config.open_ports(), None, "{empty}");
+        }
+    }
+
+    #[test]
+    fn the_rules_of_the_sample_apply_only_where_they_are_in_force() {
+        let rules = |given: &str, in_force: &str| {
+            let document = format!("{{postgresql: {{data_dir: /d, pg_hba: {given}}}}}");
+            let variables = [
+                ("PATRONI_MEMBERS", "host1"),
+                ("PATRONI_SECRET", SECRET),
+                ("PATRONI_CONFIGURATION", &document),
+            ];
+            let mut environment = FakeEnvironment::new(&variables);
+            environment
+                .files
+                .insert("/d/pg_hba.conf".into(), in_force.to_owned());
+            let loaded = Config::load(None, &environment).unwrap();
+            let warns = loaded
+                .warnings
+                .iter()
+                .any(|it| it.contains("rules of the sample"));
+            let applies = loaded
+                .config
+                .local_postgresql("pg_hba")
+                .is_some_and(|it| it.is_array());
+            (applies, warns)
+        };
+        let sample = super::sample::access_rules("replicator", "scram-sha-256").to_string();
+        let open = "hostssl all postgres all cert map=howdah_certificates\nhost all all all scram-sha-256\n";
+        assert_eq!(rules(&sample, ""), (false, true));
+        assert_eq!(rules(&sample, open), (true, true));
+        assert_eq!(rules("[host all all all scram-sha-256]", ""), (true, false));
     }
 
     #[test]

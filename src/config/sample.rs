@@ -181,6 +181,14 @@ fn encryption(version: PgVersion) -> &'static str {
     }
 }
 
+/// The sample's `postgresql.pg_hba`, for this replication user and authentication method.
+pub(super) fn access_rules(user: &str, method: &str) -> Value {
+    json!([
+        format!("host all all all {method}"),
+        format!("host replication {user} all {method}")
+    ])
+}
+
 /// Fills in the defaults that depend on values which the environment may have set.
 fn fill_dependent(config: &mut Map<String, Value>, version: PgVersion) {
     let look = |path: &str| {
@@ -201,14 +209,7 @@ fn fill_dependent(config: &mut Map<String, Value>, version: PgVersion) {
     );
     let method = encryption(version);
     if !has_hba {
-        env::put(
-            config,
-            "postgresql.pg_hba",
-            json!([
-                format!("host all all all {method}"),
-                format!("host replication {user} all {method}")
-            ]),
-        );
+        env::put(config, "postgresql.pg_hba", access_rules(&user, method));
     }
     if !has_rewind {
         env::put(

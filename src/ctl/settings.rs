@@ -19,9 +19,7 @@ pub(super) fn load(
     let mut config = Config::load_for(Purpose::Client, path.as_deref(), environment)
         .map_err(|faults| Failure::Error(faults.to_string()))?
         .config;
-    if let Some(production) = &config.production {
-        crate::tls::issued::provide(production)?;
-    }
+    crate::tls::issued::provide_in_memory(&mut config)?;
     if let Some(cluster) = cluster {
         config.scope = cluster.to_owned();
     }

@@ -3,9 +3,12 @@
 //! The authority's key follows from the cluster's secret, so every member can issue its own certificates and none has to be distributed. Keys are on
 //! the curve P-256, which every driver accepts. With Ed25519, libpq could not bind a SCRAM login to the certificate.
 
-use std::fs;
+use std::collections::BTreeMap;
+use std::fs::{self, File};
 use std::io::{self, Write as _};
-use std::path::Path;
+use std::os::fd::AsRawFd as _;
+use std::path::{Path, PathBuf};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use anyhow::Context as _;
@@ -15,6 +18,7 @@ use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
     Issuer, KeyPair, KeyUsagePurpose, PublicKeyData, SignatureAlgorithm,
 };
+use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::process::{Signal, getpid, kill_process};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -22,9 +26,10 @@ use sha2::{Digest as _, Sha256};
 
 use super::legacy::certified_key;
 use super::pem::Pem;
-use crate::config::Production;
 use crate::config::cluster_secret::{ClusterSecret, KeyUse, hexadecimal};
 use crate::config::production::{OwnCertificate, TlsFile};
+use crate::config::{Config, Production};
+use crate::mutex::lock;
 use crate::{causes, clock, private_directory};
 
 /// The common names of the client certificates.
@@ -182,15 +187,62 @@ impl OwnFiles {
 /// # Errors
 /// Fails if the files cannot be written, or if the user's own certificate cannot be used. The files of an earlier call remain usable.
 pub(crate) fn provide(production: &Production) -> anyhow::Result<Edition> {
-    let now = Duration::from_millis(u64::try_from(clock::wall().0).unwrap_or_default());
-    provide_at(production, now).context("provide the cluster's certificates")
+    provide_at(production, since_1970()).context("provide the cluster's certificates")
+}
+
+/// Like [`provide`], for a command that may run on any machine. The files exist only in this process, so no key stays behind however it ends.
+///
+/// # Errors
+/// Fails if the files cannot be made, or if the user's own certificate cannot be used.
+pub(crate) fn provide_in_memory(config: &mut Config) -> anyhow::Result<()> {
+    /// The files that take the place of each directory. They stay open, because their paths outlive `config`.
+    static OPEN: Mutex<BTreeMap<PathBuf, Vec<(TlsFile, File)>>> = Mutex::new(BTreeMap::new());
+
+    let Some(production) = &mut config.production else {
+        return Ok(());
+    };
+    let mut open = lock(&OPEN);
+    let files = open.entry(production.directory.clone()).or_default();
+    if files.is_empty() {
+        let own = production.own_certificate.as_ref();
+        let own = own.map(OwnFiles::read).transpose()?;
+        let in_memory = |(file, text): (TlsFile, String)| {
+            let mut opened = File::from(memfd_create("certificate", MemfdFlags::CLOEXEC)?);
+            opened.write_all(text.as_bytes()).map(|()| (file, opened))
+        };
+        let texts = contents(production, own.as_ref(), start_of_period(since_1970()))?;
+        let made = texts.into_iter().map(in_memory).collect::<io::Result<_>>();
+        *files = made.context("provide the cluster's certificates")?;
+    }
+    let mut used = [
+        &mut config.ctl.certfile,
+        &mut config.restapi.certfile,
+        &mut config.restapi.cafile,
+    ];
+    for (file, opened) in files {
+        let new = PathBuf::from(format!("/proc/self/fd/{}", opened.as_raw_fd()));
+        let old = Some(production.path(*file));
+        for path in used.iter_mut().filter(|path| ***path == old) {
+            **path = Some(new.clone());
+        }
+        production.in_memory.insert(*file, new);
+    }
+    Ok(())
+}
+
+fn since_1970() -> Duration {
+    Duration::from_millis(u64::try_from(clock::wall().0).unwrap_or_default())
+}
+
+/// A certificate's dates depend only on this. So whatever the clock said, it is valid for as long as its edition is the current one.
+fn start_of_period(now: Duration) -> Duration {
+    Duration::from_secs(now.as_secs() - now.as_secs() % RENEWAL_PERIOD.as_secs())
 }
 
 fn provide_at(production: &Production, now: Duration) -> anyhow::Result<Edition> {
     let own = production.own_certificate.as_ref();
     let own = own.map(OwnFiles::read).transpose()?;
-    // The dates depend only on the period. So whatever the clock said, a certificate is valid for as long as its edition is the current one.
-    let start = Duration::from_secs(now.as_secs() - now.as_secs() % RENEWAL_PERIOD.as_secs());
+    let start = start_of_period(now);
     let mut edition = start.as_secs().to_string();
     if let Some(own) = &own {
         let digest = Sha256::new()
@@ -206,6 +258,18 @@ fn provide_at(production: &Production, now: Duration) -> anyhow::Result<Edition>
     if is_whole && fs::read_to_string(&edition_file).is_ok_and(|found| found == edition) {
         return Ok(Edition(edition));
     }
+    for (file, text) in contents(production, own.as_ref(), start)? {
+        replace(directory, &production.path(file), &text)?;
+    }
+    replace(directory, &edition_file, &edition)?;
+    Ok(Edition(edition))
+}
+
+fn contents(
+    production: &Production,
+    own: Option<&OwnFiles>,
+    start: Duration,
+) -> anyhow::Result<Vec<(TlsFile, String)>> {
     let authority = Authority::of(&production.secret)?;
     let mut authorities = authority.certificate.clone();
     if let Some(other) = &production.other_secret {
@@ -213,8 +277,8 @@ fn provide_at(production: &Production, now: Duration) -> anyhow::Result<Edition>
     }
     let hosts = production.server_names.iter().cloned().collect();
     let server = authority.issue("Howdah server", hosts, start)?;
-    for file in FILES {
-        let text = match (file, &own) {
+    let with_text = |file| {
+        let text = match (file, own) {
             (TlsFile::ServerAuthorities, Some(own)) => format!("{authorities}{}", own.authorities),
             (TlsFile::Server, Some(own)) => own.identity.clone(),
             (TlsFile::Authorities | TlsFile::ServerAuthorities, _) => authorities.clone(),
@@ -222,10 +286,9 @@ fn provide_at(production: &Production, now: Duration) -> anyhow::Result<Edition>
             (TlsFile::Member, _) => authority.issue(MEMBER_NAME, Vec::new(), start)?,
             (TlsFile::Pooler, _) => authority.issue(POOLER_NAME, Vec::new(), start)?,
         };
-        replace(directory, &production.path(file), &text)?;
-    }
-    replace(directory, &edition_file, &edition)?;
-    Ok(Edition(edition))
+        Ok((file, text))
+    };
+    FILES.into_iter().map(with_text).collect()
 }
 
 /// Keeps the files up to date. After each renewal this process gets a SIGHUP, which makes it reload PostgreSQL or the pooler. Never returns.
@@ -290,6 +353,8 @@ mod tests {
             server_names: ["db1", "10.0.0.2"].map(str::to_owned).into(),
             own_certificate: None,
             directory: place.join(&ClusterSecret::generate()[..8]),
+            in_memory: BTreeMap::new(),
+            ignores_sample_rules: false,
             system_user: "postgres".to_owned(),
         };
         provide_at(&production, TODAY).unwrap();

@@ -399,6 +399,10 @@ fn typed(config: &Config, section: Map<String, Value>, warnings: &mut Vec<String
     };
     let (mut pg_hba, mut pg_ident) = (read.lines("pg_hba"), read.lines("pg_ident"));
     if let Some(production) = &config.production {
+        // The extension would record `ALTER ROLE … PASSWORD` word for word, and show it to the monitoring roles.
+        if parameters.get(TRACK_UTILITY).is_none() {
+            parameters.set(TRACK_UTILITY, "off");
+        }
         pg_hba = Some(member_access::hba(config, pg_hba));
         pg_ident = Some(member_access::ident(config, production, pg_ident));
     }
@@ -441,6 +445,9 @@ fn typed(config: &Config, section: Map<String, Value>, warnings: &mut Vec<String
         section: Raw(section),
     }
 }
+
+/// Whether `pg_stat_statements` records statements other than queries.
+const TRACK_UTILITY: &str = "pg_stat_statements.track_utility";
 
 /// The default `archive_timeout`: how long the last commits of a quiet server may stay unarchived.
 const DEFAULT_ARCHIVE_TIMEOUT: &str = "5min";

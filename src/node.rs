@@ -112,7 +112,8 @@ pub struct NodeView {
     pub postmaster_alive: bool,
     /// The result of the last status query, or `None` if it failed or was skipped because of the server's state.
     pub postgres: Option<PostgresStatus>,
-    /// PostgreSQL is a standby without an upstream, because the leader is unknown. It only serves reads.
+    /// PostgreSQL is a standby without an upstream, because the store is away. It only serves reads. This is not set if the store refuses this
+    /// member, because the others may then have a leader.
     pub follows_nobody: bool,
     /// The handle for querying the current status, or `None` if only the published status is available.
     pub live: Option<LiveStatus>,

@@ -8,7 +8,7 @@ use howdah_member::agent::published_state;
 use crate::cluster::{Member, Status, wire};
 use crate::ha::Why;
 use crate::ha::decision::Job;
-use crate::ha::observation::{Observation, Process, Upstream};
+use crate::ha::observation::{Observation, Process, StoreView, Upstream};
 use crate::node::ViewSettings;
 use crate::types::{MemberName, ReplicationState};
 use crate::{clock, slots};
@@ -141,7 +141,9 @@ impl Host {
             Some(Job::StartStandby { of }) => Some(of),
             _ => local.follows.as_ref(),
         };
-        next.follows_nobody = follows == Some(&Upstream::Nobody);
+        let is_shut_out = matches!(obs.store, StoreView::Silent { refuses: true, .. })
+            || agent.store.is_refused();
+        next.follows_nobody = follows == Some(&Upstream::Nobody) && !is_shut_out;
         next.system_id = self.instance.system_id();
         next.leader_until = agent.leader_until(obs);
         next.failsafe_until = agent.failsafe_until(clock::now());

@@ -510,6 +510,13 @@ impl Dcs for RaftStore {
         Ok(keys::assemble_groups(entries(&all, &records)))
     }
 
+    fn is_refused(&self) -> bool {
+        match &self.access {
+            Access::Member(running) => running.node.troubles.is_refused(),
+            Access::Client(client) => client.troubles.is_refused(),
+        }
+    }
+
     fn changes(&self) -> watch::Receiver<u64> {
         match &self.access {
             Access::Member(running) => running.node.shared().changes.subscribe(),

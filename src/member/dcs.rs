@@ -181,6 +181,12 @@ pub trait Dcs: Send + Sync {
     /// no groups.
     async fn load_groups(&self) -> Result<BTreeMap<u32, Cluster>, DcsError>;
 
+    /// Whether one of the store's nodes answers and refuses this member. The embedded store's errors do not show that, because a member reads from its
+    /// own node, which merely finds no majority.
+    fn is_refused(&self) -> bool {
+        false
+    }
+
     /// Returns a counter that changes whenever something relevant below the base path may have changed. It is level-triggered: the receiver reloads,
     /// so a missed value does no harm. A backend also increments it when its watch had to restart.
     ///

@@ -47,7 +47,7 @@ struct NodePool {
     addresses: Vec<String>,
     peers: Vec<OnceLock<Peer>>,
     credentials: Arc<dyn Fn() -> Credentials + Send + Sync>,
-    troubles: Arc<ProblemLog>,
+    pub(super) troubles: Arc<ProblemLog>,
     current: AtomicUsize,
 }
 

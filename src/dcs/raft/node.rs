@@ -104,7 +104,7 @@ pub(crate) struct Node {
     life: watch::Sender<Option<Raft<TypeConfig>>>,
     founder: Mutex<bool>,
     peers: Mutex<HashMap<(String, Option<NodeId>), Peer>>,
-    troubles: Arc<ProblemLog>,
+    pub(super) troubles: Arc<ProblemLog>,
     contact: Mutex<LastContact>,
     admission: tokio::sync::Mutex<()>,
     /// Held while this node stands for election to replace a leader that is gone.

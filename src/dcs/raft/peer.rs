@@ -94,6 +94,8 @@ pub(crate) struct ProblemLog {
     logged: Mutex<HashMap<String, (String, Moment)>>,
     /// The peers that support only the first protocol.
     outdated: Mutex<HashSet<String>>,
+    /// The peers whose last connection ended in a refusal, as it does if the secrets differ.
+    refusing: Mutex<HashSet<String>>,
 }
 
 impl ProblemLog {
@@ -111,6 +113,18 @@ impl ProblemLog {
             logged.insert(subject.to_owned(), (text.to_owned(), now));
             tracing::warn!("raft: {subject}: {text}");
         }
+    }
+
+    fn note_attempt(&self, address: &str, failure: Option<&io::Error>) {
+        let mut refusing = lock(&self.refusing);
+        match failure.map(io::Error::kind) {
+            Some(io::ErrorKind::PermissionDenied) => refusing.insert(address.to_owned()),
+            Some(_) | None => refusing.remove(address),
+        };
+    }
+
+    pub(crate) fn is_refused(&self) -> bool {
+        !lock(&self.refusing).is_empty()
     }
 
     /// Clears the problem with `subject`, and logs that if there was one.
@@ -158,7 +172,9 @@ async fn run(settings: PeerSettings, mut queue: mpsc::Receiver<Call>) {
             let _ = call.reply.send(Err(CallError::NotSent(trouble.clone())));
             continue;
         }
-        match connect(&settings).await {
+        let connected = connect(&settings).await;
+        (settings.troubles).note_attempt(&settings.address, connected.as_ref().err());
+        match connected {
             Ok(connection) => {
                 pause = MIN_BACKOFF;
                 settings.troubles.over(&settings.address);

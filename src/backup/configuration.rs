@@ -104,6 +104,13 @@ pub fn of_restored(
     document
 }
 
+/// Removes `postgresql.pg_hba` and its variants for each role.
+pub fn forget_access_rules(saved: &mut Document) {
+    if let Some(Value::Object(postgresql)) = saved.get_mut("postgresql") {
+        postgresql.retain(|key, _| !key.starts_with("pg_hba"));
+    }
+}
+
 /// The settings of `saved` that `document` does not have with the same value, for the log.
 #[must_use]
 pub fn left_out(saved: &Document, document: &Document) -> Vec<String> {

@@ -151,7 +151,7 @@ impl JobContext {
     }
 
     /// The lines of pg_hba.conf after those of initdb.
-    fn hba_of_new_cluster(&self) -> Vec<String> {
+    pub(super) fn hba_of_new_cluster(&self) -> Vec<String> {
         let Some(access) = &self.plan.bootstrap.access else {
             return self.plan.bootstrap.pg_hba.clone();
         };

@@ -1,5 +1,7 @@
 //! Creates a new cluster from a backup. pgBackRest supplies the files, and the rest is a custom bootstrap (spec/postgres-management.md §7.3).
 
+mod access;
+
 use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -150,7 +152,8 @@ impl JobContext {
             found,
             is_repeated: earlier.is_some(),
         };
-        let (configured, dynamic) = self.with_saved_configuration(&recovered)?;
+        let has_new_rules = self.replace_rules_of_production()?;
+        let (configured, dynamic) = self.with_saved_configuration(&recovered, has_new_rules)?;
         let finished = configured
             .finish_custom(&section, DataOrigin::Backup(&recovered))
             .await;
@@ -201,6 +204,7 @@ impl JobContext {
     fn with_saved_configuration(
         &self,
         recovered: &Recovered<'_>,
+        has_new_rules: bool,
     ) -> anyhow::Result<(JobContext, Option<Box<Dynamic>>)> {
         let Recovered {
             restore,
@@ -220,9 +224,12 @@ impl JobContext {
             .as_deref()
             .and_then(configuration::decode)
             .or_else(of_backup);
-        let (Some((config, initial)), Some(saved)) = (self.initial.as_deref(), saved) else {
+        let (Some((config, initial)), Some(mut saved)) = (self.initial.as_deref(), saved) else {
             return Ok((configured, None));
         };
+        if has_new_rules {
+            configuration::forget_access_rules(&mut saved);
+        }
         let has_its_name = restore.stanza
             == Stanza::of_cluster(&config.scope, config.citus.as_ref().map(|it| it.group));
         let (kinship, why) = match is_own {

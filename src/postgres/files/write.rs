@@ -399,6 +399,15 @@ pub fn supply_hba(
     Ok(Some(hba))
 }
 
+/// Replaces pg_hba.conf with these rules, which are the user's to edit from then on.
+///
+/// # Errors
+/// Fails if the file cannot be written.
+pub fn replace_hba(settings: &Settings, lines: &[String]) -> Result<(), FileError> {
+    let text = lines.join("\n") + "\n";
+    place(settings, &ManagedFiles::of(settings).hba, &text).map(drop)
+}
+
 /// Restores the pg_hba.conf that a custom bootstrap replaced for its recovery ([`DesiredFiles::bootstrap_hba`]), from the copy that [`back_up`] made.
 ///
 /// # Errors

@@ -247,6 +247,7 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
     if config.production.is_some() {
         tokio::task::spawn_local(tasks::replication_role::provide(context.clone()));
     }
+    tokio::task::spawn_local(tasks::certificates::follow(context.clone()));
     tokio::task::spawn_local(tasks::prewarm::keep_warm(context.clone()));
     tasks::readings::start(&config, api_settings.subscribe(), context.clone());
     let (inherited, duties) = watch::channel(None);

@@ -1,6 +1,7 @@
 //! Tasks that run beside the loop for as long as the agent does. The core does not know about them, and they never decide who leads.
 
 pub(super) mod backups;
+pub(super) mod certificates;
 pub(super) mod citus;
 pub(super) mod inherited;
 pub(super) mod live;

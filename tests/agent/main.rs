@@ -61,6 +61,7 @@ mod restarts;
 mod restore;
 mod resume;
 mod router;
+mod secrets;
 mod serving;
 mod shutdown;
 mod sites;

@@ -9,7 +9,7 @@ use howdah::config::cluster_secret::ClusterSecret;
 use crate::cluster::{PROGRAMS, TIMEOUT, wait_until};
 
 /// Whether the application can query this port while it trusts only this certificate.
-fn is_served(port: u16, trusted: &Path) -> bool {
+pub(crate) fn is_served(port: u16, trusted: &Path) -> bool {
     let address = format!(
         "host=127.0.0.1 port={port} user=app password=app sslmode=verify-full sslrootcert={} connect_timeout=5",
         trusted.display()

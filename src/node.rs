@@ -157,7 +157,7 @@ pub struct NodeView {
     pub watchdog_failed: bool,
     /// Why this node could not serve as leader.
     pub cannot_serve: Option<String>,
-    /// PostgreSQL has crashed and not recovered yet, or runs and does not serve its clients.
+    /// PostgreSQL has crashed and not recovered yet, is being started as the primary, or runs and does not serve its clients.
     pub fails_clients: bool,
     /// Commits on this primary wait for a standby that does not confirm them.
     pub commits_wait: bool,

@@ -10,7 +10,7 @@ use crate::ha::Why;
 use crate::ha::decision::Job;
 use crate::ha::observation::{Observation, Process, StoreView, Upstream};
 use crate::node::ViewSettings;
-use crate::types::{MemberName, ReplicationState};
+use crate::types::{MemberName, PgState, ReplicationState};
 use crate::{clock, slots};
 
 use super::{Agent, Host};
@@ -181,7 +181,10 @@ impl Host {
                 local.process,
                 Process::Starting { .. } | Process::Down { crashed: true }
             );
-        next.fails_clients = is_recovering || agent.memory.fails_clients().is_some();
+        // A member that takes the key before it starts its primary has nothing to serve yet.
+        let is_starting = matches!(agent.job.running(), Some(Job::StartPrimary { .. }))
+            && next.state != PgState::Running;
+        next.fails_clients = is_recovering || is_starting || agent.memory.fails_clients().is_some();
         next.commits_wait = matches!(
             why,
             Why::CommitsWait | Why::CommitsHeld | Why::StandbyStalls { .. }

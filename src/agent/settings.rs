@@ -64,6 +64,7 @@ pub(super) fn core_settings(
             }),
         may_bootstrap: config.bootstrap.allowed,
         restores_if_lost: config.backup.as_ref().is_some_and(|it| it.restore_if_lost),
+        has_own_store: !config.may_have_other_members(),
         may_rewind: effective.use_pg_rewind && may_rewind,
         may_remove_diverged: effective.remove_data_directory_on_diverged_timelines,
         may_remove_after_failed_rewind: effective.remove_data_directory_on_rewind_failure,

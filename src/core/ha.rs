@@ -28,6 +28,7 @@ mod jobs;
 mod leader;
 pub mod ledger;
 mod limits;
+mod lone;
 mod lost_key;
 mod members_lease;
 mod memory;
@@ -191,7 +192,9 @@ fn stopped(turn: &mut Turn<'_>, cluster: &crate::cluster::Cluster, crashed: bool
             Some(leader) => rejoin::as_standby(turn, cluster, &leader.name),
             None => {
                 turn.memory.stepping_down = false;
-                crash::await_election(turn).unwrap_or_else(|| rejoin::start_without_upstream(turn))
+                lone::take_key(turn, cluster)
+                    .or_else(|| crash::await_election(turn))
+                    .unwrap_or_else(|| rejoin::start_without_upstream(turn))
             }
         })
 }

@@ -39,6 +39,7 @@ mod isolation;
 mod limits;
 mod loading;
 mod log_lines;
+mod lone;
 mod lost;
 mod maintenance;
 mod official;

@@ -123,6 +123,7 @@ pub(crate) fn settings(dynamic: Dynamic, allowed: Allowed) -> Settings {
         watchdog_required: allowed.watchdog == Watchdog::Required,
         use_slots: true,
         restores_if_lost: false,
+        has_own_store: false,
         hand_over: allowed.hand_over,
         silence_failover_timeout: allowed.silence_failover_timeout.filter(|_| allowed.fast),
         stop_margin: howdah::lease::stop_margin(dynamic.ttl),

@@ -174,6 +174,7 @@ impl Picture {
                 watchdog_required: false,
                 use_slots: true,
                 restores_if_lost: false,
+                has_own_store: false,
                 hand_over: true,
                 stop_margin: Duration::from_secs(5),
                 reset_margin: Duration::ZERO,
@@ -398,6 +399,7 @@ impl Picture {
                     running.names = rest.join(" ");
                 }
             }
+            "standby" if rest == ["configured"] => self.obs.postgres.standby_configured = true,
             "standby" => self.standby(rest)?,
             "optime" => self.cluster.status.optime = Lsn(number(rest.first().ok_or("where?")?)?),
             "request" => self.failover(rest)?,
@@ -745,6 +747,7 @@ impl Picture {
             ["start-timeout", time] => settings.primary_start_timeout = secs(time)?,
             ["stop-timeout", time] => settings.primary_stop_timeout = secs(time)?,
             ["answer-timeout", time] => settings.primary_answer_timeout = secs(time)?,
+            ["own-store"] => settings.has_own_store = true,
             ["restore-if-lost"] => settings.restores_if_lost = true,
             ["no-disk-timeout"] => settings.disk_timeout = None,
             ["no-hand-over"] => settings.hand_over = false,

@@ -13,7 +13,7 @@ use crate::agent::job::{Ended, Reporter};
 use crate::clock;
 use crate::config::secrets;
 use crate::ha::decision::Data;
-use crate::ha::observation::{ControlState, JobEnd, Upstream};
+use crate::ha::observation::{JobEnd, Upstream};
 use crate::mutex::lock;
 use crate::postgres::directory;
 use crate::postgres::files::conninfo;
@@ -30,7 +30,7 @@ use crate::postgres::stop::{self, Mode};
 use crate::postgres::upgrade::marks;
 use crate::postgres::wal::{content::LocalWal, records, replayed::Replayed};
 use crate::postgres::{comparison, control, skipped_history};
-use crate::postgres::{directory::former_primary, files::write, process::single_user};
+use crate::postgres::{directory::former_primary, files::write};
 use crate::types::Timeline;
 
 use super::preparing::PREPARATION_TIMEOUT;
@@ -250,6 +250,7 @@ impl JobContext {
 
     pub(super) async fn start_primary(&self, limit: Duration) -> anyhow::Result<Ended> {
         self.check_has_what_it_sent().await?;
+        self.check_archive_ends_here().await?;
         let raised = self.start(&StartAs::Primary, limit).await?;
         Ok(Ended {
             raised: Some(raised),
@@ -273,9 +274,6 @@ impl JobContext {
                 self.remember_end_of_wal().await;
             }
         }
-        if self.plan.bootstrap.is_alone && matches!(of, Upstream::Nobody) {
-            self.lower_limits(of).await;
-        }
         let limit = self.settings().pg_ctl_timeout.max(STANDBY_START_TIMEOUT);
         let raised = self.start(&StartAs::Standby(of), limit).await?;
         Ok(Ended {
@@ -292,31 +290,6 @@ impl JobContext {
         let end = control.and_then(|it| comparison::end_of_wal(self.settings(), self.version, &it));
         let replayed = end.and_then(|(wal, end)| Replayed::up_to(wal, end.last.next, true));
         *lock(&self.last_replayed) = replayed;
-    }
-
-    /// Lowers limits such as `max_connections` in the control file. Even a lone member starts as a standby before it leads again, so lower limits
-    /// would otherwise need one more restart.
-    async fn lower_limits(&self, of: &Upstream) {
-        let Ok(control) = control::read(self.settings()).await else {
-            return;
-        };
-        let way = StartAs::Standby(of);
-        let layout = self.plan.layout(self.version, &way, Some(control.limits));
-        let is_standby = directory::is_standby(&self.settings().data_dir);
-        if control.state != ControlState::ShutDown || is_standby || layout.raised.is_empty() {
-            return;
-        }
-        let arguments = self
-            .plan
-            .layout(self.version, &StartAs::Primary, None)
-            .arguments;
-        match single_user::lower_limits(self.settings(), &arguments).await {
-            Ok(()) => tracing::info!("{} lowered", names_of(&layout.raised)),
-            Err(error) => tracing::warn!(
-                "{} can be lowered with one more restart only: {error}",
-                names_of(&layout.raised)
-            ),
-        }
     }
 
     pub(super) async fn restart_to_follow(
@@ -377,8 +350,4 @@ impl JobContext {
             ..JobEnd::Done.into()
         })
     }
-}
-
-fn names_of(settings: &PendingRestart) -> String {
-    settings.keys().cloned().collect::<Vec<_>>().join(", ")
 }

@@ -143,6 +143,8 @@ pub(super) struct DowntimeMemory {
     pub(super) stopped_at: Option<(Lsn, Moment)>,
     /// When this crashed primary gave up the key, because a failover is sooner than its recovery.
     pub(super) made_way_at: Option<Moment>,
+    /// Since when this lone member has tried for the key, in order to start as the primary.
+    pub(super) key_sought_since: Option<Moment>,
 }
 
 /// How this standby's history is being checked against its upstream's.

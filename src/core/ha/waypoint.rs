@@ -115,7 +115,7 @@ fn lacked<'a>(turn: &Turn<'a>) -> Option<&'a Waypoint> {
 }
 
 /// The slots of the other members that the cluster has had lately, whether or not they are in the store.
-fn others(turn: &Turn<'_>, cluster: &Cluster) -> Vec<String> {
+pub(super) fn others(turn: &Turn<'_>, cluster: &Cluster) -> Vec<String> {
     others_of(&turn.obs.me, cluster)
 }
 

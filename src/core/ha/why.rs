@@ -494,6 +494,8 @@ pub enum Why {
     RacingAsCandidate,
     /// A primary takes the free key. In a paused cluster it may be stopped, or still being promoted.
     PrimaryTakesFreeKey,
+    /// The only member takes the free key before it starts its primary again.
+    LoneMemberTakesFreeKey,
     /// In a paused standby cluster, the standby that follows the remote primary takes the free key.
     StandbyLeaderTakesFreeKey,
     /// Another member took the key first.

@@ -525,6 +525,9 @@ impl Why {
             Why::PrimaryTakesFreeKey => {
                 says("trying to acquire the leader lock: running as primary and nobody leads").waits_for(STORE_RESPONSE)
             }
+            Why::LoneMemberTakesFreeKey => {
+                says("trying to acquire the leader lock: the only member was shut down as the primary").waits_for(STORE_RESPONSE)
+            }
             Why::StandbyLeaderTakesFreeKey => {
                 says("trying to acquire the leader lock: receiving from the remote primary and nobody leads").waits_for(STORE_RESPONSE)
             }

@@ -555,7 +555,9 @@ impl Agent {
 /// Returns the log line for a leader key that was acquired for this reason, or `None` if the reason needs no line of its own.
 fn acquisition_message(why: &Why) -> Option<String> {
     match why {
-        Why::PrimaryTakesFreeKey => Some("acquired session lock as a leader".to_owned()),
+        Why::PrimaryTakesFreeKey | Why::LoneMemberTakesFreeKey => {
+            Some("acquired session lock as a leader".to_owned())
+        }
         Why::InitializedCluster | Why::Overruling { .. } => Some(why.to_string()),
         _ => None,
     }

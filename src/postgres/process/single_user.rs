@@ -77,32 +77,6 @@ pub async fn recover(
     })
 }
 
-/// Lets a stopped primary start as a standby with lower limits than it had, such as `max_connections`. A standby needs at least the values in the
-/// control file, which come from the last start as a primary. This function updates them by starting the server in single-user mode with `arguments`,
-/// the postmaster's arguments.
-///
-/// # Errors
-/// [`SingleUserError`] if the server cannot be run or fails.
-pub async fn lower_limits(
-    settings: &Settings,
-    arguments: &[String],
-) -> Result<(), SingleUserError> {
-    let data = &settings.data_dir;
-    pidfile::remove_blank_locks(settings)?;
-    let mut command = settings.tool("postgres");
-    command.envs(pidfile::stale_lock_override(&pidfile::find(settings)));
-    command.arg("--single").arg("-D").arg(data);
-    command.args(arguments).arg("template1").current_dir(data);
-    let output = run_until(command, std::future::pending::<()>()).await?;
-    match output.status.success() {
-        true => Ok(()),
-        false => Err(SingleUserError::Failed {
-            status: output.status,
-            output: in_message(&format!("{}{}", output.stdout, output.stderr)),
-        }),
-    }
-}
-
 /// The settings that the server's last start had on its command line.
 pub(in crate::postgres) fn last_start(data_dir: &Path) -> Vec<(String, String)> {
     parse_options(&fs::read_to_string(data_dir.join("postmaster.opts")).unwrap_or_default())

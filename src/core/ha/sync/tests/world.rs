@@ -546,6 +546,7 @@ pub(super) fn base_observation(me: usize, cluster: Cluster) -> Observation {
             watchdog_required: false,
             use_slots: true,
             restores_if_lost: false,
+            has_own_store: false,
             hand_over: true,
             stop_margin: Duration::from_secs(5),
             reset_margin: Duration::ZERO,

@@ -197,6 +197,8 @@ pub struct Config {
     pub citus: Option<Citus>,
     /// Whether the data need not survive a crash of the machine.
     pub is_throwaway: bool,
+    /// PostgreSQL settings that follow from the member's memory or purpose. Both the local and the dynamic configuration override them.
+    pub derived_parameters: Vec<(&'static str, String)>,
     pub dcs: DcsSection,
     /// The list of members and the secret, if the settings follow from them.
     pub production: Option<Production>,
@@ -454,6 +456,7 @@ impl Config {
             && !official.is_given()
             && reading.document.is_none()
             && value::at(&reading.settings, "scope").is_none()
+            && value::at(&reading.settings, "members").is_none()
             && environment.bytes(&data_dir.join("PG_VERSION")).is_ok();
         if official.is_given() {
             let custom = value::at(&reading.settings, "postgresql.custom_conf");
@@ -710,7 +713,7 @@ fn collect_differences(
 }
 
 /// Equal as a setting: `on` and true, `2` and "2" are the same.
-fn same_setting(left: &Value, right: &Value) -> bool {
+pub(crate) fn same_setting(left: &Value, right: &Value) -> bool {
     value::same(left, right)
         || (value::parse_bool(left).is_some()
             && value::parse_bool(left) == value::parse_bool(right))

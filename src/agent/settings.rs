@@ -128,6 +128,10 @@ impl Host {
                 warnings.extend(
                     dynamic.unmet_needs(self.loaded.config.site.as_deref(), effective.use_slots),
                 );
+                warnings.extend(super::instance::effective::overridden_parameters(
+                    &self.loaded.config,
+                    &dynamic,
+                ));
                 for warning in warnings
                     .iter()
                     .filter(|it| !self.applied.warnings.contains(it))

@@ -1,4 +1,4 @@
-//! `postgresql.extensions`: the extensions that it may name, and the library that each needs loaded at the server's start.
+//! `postgresql.extensions`: the extensions that it may name, and what each needs.
 //!
 //! Other names are refused, because a mistyped library would keep PostgreSQL from starting.
 
@@ -6,41 +6,68 @@ use serde_json::Value;
 
 use super::value;
 
-const EXTENSIONS: [(&str, Option<&str>); 12] = [
-    ("auto_explain", Some("auto_explain")),
-    ("hypopg", None),
-    ("pg_cron", Some("pg_cron")),
-    ("pg_partman", Some("pg_partman_bgw")),
-    ("pg_repack", None),
-    ("pg_stat_statements", Some("pg_stat_statements")),
-    ("pgaudit", Some("pgaudit")),
-    ("pgvector", None),
-    ("postgis", None),
-    ("timescaledb", Some("timescaledb")),
-    ("vector", None),
-    ("wal2json", None),
+/// An extension that the setting may name.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Extension {
+    name: &'static str,
+    /// The library that the server must load at its start.
+    pub library: Option<&'static str>,
+    /// Its name in `CREATE EXTENSION`, unless it is only a library.
+    pub sql_name: Option<&'static str>,
+}
+
+const fn extension(name: &'static str, library: Option<&'static str>) -> Extension {
+    Extension {
+        name,
+        library,
+        sql_name: Some(name),
+    }
+}
+
+const EXTENSIONS: [Extension; 12] = [
+    Extension {
+        sql_name: None,
+        ..extension("auto_explain", Some("auto_explain"))
+    },
+    extension("hypopg", None),
+    extension("pg_cron", Some("pg_cron")),
+    extension("pg_partman", Some("pg_partman_bgw")),
+    extension("pg_repack", None),
+    extension("pg_stat_statements", Some("pg_stat_statements")),
+    extension("pgaudit", Some("pgaudit")),
+    Extension {
+        name: "pgvector",
+        ..extension("vector", None)
+    },
+    extension("postgis", None),
+    extension("timescaledb", Some("timescaledb")),
+    extension("vector", None),
+    Extension {
+        sql_name: None,
+        ..extension("wal2json", None)
+    },
 ];
 
-/// Returns the libraries that the setting's value asks for, and a complaint about each name that is not known.
+/// Returns the extensions that the setting's value names, and a complaint about each name that is not known.
 #[must_use]
-pub fn libraries(given: &Value) -> (Vec<&'static str>, Vec<String>) {
+pub fn read(given: &Value) -> (Vec<Extension>, Vec<String>) {
     let items = match given {
         Value::Null => Vec::new(),
         Value::Array(items) => items.iter().map(value::text).collect(),
         other => vec![value::text(other)],
     };
     let names = items.iter().flat_map(|item| item.split(',')).map(str::trim);
-    let (mut libraries, mut complaints) = (Vec::new(), Vec::new());
+    let (mut named, mut complaints) = (Vec::new(), Vec::new());
     for name in names.filter(|name| !name.is_empty()) {
-        match EXTENSIONS.iter().find(|(known, _)| *known == name) {
-            Some((_, library)) => libraries.extend(library),
+        match EXTENSIONS.iter().find(|known| known.name == name) {
+            Some(known) => named.push(*known),
             None => complaints.push(format!(
                 "{name:?} is not one of {}; if another extension needs preloading, add its library to shared_preload_libraries",
-                EXTENSIONS.map(|(known, _)| known).join(", ")
+                EXTENSIONS.map(|known| known.name).join(", ")
             )),
         }
     }
-    (libraries, complaints)
+    (named, complaints)
 }
 
 #[cfg(test)]

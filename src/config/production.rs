@@ -193,7 +193,6 @@ impl Production {
                 ("restapi.primary_when", json!("writable")),
                 ("router.wait", json!(30)),
                 ("router.replica_affinity", json!(true)),
-                ("postgresql.extensions", json!(["pg_stat_statements"])),
             ]
             .map(|(key, value)| (key.to_owned(), value)),
         );
@@ -319,11 +318,13 @@ impl Production {
 }
 
 /// The mode's defaults in the dynamic configuration. They are written when the cluster is created.
-fn cluster_defaults() -> [(&'static str, Value); 6] {
+fn cluster_defaults() -> [(&'static str, Value); 8] {
     [
         ("synchronous_mode", json!("quorum")),
         ("failsafe_mode", json!(true)),
+        ("keep_user_slots", json!(true)),
         ("postgresql.use_pg_rewind", json!(true)),
+        ("postgresql.parameters.hot_standby_feedback", json!("on")),
         // With the client's port, `patronictl clients` finds who is behind a line.
         (
             "postgresql.parameters.log_line_prefix",

@@ -359,15 +359,14 @@ pub(crate) fn config(reader: &mut Reader<'_>, source: &Source) -> Option<Config>
         env::put(&mut local, "postgresql.use_pg_rewind", Value::Bool(true));
     }
     let is_throwaway = reader.boolean("throwaway").unwrap_or(false);
+    let mut derived_parameters = Vec::new();
     if is_throwaway {
-        set_defaults(
-            &mut local,
-            tuning::THROWAWAY_PARAMETERS.map(|(name, value)| (name, value.to_owned())),
-        );
-        set_defaults(&mut bootstrap.dcs, [("wal_keep_size", "0".to_owned())]);
+        derived_parameters
+            .extend(tuning::THROWAWAY_PARAMETERS.map(|(name, value)| (name, value.to_owned())));
+        set_default(&mut bootstrap.dcs, ("wal_keep_size", "0".to_owned()));
     }
     if reader.boolean("tune_by_memory").unwrap_or(false) && !is_client {
-        tune(reader, host, &mut local, &mut bootstrap.dcs);
+        tune(reader, host, &mut derived_parameters, &mut bootstrap.dcs);
     }
     let mut config = Config {
         // A missing scope or name is already a fault. Continue in order to find the other faults.
@@ -389,6 +388,7 @@ pub(crate) fn config(reader: &mut Reader<'_>, source: &Source) -> Option<Config>
         tags,
         citus,
         is_throwaway,
+        derived_parameters,
         dcs: store?,
         production: source.production.clone(),
         local: Raw(local),
@@ -424,16 +424,11 @@ pub(crate) fn config(reader: &mut Reader<'_>, source: &Source) -> Option<Config>
     Some(config)
 }
 
-/// Sets those of the parameters that the configuration does not set.
-fn set_defaults<const N: usize>(
-    configuration: &mut Map<String, Value>,
-    parameters: [(&'static str, String); N],
-) {
-    for (name, value) in parameters {
-        let key = format!("postgresql.parameters.{name}");
-        if value::at(configuration, &key).is_none() {
-            env::put(configuration, &key, Value::String(value));
-        }
+/// Sets a parameter, unless the configuration does.
+fn set_default(configuration: &mut Map<String, Value>, (name, value): (&str, String)) {
+    let key = format!("postgresql.parameters.{name}");
+    if value::at(configuration, &key).is_none() {
+        env::put(configuration, &key, Value::String(value));
     }
 }
 
@@ -442,7 +437,7 @@ fn set_defaults<const N: usize>(
 fn tune(
     reader: &mut Reader<'_>,
     host: &super::Host,
-    local: &mut Map<String, Value>,
+    derived: &mut Vec<(&'static str, String)>,
     dcs: &mut Map<String, Value>,
 ) {
     let Some(megabytes) = host.memory else {
@@ -456,15 +451,8 @@ fn tune(
         "tuned for {megabytes} MB of memory, where nothing else is set: {} = {}, {} = {}, {} = {} in a new cluster",
         buffers.0, buffers.1, cache.0, cache.1, connections.0, connections.1
     ));
-    let in_cluster =
-        |name: &str| value::at(dcs, &format!("postgresql.parameters.{name}")).is_some();
-    let open = [buffers, cache]
-        .into_iter()
-        .filter(|(name, _)| !in_cluster(name));
-    for pair in open.collect::<Vec<_>>() {
-        set_defaults(local, [pair]);
-    }
-    set_defaults(dcs, [connections]);
+    derived.extend([buffers, cache]);
+    set_default(dcs, connections);
 }
 
 /// Decides whether missing passwords are generated, which they are only if no other member needs to know them. With a configuration file, passwords
@@ -694,7 +682,7 @@ fn postgres(reader: &mut Reader<'_>, host: &super::Host) -> Option<LocalPostgres
     reader.text_map("postgresql.bin_name");
     reader.text("postgresql.database");
     let extensions = reader.texts("postgresql.extensions").unwrap_or_default();
-    for complaint in super::extensions::libraries(&extensions.into()).1 {
+    for complaint in super::extensions::read(&extensions.into()).1 {
         reader.fault("postgresql.extensions", complaint);
     }
     for option in ["use_unix_socket", "use_unix_socket_repl", "use_pg_rewind"] {

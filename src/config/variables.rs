@@ -501,7 +501,7 @@ fn build() -> Vec<Variable> {
     );
     rows.add("postgresql.extensions", List)
         .named("EXTENSIONS")
-        .about("Extensions to prepare the server for, such as `pg_cron,pg_stat_statements`. Their libraries are added to `shared_preload_libraries`. See [Add extensions](postgres-image.md#add-extensions).");
+        .about("Extensions to prepare the server for, such as `pg_cron,pg_stat_statements`. Their libraries are added to `shared_preload_libraries`, and a new cluster creates them in the application's database. See [Add extensions](postgres-image.md#add-extensions).");
     rows.add("postgresql.parameters", Dict)
         .named("POSTGRESQL_LOCAL_PARAMETERS")
         .about("PostgreSQL parameters for this member only. Those that must match across the cluster are ignored.");

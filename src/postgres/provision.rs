@@ -122,6 +122,46 @@ pub async fn application(
     created.await.map_err(|source| failed(database, source))
 }
 
+/// Creates extensions in the application's database, because most need a superuser. One that cannot be created is logged, and the cluster is made
+/// without it.
+pub async fn extensions(settings: &Settings, application: &Application, names: &[&str]) {
+    let database = &application.database;
+    for name in names {
+        match create_extension(settings, application, name).await {
+            Ok(true) => tracing::info!("created the extension {name} in the database {database}"),
+            Ok(false) => tracing::info!(
+                "the extension {name} is not created in the database {database}, because cron.database_name names another one"
+            ),
+            Err(error) => tracing::warn!(
+                "cannot create the extension {name} in the database {database}: {error}. Install it on every member, and run CREATE EXTENSION {name} there as the superuser"
+            ),
+        }
+    }
+}
+
+/// Returns `false` if the extension belongs in another database.
+async fn create_extension(
+    settings: &Settings,
+    application: &Application,
+    name: &str,
+) -> Result<bool, SqlError> {
+    let session = session(settings, &application.database).await?;
+    let is_cron = name == "pg_cron";
+    let is_its_database = "SELECT WHERE pg_catalog.current_setting('cron.database_name') = pg_catalog.current_database()";
+    if is_cron && session.query(is_its_database, &[]).await?.is_empty() {
+        return Ok(false);
+    }
+    let name = quote_identifier(name);
+    let create = format!("SET search_path TO public; CREATE EXTENSION IF NOT EXISTS {name}");
+    session.execute(&create).await?;
+    if is_cron {
+        let role = quote_identifier(&application.username);
+        let grant = format!("GRANT USAGE ON SCHEMA cron TO {role}");
+        session.execute(&grant).await?;
+    }
+    Ok(true)
+}
+
 fn failed(name: &str, source: SqlError) -> BootstrapError {
     BootstrapError::Database {
         name: name.to_owned(),

@@ -11,7 +11,9 @@ use serde_json::{Map, Value, json};
 use super::member_access;
 use crate::backup::options::Address;
 use crate::config::dynamic::LOCAL_ONLY;
-use crate::config::{Callbacks, Config, Credentials, Dynamic, Raw, env, value, variables};
+use crate::config::{
+    Callbacks, Config, Credentials, Dynamic, Raw, env, extensions, value, variables,
+};
 use crate::postgres::Settings;
 use crate::postgres::files::params::{Parameters, is_controlled};
 use crate::postgres::files::version_rules;
@@ -99,6 +101,27 @@ impl Effective {
     pub(crate) fn method(&self, name: &str) -> Option<&Map<String, Value>> {
         self.section.0.get(name).and_then(Value::as_object)
     }
+}
+
+/// A warning for each parameter of the dynamic configuration to which this member's own configuration gives another value.
+pub(in crate::agent) fn overridden_parameters(config: &Config, dynamic: &Dynamic) -> Vec<String> {
+    let local = config.local_postgresql("parameters");
+    let (Some(Value::Object(local)), Some(Value::Object(shared))) =
+        (local, dynamic.postgresql.get("parameters"))
+    else {
+        return Vec::new();
+    };
+    let warning = |(name, shared): (&String, &Value)| {
+        let (_, own) = local
+            .iter()
+            .find(|(own, _)| own.eq_ignore_ascii_case(name))?;
+        (!is_controlled(name) && !crate::config::same_setting(own, shared)).then(|| {
+            format!(
+                "postgresql.parameters.{name} has no effect on this member, whose own configuration sets it too; remove it there to use the cluster's value"
+            )
+        })
+    };
+    shared.iter().filter_map(warning).collect()
 }
 
 /// Lays the local section over the dynamic one.
@@ -253,16 +276,19 @@ impl SectionReader<'_> {
         parameters
     }
 
-    fn extensions(&mut self) -> Extensions {
-        let given = self.section.get("extensions").unwrap_or(&Value::Null);
-        let (libraries, complaints) = crate::config::extensions::libraries(given);
+    fn extensions(&mut self, is_production: bool) -> Extensions {
+        let given = self.section.get("extensions");
+        let (named, complaints) = extensions::read(given.unwrap_or(&Value::Null));
         let complaints = complaints.iter();
         self.warnings.extend(
             complaints.map(|text| format!("a name in postgresql.extensions is ignored: {text}")),
         );
+        let by_default = (is_production && given.is_none()).then_some("pg_stat_statements");
+        let libraries = named.iter().filter_map(|it| it.library).chain(by_default);
         Extensions {
-            libraries,
-            in_files: Vec::new(),
+            libraries: libraries.collect(),
+            creatable: named.iter().filter_map(|it| it.sql_name).collect(),
+            ..Extensions::default()
         }
     }
 
@@ -355,6 +381,11 @@ fn typed(config: &Config, section: Map<String, Value>, warnings: &mut Vec<String
         warnings,
     };
     let mut parameters = read.parameters("parameters");
+    for (name, value) in &config.derived_parameters {
+        if parameters.get(name).is_none() {
+            parameters.set(*name, value);
+        }
+    }
     let mut recovery_conf = read.parameters("recovery_conf");
     archive(config, &mut parameters, &mut recovery_conf);
     let sockets = parameters.get("unix_socket_directories").map(|text| {
@@ -411,7 +442,7 @@ fn typed(config: &Config, section: Map<String, Value>, warnings: &mut Vec<String
         parameters,
         pg_hba,
         pg_ident,
-        extensions: read.extensions(),
+        extensions: read.extensions(config.production.is_some()),
         recovery_conf,
         custom_conf: read
             .section

@@ -1,6 +1,9 @@
 //! Turns `postgresql.extensions` into settings. It only adds to what the user has set, in the configuration or in the server's own files.
 
+use std::path::Path;
+
 use crate::config::server_files::{self, Statement};
+use crate::config::{Environment as _, ProcessEnvironment};
 use crate::postgres::Settings;
 use crate::postgres::files::params::Parameters;
 
@@ -13,19 +16,53 @@ const CRON_CONNECTION: [&str; 2] = [CRON_WORKERS, "cron.host"];
 #[derive(Debug, Clone, PartialEq, Default)]
 pub(crate) struct Extensions {
     pub(in crate::agent) libraries: Vec<&'static str>,
-    /// The result of [`read_files`]. The generated file would hide these settings.
-    pub(in crate::agent) in_files: Vec<Statement>,
+    /// The extensions that a new cluster creates in the application's database.
+    pub(in crate::agent) creatable: Vec<&'static str>,
+    pub(in crate::agent) in_files: InFiles,
 }
 
-/// Reads the settings that matter for extensions from the server's own files, in the server's order.
-pub(in crate::agent) fn read_files(
-    settings: &Settings,
-    custom_conf: Option<&str>,
-) -> Vec<Statement> {
+/// What the server's own files say about extensions.
+#[derive(Debug, Clone, PartialEq, Default)]
+pub(in crate::agent) struct InFiles {
+    /// The settings in the server's order. The generated file would hide them.
+    statements: Vec<Statement>,
+    /// pg_hba.conf lets a job of `pg_cron` log in without a password.
+    admits_jobs: bool,
+    /// libpq in the server finds passwords, or the rules are in a file of the user's choice. Jobs may then be able to log in.
+    may_have_logins: bool,
+}
+
+/// Reads what matters for extensions from the server's own files.
+pub(in crate::agent) fn read_files(settings: &Settings, custom_conf: Option<&str>) -> InFiles {
     let (directory, base) = (&settings.config_dir, &settings.config_base_name);
-    let mut all = server_files::of_member(&settings.data_dir, directory, base, custom_conf);
-    all.retain(|it| it.name == LIBRARIES || CRON_CONNECTION.contains(&it.name.as_str()));
-    all
+    let mut statements = server_files::of_member(&settings.data_dir, directory, base, custom_conf);
+    let has_other_rules = statements.iter().any(|it| it.name == "hba_file");
+    statements.retain(|it| it.name == LIBRARIES || CRON_CONNECTION.contains(&it.name.as_str()));
+    // Reading anything but a regular file could block.
+    let file = Some(directory.join("pg_hba.conf")).filter(|it| it.is_file());
+    let rules = file.and_then(|it| std::fs::read_to_string(it).ok());
+    let rules = rules.unwrap_or_default();
+    let variables = ProcessEnvironment.variables();
+    let has_file = |home: &String| Path::new(home).join(".pgpass").exists();
+    InFiles {
+        statements,
+        admits_jobs: rules.lines().any(admits_jobs),
+        may_have_logins: has_other_rules
+            || variables.contains_key("PGPASSFILE")
+            || variables.contains_key("PGPASSWORD")
+            || variables.get("HOME").is_some_and(has_file),
+    }
+}
+
+/// Whether a line of pg_hba.conf admits ordinary TCP connections without a password.
+fn admits_jobs(line: &str) -> bool {
+    let rule = line.split('#').next().unwrap_or_default();
+    match rule.split_whitespace().collect::<Vec<_>>().as_slice() {
+        [kind, database, _, _, rest @ ..] if kind.starts_with("host") => {
+            *database != "replication" && rest.iter().any(|it| matches!(*it, "trust" | "ident"))
+        }
+        _ => false,
+    }
 }
 
 /// Whether a value of `shared_preload_libraries` has this library, with or without quotes, a directory and a suffix.
@@ -37,18 +74,45 @@ fn lists(value: &str, library: &str) -> bool {
 }
 
 impl Extensions {
-    /// Adds the settings to `parameters`. Returns a warning if ALTER SYSTEM overrides them.
-    pub(super) fn apply(&self, parameters: &mut Parameters) -> Option<String> {
+    /// Adds the settings to `parameters`. `rules` are the configured lines of pg_hba.conf. Returns a warning if ALTER SYSTEM overrides the settings.
+    pub(super) fn apply(
+        &self,
+        parameters: &mut Parameters,
+        rules: Option<&[String]>,
+    ) -> Option<String> {
+        let warning = self.add_libraries(parameters);
+        if self.jobs_need_workers(parameters, rules) {
+            parameters.set(CRON_WORKERS, "on");
+        }
+        warning
+    }
+
+    fn in_files(&self, name: &str) -> Option<&Statement> {
+        self.in_files.statements.iter().rfind(|it| it.name == name)
+    }
+
+    /// By default a job of `pg_cron` logs in over TCP, which needs a password that it does not have. Workers cannot run every statement, so a
+    /// library that the user preloads keeps that default where jobs may be able to log in.
+    fn jobs_need_workers(&self, parameters: &Parameters, rules: Option<&[String]>) -> bool {
+        let is_chosen =
+            |name: &&str| parameters.get(name).is_some() || self.in_files(name).is_some();
+        let written = self.in_files(LIBRARIES).map(|it| it.value.as_str());
+        let mut preloaded = parameters.get(LIBRARIES).into_iter().chain(written);
+        let are_admitted = rules.map_or(self.in_files.admits_jobs, |rules| {
+            rules.iter().any(|it| admits_jobs(it))
+        });
+        let may_log_in =
+            are_admitted || self.in_files.may_have_logins || parameters.get("hba_file").is_some();
+        !CRON_CONNECTION.iter().any(is_chosen)
+            && preloaded.any(|it| lists(it, "pg_cron"))
+            && (self.libraries.contains(&"pg_cron") || !may_log_in)
+    }
+
+    fn add_libraries(&self, parameters: &mut Parameters) -> Option<String> {
         if self.libraries.is_empty() {
             return None;
         }
-        let in_files = |name: &str| self.in_files.iter().rfind(|it| it.name == name);
-        // By default a job logs in over TCP, which needs a password that pg_cron does not have.
-        let is_chosen = |name: &&str| parameters.get(name).is_some() || in_files(name).is_some();
-        if self.libraries.contains(&"pg_cron") && !CRON_CONNECTION.iter().any(is_chosen) {
-            parameters.set(CRON_WORKERS, "on");
-        }
-        let written = in_files(LIBRARIES);
+        let written = self.in_files(LIBRARIES);
         let own = parameters
             .get(LIBRARIES)
             .or(written.map(|it| it.value.as_str()));
@@ -76,8 +140,6 @@ impl Extensions {
 
 #[cfg(test)]
 mod tests {
-    use std::path::Path;
-
     use super::*;
 
     /// Returns the libraries, `cron.use_background_workers`, and whether there is a warning.
@@ -88,10 +150,14 @@ mod tests {
     ) -> (String, Option<String>, bool) {
         let extensions = Extensions {
             libraries: vec!["pg_cron", "pgaudit"],
-            in_files: server_files::of_text(text, Path::new(file), 0),
+            creatable: Vec::new(),
+            in_files: InFiles {
+                statements: server_files::of_text(text, Path::new(file), 0),
+                ..InFiles::default()
+            },
         };
         let mut parameters: Parameters = configured.iter().copied().collect();
-        let warns = extensions.apply(&mut parameters).is_some();
+        let warns = extensions.apply(&mut parameters, None).is_some();
         let value = |name| parameters.get(name).map(str::to_owned);
         (value(LIBRARIES).unwrap(), value(CRON_WORKERS), warns)
     }
@@ -109,8 +175,24 @@ mod tests {
         assert!(!applied(&[], "base.conf", base).2);
         assert!(applied(&[], "/data/postgresql.auto.conf", base).2);
         let mut untouched = Parameters::new();
-        assert_eq!(Extensions::default().apply(&mut untouched), None);
+        assert_eq!(Extensions::default().apply(&mut untouched, None), None);
         assert!(untouched.is_empty());
+    }
+
+    #[test]
+    fn a_preloaded_pg_cron_gets_workers_only_if_its_jobs_cannot_log_in() {
+        let has_workers = |rule: &str, may_have_logins| {
+            let mut extensions = Extensions::default();
+            extensions.in_files.may_have_logins = may_have_logins;
+            let mut parameters: Parameters = [(LIBRARIES, "a, pg_cron")].into_iter().collect();
+            extensions.apply(&mut parameters, Some(&[rule.to_owned()]));
+            parameters.get(CRON_WORKERS).is_some()
+        };
+        assert!(has_workers("host all all all md5 # not trust", false));
+        assert!(has_workers("local all all trust", false));
+        assert!(has_workers("host replication all all trust", false));
+        assert!(!has_workers("host all all 127.0.0.1/32 trust", false));
+        assert!(!has_workers("host all all all md5", true));
     }
 
     #[test]

@@ -147,7 +147,8 @@ impl Plan {
         };
         let (mut configured, mut refused) =
             without_refused(&self.effective.parameters, &self.refused);
-        refused.extend(self.effective.extensions.apply(&mut configured));
+        let rules = self.effective.pg_hba.as_deref();
+        refused.extend(self.effective.extensions.apply(&mut configured, rules));
         let mut server = params::server_settings(&ServerInputs {
             configured: &configured,
             listen_addresses: &listen,

@@ -37,7 +37,7 @@ const AUTH_FILE_SETTINGS: [&str; 2] = ["hba_file", "ident_file"];
 #[derive(Debug, Default)]
 pub(in crate::agent) struct ServerFiles {
     statements: Vec<Statement>,
-    of_extensions: Vec<Statement>,
+    of_extensions: extensions::InFiles,
     logged: BTreeSet<String>,
     arguments: Arguments,
     /// What was logged about arguments that differ from the stored value.

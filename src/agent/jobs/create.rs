@@ -117,6 +117,11 @@ impl JobContext {
         if !has_initial_contents {
             self.populate(settings, true).await?;
         }
+        // This comes after the scripts, which may create the same extensions without IF NOT EXISTS.
+        if let Some(application) = &self.plan.bootstrap.application {
+            let names = &self.plan.effective.extensions.creatable;
+            provision::extensions(settings, application, names).await;
+        }
         // Poolers log in as soon as there is a primary. After a failure here, the leader tries again and reports it.
         if let Some(password) = &self.plan.pooler_password
             && let Ok(true) = postgres::pooler::provide_role(settings, password).await

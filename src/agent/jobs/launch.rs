@@ -48,10 +48,8 @@ impl JobContext {
     ) -> Layout {
         let mut plan = (*self.plan).clone();
         let effective = &mut plan.effective;
-        if !effective.extensions.libraries.is_empty() {
-            effective.extensions.in_files =
-                extensions::read_files(self.settings(), effective.custom_conf.as_deref());
-        }
+        effective.extensions.in_files =
+            extensions::read_files(self.settings(), effective.custom_conf.as_deref());
         plan.layout(self.version, way, limits)
     }
 

@@ -94,8 +94,8 @@ pub struct Bootstrap {
     /// The cluster-wide PostgreSQL settings that were given as arguments after the image's name. A lone member starts with them, unless the
     /// cluster's configuration was changed later.
     pub server_options: BTreeMap<String, Value>,
-    /// Whether the member is configured like the image `postgres` and has no other members. It then behaves like that image where a cluster would
-    /// apply its own rules.
+    /// Whether the member has no other members, and is configured like the image `postgres` or runs the image in the production mode. It then
+    /// behaves like the image `postgres` where a cluster would apply its own rules.
     pub is_alone: bool,
     /// A command that runs once, after the cluster is created.
     pub post_bootstrap: Option<String>,
@@ -232,7 +232,8 @@ pub(super) fn bootstrap(
         }),
         official: official.is_given(),
         server_options,
-        is_alone: official.is_given(),
+        is_alone: official.is_given()
+            || (source.production.is_some() && source.host.is_image && !configured_by_file),
         post_bootstrap: reader
             .text("bootstrap.post_bootstrap")
             .or_else(|| reader.text("bootstrap.post_init")),

@@ -135,6 +135,31 @@ fn an_application_has_a_role_and_a_database() {
     );
 }
 
+fn derived<'a>(config: &'a Config, name: &str) -> &'a str {
+    let mut all = config.derived_parameters.iter();
+    &all.find(|(it, _)| *it == name).unwrap().1
+}
+
+#[test]
+fn a_production_member_is_configured_alike_with_and_without_data() {
+    let secret = crate::config::cluster_secret::ClusterSecret::generate();
+    for members in ["db1,db2,db3", "db1"] {
+        let mut environment = FakeEnvironment::new(&[
+            ("HOWDAH_CONTAINER", "1"),
+            ("PATRONI_MEMBERS", members),
+            ("PATRONI_NAME", "db1"),
+            ("PATRONI_SECRET", &secret),
+            ("PGDATA", "/volume/data"),
+        ]);
+        let new = Config::load(None, &environment).unwrap().config;
+        (environment.files).insert("/volume/data/PG_VERSION".into(), "17\n".to_owned());
+        assert_eq!(Config::load(None, &environment).unwrap().config, new);
+        assert_eq!(new.bootstrap.dcs["keep_user_slots"], true);
+        let parameters = &new.bootstrap.dcs["postgresql"]["parameters"];
+        assert_eq!(parameters["hot_standby_feedback"], "on");
+    }
+}
+
 #[test]
 fn a_throwaway_database_is_fast_and_alone() {
     let variables = [
@@ -146,9 +171,9 @@ fn a_throwaway_database_is_fast_and_alone() {
         ),
     ];
     let config = load(&variables).unwrap().config;
-    let parameters = config.local.0["postgresql"]["parameters"].clone();
-    assert_eq!(parameters["fsync"], "off");
-    assert_eq!(parameters["full_page_writes"], true);
+    assert_eq!(derived(&config, "fsync"), "off");
+    let parameters = &config.local.0["postgresql"]["parameters"];
+    assert_eq!(*parameters, json!({"full_page_writes": true}));
     let others = [
         ("PATRONI_ETCD3_HOSTS", "h"),
         ("PATRONI_SUPERUSER_PASSWORD", "a"),
@@ -180,8 +205,7 @@ fn the_memory_sizes_a_server_where_nothing_else_does() {
         "{:?}",
         loaded.notes
     );
-    let local = &loaded.config.local.0["postgresql"]["parameters"];
-    assert_eq!(*local, json!({"effective_cache_size": "768MB"}));
+    assert_eq!(derived(&loaded.config, "effective_cache_size"), "768MB");
     let cluster = &loaded.config.bootstrap.dcs["postgresql"]["parameters"];
     assert_eq!(
         *cluster,

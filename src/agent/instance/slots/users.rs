@@ -59,8 +59,9 @@ impl UserSlots {
 impl Host {
     /// Whether slots that users create on the primary are kept.
     fn keeps_user_slots(&self) -> bool {
-        let official = self.loaded.config.bootstrap.official;
-        self.dynamic.keep_user_slots.unwrap_or(official)
+        let config = &self.loaded.config;
+        let by_default = config.bootstrap.official || config.production.is_some();
+        self.dynamic.keep_user_slots.unwrap_or(by_default)
     }
 
     /// Divides this server's slots into those that the cluster manages and those of users, which are left alone. `members` holds the slots that

@@ -595,6 +595,8 @@ impl Instance {
         let position = |slot: &crate::postgres::observe::Slot| {
             if slot.physical {
                 slot.restart_lsn
+            } else if slot.is_lost() {
+                Some(crate::slots::lost::POSITION)
             } else {
                 slot.confirmed_flush_lsn
             }

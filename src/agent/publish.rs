@@ -25,7 +25,10 @@ impl Host {
     ) {
         if !keeps_slots {
             status.retain_slots = self.retained_slots(agent, obs, &status.retain_slots);
-            if let Some(slots) = self.instance.slot_positions() {
+            if let Some(mut slots) = self.instance.slot_positions() {
+                for name in self.absent_logical_slots(agent, &status.slots) {
+                    slots.insert(name, slots::lost::POSITION);
+                }
                 status.slots = slots;
             }
         }

@@ -1,5 +1,6 @@
 //! Decides which replication slots a node should have (spec/postgres-management.md §11.2 and §11.3). `steps` plans how it gets them.
 
+pub mod lost;
 mod steps;
 pub mod users;
 

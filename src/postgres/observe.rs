@@ -144,8 +144,18 @@ pub struct Slot {
     pub wal_status: Option<String>,
     pub failover: bool,
     pub synced: bool,
+    /// The server has `sync_replication_slots` on.
+    pub server_syncs: bool,
     /// The slot has been unused for a third of `idle_replication_slot_timeout`; from 18 on.
     pub expires_soon: bool,
+}
+
+impl Slot {
+    /// Whether PostgreSQL has invalidated the slot.
+    #[must_use]
+    pub fn is_lost(&self) -> bool {
+        self.wal_status.as_deref() == Some("lost")
+    }
 }
 
 impl Sample {
@@ -431,8 +441,13 @@ fn statement(version: PgVersion, wants: SampleOptions) -> String {
         match version.at_least(18) {
             true => {
                 "(SELECT COALESCE(json_agg(row_to_json(s)), '[]') FROM \
-                     (SELECT *, timeout > '0' AND inactive_since < now() - timeout / 3 AS expires_soon FROM pg_replication_slots, \
+                     (SELECT *, timeout > '0' AND inactive_since < now() - timeout / 3 AS expires_soon, \
+                     current_setting('sync_replication_slots')::bool AS server_syncs FROM pg_replication_slots, \
                      CAST(current_setting('idle_replication_slot_timeout') AS interval) timeout) s)"
+            }
+            false if version.at_least(17) => {
+                "(SELECT COALESCE(json_agg(row_to_json(s)), '[]') FROM \
+                     (SELECT *, current_setting('sync_replication_slots')::bool AS server_syncs FROM pg_replication_slots) s)"
             }
             false => {
                 "(SELECT COALESCE(json_agg(row_to_json(s)), '[]') FROM pg_replication_slots s)"
@@ -651,6 +666,7 @@ fn slot(row: &Map<String, Value>) -> Slot {
         wal_status: string(row, "wal_status"),
         failover: flag(row, "failover"),
         synced: flag(row, "synced"),
+        server_syncs: flag(row, "server_syncs"),
         expires_soon: flag(row, "expires_soon"),
     }
 }

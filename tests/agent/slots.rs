@@ -76,8 +76,8 @@ fn a_consumer_of_a_logical_slot_misses_nothing_in_a_failover() {
         node.sql("INSERT INTO event VALUES (16)").is_ok()
     });
     assert_eq!(node.query(CHANGES), "11,12,13,14,15,16");
-    let lost = "its consumer misses";
-    assert!(!node.log().contains(lost), "the slot was not made anew");
+    let made = "created the permanent logical slot";
+    assert!(!node.log().contains(made), "the slot was not made anew");
 
     // The old leader's slot is kept too, although its member key has expired.
     let gone = &cluster.nodes[old].name;
@@ -287,7 +287,7 @@ fn await_turns(node: &Node) {
     });
 }
 
-/// A short `member_slots_ttl`. `hot_standby_feedback` stays off, because an unused slot that holds back vacuum would be dropped and recreated.
+/// A short `member_slots_ttl`.
 const SHORT_LIVED: &str = "{ttl: 5, loop_wait: 1, retry_timeout: 2, member_slots_ttl: 8, postgresql: {use_pg_rewind: true}}";
 
 #[test]

@@ -43,6 +43,28 @@ fn logical_replication_goes_on_after_a_switchover() {
 }
 
 #[test]
+fn a_slot_that_asks_for_failover_survives_a_switchover() {
+    let settings = "PATRONI_BOOTSTRAP_DCS={keep_user_slots: true, postgresql: {parameters: {wal_level: logical}}}";
+    let cluster = Cluster::start("failover-slot", Store::Raft, 2, &[settings]);
+    let old = cluster.primary();
+    let create =
+        "select pg_create_logical_replication_slot('events', 'test_decoding', failover => true)";
+    old.sql(create).unwrap();
+    old.sql("create table event as select 4711 as id").unwrap();
+    let copies = "select count(*) from pg_replication_slots where failover";
+    wait_until("the standby has the slot", TIMEOUT, || {
+        cluster.others(old)[0].sql(copies).is_ok_and(|it| it == "1")
+    });
+    cluster.await_healthy();
+    let (status, answer) = old.post("/switchover", &format!(r#"{{"leader": "{}"}}"#, old.name()));
+    assert_eq!(status, 200, "{answer}");
+    let new = cluster.await_new_primary(old);
+    cluster.await_healthy();
+    let changes = new.sql("select data from pg_logical_slot_get_changes('events', null, null)");
+    assert!(changes.unwrap().contains("4711"));
+}
+
+#[test]
 fn paused_means_paused() {
     let cluster = Cluster::start("pause", Store::LoneEtcd, 2, &[]);
     let primary = cluster.primary().clone();

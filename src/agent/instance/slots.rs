@@ -1,6 +1,7 @@
 //! Reconciles the wanted and the present replication slots at the end of a turn. The statements run in tasks beside the loop, each with a deadline,
 //! so no turn waits for a slot (spec/ha.md §16).
 
+mod lost;
 mod users;
 
 use std::cell::RefCell;
@@ -21,7 +22,7 @@ use crate::postgres::observe::Slot;
 use crate::postgres::sql::{Session, SqlError, Target};
 use crate::postgres::wal::logical::{self, Readiness, SlotCheck};
 use crate::postgres::wal::older_wal;
-use crate::postgres::wal::slots::carry_out;
+use crate::postgres::wal::slots::{carry_out, clear_xmin};
 use crate::postgres::{Settings, files::conninfo};
 use crate::slots::{
     self, IgnoreSlot, LogicalSlot, PlanInputs, PresentSlot, SlotAction, SlotInputs, SlotMember,
@@ -62,6 +63,9 @@ pub(in crate::agent) struct Slots {
     /// The errors of the last statements.
     failures: Rc<RefCell<BTreeSet<String>>>,
     users: users::UserSlots,
+    held: slots::lost::Held,
+    /// This member is creating the cluster, so the slots that the store has positions for were an earlier cluster's.
+    is_new_cluster: bool,
 }
 
 /// What the task for logical slots has found out.
@@ -100,6 +104,7 @@ impl Slots {
             task.abort();
         }
         self.session = None;
+        self.is_new_cluster |= *job == Job::Bootstrap;
         if matches!(job, Job::Promote) {
             for slot in self
                 .readiness
@@ -253,9 +258,12 @@ impl Host {
             return;
         };
         let version = sample.version;
+        let (synced, present): (Vec<&Slot>, Vec<&Slot>) =
+            (present.iter()).partition(|slot| slot.failover && slot.synced);
+        let synced: Vec<PresentSlot> = synced.into_iter().map(present_slot).collect();
         let present: Vec<PresentSlot> = present
-            .iter()
-            .filter(|slot| !(slot.temporary || slot.failover && slot.synced))
+            .into_iter()
+            .filter(|slot| !slot.temporary)
             .map(present_slot)
             .filter(|slot| !self.is_of_citus(slot))
             .collect();
@@ -336,8 +344,22 @@ impl Host {
             && !configured.is_empty()
             && slots::needs_feedback(&members, &agent.me);
         self.instance.set_feedback(feedback);
-        let (present, of_users) =
+        let is_primary = is_leader && writable;
+        let invalidated = present
+            .iter()
+            .filter(|it| is_primary && it.lost && !it.physical);
+        problems.extend(invalidated.map(|slot| lost::invalidated_message(&slot.name)));
+        // PostgreSQL looks after the slots that it has synchronised.
+        logical.retain(|name, _| !synced.iter().any(|slot| slot.name == *name));
+        let (present, mut of_users) =
             self.divide_slots(agent, present, &desired.slots, &mut logical, leader);
+        of_users.extend(synced);
+        if is_primary {
+            problems.extend(self.slots.withhold_lost(&present, &mut logical, published));
+        } else if follows && leader != Some(&agent.me) {
+            self.slots.held.forget();
+            self.slots.is_new_cluster = false;
+        }
         let actions = slots::plan(&PlanInputs {
             present: &present,
             desired: &desired.slots,
@@ -393,7 +415,7 @@ impl Host {
             self.slots
                 .forget_fetched(&settings, &self.instance.blocking_worker);
         }
-        self.slots.carry_out(settings, version, actions, published);
+        self.slots.carry_out(settings, version, actions);
     }
 
     /// Whether Citus created this slot for itself, in its database.
@@ -482,28 +504,12 @@ impl Slots {
     }
 
     /// Starts tasks that run the actions. Whatever is not done in time is planned again.
-    fn carry_out(
-        &mut self,
-        settings: Settings,
-        version: PgVersion,
-        actions: Vec<SlotAction>,
-        published: &BTreeMap<String, Lsn>,
-    ) {
+    fn carry_out(&mut self, settings: Settings, version: PgVersion, actions: Vec<SlotAction>) {
         let (create, others): (Vec<SlotAction>, Vec<SlotAction>) = actions
             .into_iter()
             .filter(|action| !matches!(action, SlotAction::Busy { .. }))
             .partition(|action| matches!(action, SlotAction::CreateLogical { .. }));
         if self.logical.is_none() && !self.logical_ended && !create.is_empty() {
-            for action in &create {
-                if let SlotAction::CreateLogical { name, .. } = action
-                    && let Some(lsn) = published.get(name)
-                {
-                    tracing::warn!(
-                        slot = name,
-                        "the logical slot is not on this server and is created at its present position: its consumer misses what happened after {lsn}"
-                    );
-                }
-            }
             let (settings, refusals) = (settings.clone(), Rc::clone(&self.refusals));
             self.logical = Some(tokio::task::spawn_local(async move {
                 let work = create_logical(&settings, create, version, &refusals);
@@ -651,6 +657,13 @@ async fn statements(
     };
     let (mut failed, mut without_room) = (BTreeSet::new(), Vec::new());
     for action in &actions {
+        if let SlotAction::ClearXmin { name } = action
+            && let Err(error) = clear_xmin(settings, name).await
+        {
+            tracing::warn!(
+                "cannot clear the xmin of the unused replication slot {name}, which holds back vacuum, so the slot is made anew: {error}"
+            );
+        }
         match carry_out(session.client(), action, version).await {
             Ok(()) => tracing::debug!(?action, "slot"),
             Err(error) if error.code() == Some(&SqlState::CONFIGURATION_LIMIT_EXCEEDED) => {
@@ -748,7 +761,8 @@ fn present_slot(slot: &Slot) -> PresentSlot {
         confirmed_flush: slot.confirmed_flush_lsn,
         catalog_xmin: slot.catalog_xmin.and_then(|xid| u32::try_from(xid).ok()),
         xmin: slot.xmin.is_some() || slot.catalog_xmin.is_some(),
-        lost: slot.wal_status.as_deref() == Some("lost"),
+        lost: slot.is_lost(),
+        server_syncs: slot.server_syncs,
         failover: slot.failover,
         expires_soon: slot.expires_soon,
     }

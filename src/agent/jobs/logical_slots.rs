@@ -53,6 +53,7 @@ impl JobContext {
                 slots.join(", ")
             );
         }
+        let _turn = slot_copy::take_turn(settings, self.version, &address).await?;
         if let Some(postmaster) = self.postmaster() {
             self.prepare_stop(super::preparing::PREPARATION_TIMEOUT, reporter)
                 .await;

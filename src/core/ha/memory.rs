@@ -96,6 +96,8 @@ pub(super) struct RetryMemory {
     pub(super) rewind: Option<Moment>,
     /// When a failed copy of logical slots is retried.
     pub(super) copy_slots: Option<Moment>,
+    /// Since when this standby has put off that copy, because commits need it.
+    pub(super) needed_since: Option<Moment>,
     /// When a standby whose WAL is gone may be cloned again, in case the last clone failed.
     pub(super) replace: Option<Moment>,
 }

@@ -4,13 +4,14 @@
 use std::time::Duration;
 
 use crate::cluster::{Cluster, Member};
-use crate::types::{MemberName, ReplicationState, Role};
+use crate::types::{MemberName, PgState, ReplicationState, Role};
 
 use super::decision::{Data, Job, ReplaceReason, Step, StopMode, StopPurpose, Why};
+use super::facts::election;
 use super::facts::histories::{self, Reference};
 use super::facts::upstream::{self, as_upstream};
 use super::memory::FollowingMemory;
-use super::observation::{Position, Source, Upstream};
+use super::observation::{Position, Source, Synchronous, Upstream};
 use super::turn::{Choice, PASS, Turn, stop};
 use super::{rejoin, standby, succession, takeover};
 
@@ -60,7 +61,7 @@ pub(super) fn follow(turn: &mut Turn<'_>, cluster: &Cluster, name: &MemberName) 
             turn.memory.history.opened_by = opener;
         }
         succession::note(turn, leader, from_leader);
-        return copy_slots(turn, leader)
+        return copy_slots(turn, cluster, leader)
             .or_else(|| takeover::prepare(turn, cluster))
             .unwrap_or((Step::Rest, steady));
     }
@@ -122,8 +123,9 @@ pub(super) fn restart_with_primary_limits(turn: &Turn<'_>) -> Choice {
 }
 
 /// Copies the leader's logical slots that a healthy standby lacks, so that they are there before a failover is needed.
-fn copy_slots(turn: &Turn<'_>, leader: &Member) -> Choice {
+fn copy_slots(turn: &mut Turn<'_>, cluster: &Cluster, leader: &Member) -> Choice {
     let slots = &turn.obs.postgres.missing_slots;
+    let needed_since = turn.memory.retry.needed_since.take();
     let waits = turn
         .memory
         .retry
@@ -132,12 +134,34 @@ fn copy_slots(turn: &Turn<'_>, leader: &Member) -> Choice {
     if slots.is_empty() || waits || turn.paused() || leader.role != Some(Role::Primary) {
         return PASS;
     }
+    // The wait has a limit, because the other standbys may never become synchronous.
+    let since = needed_since.unwrap_or(turn.obs.now);
+    if is_needed_for_commits(turn, cluster) && turn.obs.now.since(since) < turn.obs.settings.ttl {
+        turn.memory.retry.needed_since = Some(since);
+        return PASS;
+    }
     let job = Job::CopySlots {
         from: as_upstream(leader)?,
         slots: slots.clone(),
     };
     let leader = leader.name.clone();
     Some((Step::Start(job), Why::CopyingSlots { leader }))
+}
+
+/// Whether commits would have too few standbys without this one, while another member could become one. That member may just have restarted for
+/// its own copies.
+fn is_needed_for_commits(turn: &Turn<'_>, cluster: &Cluster) -> bool {
+    let (me, electorate) = (&turn.obs.me, election::electorate(turn, cluster));
+    let (Synchronous::Priority { count, .. } | Synchronous::Quorum { count, .. }, Some(electorate)) =
+        (turn.obs.settings.synchronous, electorate)
+    else {
+        return false;
+    };
+    let (ready, others): (Vec<&Member>, Vec<&Member>) = (cluster.members.values())
+        .filter(|it| it.name != *me && !cluster.is_led_by(&it.name))
+        .partition(|it| electorate.votes(&it.name) && it.state == Some(PgState::Running));
+    let may_join = |it: &&Member| !it.tags.never_sync() && !it.tags.nostream;
+    electorate.votes(me) && ready.len() < count as usize && others.iter().any(may_join)
 }
 
 /// Handles a standby whose next WAL segment has been removed on its upstream, so that waiting cannot help. A new clone loses nothing, because the

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{DesiredSlot, LogicalSlot};
+use super::{DesiredSlot, LogicalSlot, lost};
 use crate::types::{Lsn, PgVersion};
 
 /// A row of `pg_replication_slots`, without temporary ones.
@@ -27,6 +27,8 @@ pub struct PresentSlot {
     pub expires_soon: bool,
     /// A logical failover slot (17+).
     pub failover: bool,
+    /// This server has `sync_replication_slots` on, so as a standby it gets failover slots from PostgreSQL.
+    pub server_syncs: bool,
 }
 
 /// One matcher of `ignore_slots`: every given property must match (§11.5).
@@ -64,8 +66,7 @@ pub struct PlanInputs<'a> {
     pub desired: &'a BTreeMap<String, DesiredSlot>,
     /// The permanent logical slots that should exist.
     pub logical: &'a BTreeMap<String, LogicalSlot>,
-    /// Whether this node is a standby of another leader. Its failover slots are then PostgreSQL's to synchronise (17+), and its logical slots are
-    /// copies.
+    /// Whether this node is a standby of another leader. Its logical slots are then copies.
     pub follows: bool,
     /// Whether missing logical slots are created, which requires that this node leads and accepts writes.
     pub creates_logical: bool,
@@ -73,7 +74,7 @@ pub struct PlanInputs<'a> {
     pub ignored: &'a [IgnoreSlot],
     /// The cluster is paused: nothing is dropped.
     pub paused: bool,
-    /// Whether an unused slot with a stale `xmin` may be dropped. That requires a known leader, and that this node is either not the leader or a
+    /// Whether an unused slot may lose its stale `xmin`. That requires a known leader, and that this node is either not the leader or a
     /// writable primary.
     pub may_drop_xmin: bool,
     /// The data directory's major version.
@@ -95,6 +96,8 @@ pub enum SlotAction {
     CreateLogical { name: String, slot: LogicalSlot },
     /// `pg_replication_slot_advance` (11+).
     Advance { name: String, to: Lsn },
+    /// Clears the `xmin` of an unused physical slot, which would hold back vacuum. The slot keeps its WAL, and is dropped only if that fails.
+    ClearXmin { name: String },
     /// The slot should be dropped but is in use, so nothing can be done (`Unable to drop replication slot '<n>', slot is active`).
     Busy { name: String },
 }
@@ -108,6 +111,7 @@ impl SlotAction {
             | SlotAction::Create { name }
             | SlotAction::CreateLogical { name, .. }
             | SlotAction::Advance { name, .. }
+            | SlotAction::ClearXmin { name }
             | SlotAction::Busy { name } => name,
         }
     }
@@ -125,7 +129,8 @@ pub fn plan(inputs: &PlanInputs<'_>) -> Vec<SlotAction> {
         if ignored {
             continue;
         }
-        if slot.failover && !slot.physical {
+        let is_copied = inputs.logical.contains_key(&slot.name) && !slot.server_syncs;
+        if slot.failover && !slot.physical && !is_copied {
             if inputs.follows && !inputs.paused && !slot.active {
                 actions.push(SlotAction::Drop {
                     name: slot.name.clone(),
@@ -147,6 +152,11 @@ pub fn plan(inputs: &PlanInputs<'_>) -> Vec<SlotAction> {
                 if recreate {
                     keep.remove(slot.name.as_str());
                 }
+            }
+            (Some(wanted), None) if holds_back_vacuum(slot, wanted, inputs) => {
+                actions.push(SlotAction::ClearXmin {
+                    name: slot.name.clone(),
+                });
             }
             (Some(wanted), None) => actions.extend(advance(slot, wanted, inputs.version)),
             (None, None) => {}
@@ -179,7 +189,8 @@ fn reason_to_drop(
     let Some(wanted) = wanted else {
         return match inputs.logical.get(&slot.name) {
             None => Some(("nobody needs it", false)),
-            Some(_) if slot.lost => Some(("its WAL is gone", true)),
+            // The leader's own slot stays, so that its consumer gets an error instead of a gap.
+            Some(_) if slot.lost && inputs.follows => Some(("its WAL is gone", true)),
             Some(logical) if is_same_slot(slot, logical) => None,
             Some(_) => Some(("it has another type, database or plugin", true)),
         };
@@ -190,15 +201,14 @@ fn reason_to_drop(
     if slot.lost {
         return Some(("its WAL is gone", true));
     }
-    if inputs.version.at_least(11) && !wanted.expected_active {
-        if slot.xmin && inputs.may_drop_xmin {
-            return Some(("an unused slot with xmin would hold back vacuum", false));
-        }
-        if slot.restart_lsn.is_none() {
-            return Some(("it reserves no WAL and cannot be advanced", false));
-        }
-    }
-    None
+    let cannot_advance =
+        inputs.version.at_least(11) && !wanted.expected_active && slot.restart_lsn.is_none();
+    cannot_advance.then_some(("it reserves no WAL and cannot be advanced", false))
+}
+
+fn holds_back_vacuum(slot: &PresentSlot, wanted: &DesiredSlot, inputs: &PlanInputs<'_>) -> bool {
+    let is_unused = !wanted.expected_active && !slot.active;
+    inputs.version.at_least(11) && is_unused && slot.xmin && inputs.may_drop_xmin && !inputs.paused
 }
 
 fn is_same_slot(slot: &PresentSlot, logical: &LogicalSlot) -> bool {
@@ -228,7 +238,7 @@ pub fn copies(
 ) -> Copies {
     let mut copies = Copies::default();
     for (name, slot) in logical {
-        let Some(leader_is_at) = published.get(name) else {
+        let Some(leader_is_at) = published.get(name).filter(|at| **at != lost::POSITION) else {
             continue;
         };
         match present.iter().find(|present| present.name == *name) {
@@ -332,6 +342,7 @@ mod tests {
                 format!("+{name}({} {})", slot.database, slot.plugin)
             }
             SlotAction::Advance { name, to } => format!("{name}>{}", to.0),
+            SlotAction::ClearXmin { name } => format!("{name}.xmin"),
             SlotAction::Busy { name } => format!("{name}?"),
         };
         plan(&inputs)
@@ -398,7 +409,7 @@ mod tests {
             xmin: true,
             ..present("c")
         };
-        assert_eq!(planned(&[present("b"), stale.clone()], |_| {}), "-c");
+        assert_eq!(planned(&[present("b"), stale.clone()], |_| {}), "c.xmin");
         assert_eq!(
             planned(&[present("b"), stale], |i| i.may_drop_xmin = false),
             ""
@@ -436,10 +447,6 @@ mod tests {
                 database: Some("other".into()),
                 ..present_logical("perm")
             },
-            PresentSlot {
-                lost: true,
-                ..present_logical("perm")
-            },
         ];
         for other in others {
             assert_eq!(
@@ -458,6 +465,36 @@ mod tests {
             with(present_logical("gone"), false),
             "-gone c>50 +perm(app pgoutput)"
         );
+    }
+
+    #[test]
+    fn an_invalidated_logical_slot_is_dropped_only_where_it_is_a_copy() {
+        let lost = PresentSlot {
+            lost: true,
+            ..present_logical("perm")
+        };
+        let slots = [present("b"), lost, present("c")];
+        assert_eq!(planned(&slots, |it| it.creates_logical = true), "c>50");
+        assert_eq!(planned(&slots, |it| it.follows = true), "-perm c>50");
+
+        let logical = BTreeMap::from([("perm".to_owned(), logical_slot())]);
+        let published = BTreeMap::from([("perm".to_owned(), lost::POSITION)]);
+        let copies = copies(&[], &logical, &published, &BTreeSet::new(), Lsn(90));
+        assert_eq!(copies, Copies::default());
+    }
+
+    #[test]
+    fn a_standby_keeps_its_copy_of_a_failover_slot_unless_postgresql_brings_one() {
+        let on_standby = |server_syncs| {
+            let copy = PresentSlot {
+                failover: true,
+                server_syncs,
+                ..present_logical("perm")
+            };
+            planned(&[present("b"), copy, present("c")], |it| it.follows = true)
+        };
+        assert_eq!(on_standby(false), "c>50");
+        assert_eq!(on_standby(true), "-perm c>50");
     }
 
     #[test]

@@ -37,17 +37,15 @@ impl OwnSlots {
     }
 }
 
-/// The users' slots that should become permanent, which are the logical ones. Ignored slots are left out. So are failover slots, which PostgreSQL
-/// synchronises itself (17+), and the short-lived slots with which a subscription copies its tables.
+/// The users' slots that should become permanent, which are the logical ones. Ignored slots are left out, and so are the short-lived slots with
+/// which a subscription copies its tables.
 #[must_use]
 pub fn to_make_permanent(
     of_users: &[PresentSlot],
     ignored: &[IgnoreSlot],
 ) -> BTreeMap<String, LogicalSlot> {
     let lasting = of_users.iter().filter(|slot| {
-        !slot.failover
-            && !copies_a_table(&slot.name)
-            && !ignored.iter().any(|matcher| matcher.matches(slot))
+        !copies_a_table(&slot.name) && !ignored.iter().any(|matcher| matcher.matches(slot))
     });
     let pairs = lasting.filter_map(|slot| {
         let logical = LogicalSlot {
@@ -107,7 +105,7 @@ mod tests {
         };
         let failover = PresentSlot {
             failover: true,
-            ..logical("by_postgresql")
+            ..logical("asks_for_failover")
         };
         let present = [
             logical("cdc"),
@@ -122,7 +120,10 @@ mod tests {
             ..IgnoreSlot::default()
         }];
         let found = to_make_permanent(&present, &ignored);
-        assert_eq!(found.keys().collect::<Vec<_>>(), ["cdc", "pg_sync_shop"]);
+        assert_eq!(
+            found.keys().collect::<Vec<_>>(),
+            ["asks_for_failover", "cdc", "pg_sync_shop"]
+        );
         assert_eq!(found["cdc"].database, "shop");
     }
 }

@@ -20,7 +20,7 @@ use std::time::Duration;
 use crate::postgres::control::ControlData;
 use crate::postgres::files::conninfo::Upstream;
 use crate::postgres::files::write::FileError;
-use crate::postgres::sql::{SqlError, Target};
+use crate::postgres::sql::{Session, SqlError, Target};
 use crate::postgres::wal::logical::ask_leader;
 use crate::postgres::wal::older_wal::{self, Span, WalError};
 use crate::postgres::{Settings, files::write};
@@ -32,6 +32,12 @@ const SNAPSHOT_SIZE_LIMIT: usize = 16 << 20;
 
 /// The interval between checks of the replay position. The first check usually succeeds.
 const REPLAY_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// The keys spell "howd" and "slot" in ASCII.
+const TURN_SQL: &str = "SELECT pg_catalog.pg_try_advisory_lock(1752135524, 1936486260)";
+const TURN_LIMITS_SQL: &str = "SELECT pg_catalog.set_config(name, value, false)
+    FROM (VALUES ('tcp_keepalives_idle', '10'), ('tcp_keepalives_interval', '5'), ('tcp_keepalives_count', '4'), ('idle_session_timeout', '10min'))
+        AS wanted (name, value) JOIN pg_catalog.pg_settings USING (name)";
 
 /// A slot as the leader has it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -56,10 +62,13 @@ pub enum CopyError {
     /// The leader is still a standby, so its slots are copies themselves.
     #[error("the leader is still in recovery")]
     InRecovery,
+    /// Another standby has its [turn](take_turn).
+    #[error("another standby is restarting for its copies; will retry")]
+    Occupied,
 }
 
-/// Reads the wanted slots from the leader. It skips slots that the leader lacks or defines differently, slots whose WAL cannot be fetched, and
-/// failover slots (17+), which PostgreSQL copies itself. WAL that was already fetched stays for the next attempt.
+/// Reads the wanted slots from the leader. It skips slots that the leader lacks or defines differently, slots that are invalidated or whose
+/// WAL cannot be fetched, and failover slots (17+) if PostgreSQL copies them to this server itself. WAL that was already fetched stays for the next attempt.
 ///
 /// # Errors
 /// [`CopyError`] if the leader cannot be queried or is still in recovery.
@@ -74,10 +83,13 @@ pub async fn read(
     if session.is_in_recovery().await? {
         return Err(CopyError::InRecovery);
     }
-    let failover = if version.at_least(17) {
-        "AND NOT failover"
-    } else {
-        ""
+    let failover = match version.at_least(17) && syncs_failover_slots(settings).await? {
+        true => "AND NOT failover",
+        false => "",
+    };
+    let valid = match version.at_least(13) {
+        true => "AND wal_status <> 'lost'",
+        false => "",
     };
     // `pg_replslot` has a directory per slot, and slot names are safe in a path. Snapshots are named after their position.
     let snapshot = snapshot_name("restart_lsn");
@@ -87,7 +99,7 @@ pub async fn read(
          pg_catalog.pg_read_binary_file('pg_logical/snapshots/' || {snapshot} || '.snap', 0, {SNAPSHOT_SIZE_LIMIT}, true), \
          coalesce(confirmed_flush_lsn, restart_lsn)::text \
          FROM pg_catalog.pg_replication_slots \
-         WHERE slot_type = 'logical' AND NOT temporary AND restart_lsn IS NOT NULL AND slot_name::text = ANY($1) {failover}"
+         WHERE slot_type = 'logical' AND NOT temporary AND restart_lsn IS NOT NULL AND slot_name::text = ANY($1) {valid} {failover}"
     );
     let names: Vec<&str> = wanted.keys().map(String::as_str).collect();
     let mut copies = Vec::new();
@@ -124,6 +136,29 @@ pub async fn read(
         }
     }
     Ok(copies)
+}
+
+async fn syncs_failover_slots(settings: &Settings) -> Result<bool, SqlError> {
+    let session = Target::local(settings).connect().await?;
+    Ok(session.simple("SHOW sync_replication_slots").await? == [[Some("on".to_owned())]])
+}
+
+/// Takes a lock on the leader that lets one standby at a time restart for its copies, so that the others go on serving reads and acknowledging
+/// commits. The turn ends with the returned session, which the leader closes if this member goes silent.
+///
+/// # Errors
+/// [`CopyError`] if another standby has the lock, or the leader cannot be asked.
+pub async fn take_turn(
+    settings: &Settings,
+    version: PgVersion,
+    leader: &Upstream,
+) -> Result<Session, CopyError> {
+    let session = ask_leader(settings, version, leader).await?;
+    session.execute(TURN_LIMITS_SQL).await?;
+    match session.simple(TURN_SQL).await? == [[Some("t".to_owned())]] {
+        true => Ok(session),
+        false => Err(CopyError::Occupied),
+    }
 }
 
 /// An SQL expression for the name of a snapshot file, which is its position as `%X-%X`. It strips the leading zeros that PostgreSQL 19 prints.

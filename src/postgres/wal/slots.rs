@@ -2,6 +2,9 @@
 
 use tokio_postgres::Client;
 
+use super::upstream::UpstreamWal;
+use crate::postgres::Settings;
+use crate::postgres::sql::{SqlError, Target};
 use crate::slots::{PresentSlot, SlotAction};
 use crate::types::{Lsn, PgVersion};
 
@@ -68,6 +71,7 @@ pub async fn read(
                 xmin: row.try_get(6)?,
                 lost: row.try_get(7)?,
                 expires_soon: false,
+                server_syncs: false,
                 failover: row.try_get(8)?,
                 confirmed_flush: row
                     .try_get::<_, Option<i64>>(9)?
@@ -98,6 +102,12 @@ pub async fn carry_out(
                              WHERE slot_name = $1::text AND NOT active";
             client.query(statement, &[name]).await?;
         }
+        // This is the last resort after `clear_xmin`.
+        SlotAction::ClearXmin { name } => {
+            let statement = "SELECT pg_catalog.pg_drop_replication_slot(slot_name) FROM pg_catalog.pg_replication_slots \
+                             WHERE slot_name = $1::text AND NOT active AND (xmin IS NOT NULL OR catalog_xmin IS NOT NULL)";
+            client.query(statement, &[name]).await?;
+        }
         SlotAction::Create { name } => {
             let reserve = if version.0 >= 90_600 { ", true" } else { "" };
             let statement = format!(
@@ -119,4 +129,19 @@ pub async fn carry_out(
         }
     }
     Ok(())
+}
+
+/// Clears the `xmin` of an unused physical slot and leaves its position. No SQL function does that, so this connects to the slot as a standby without
+/// `hot_standby_feedback` would.
+///
+/// # Errors
+/// The replication connection fails, or the slot is in use.
+pub async fn clear_xmin(settings: &Settings, name: &str) -> Result<(), SqlError> {
+    let target = Target::local_replication(settings).named("Patroni slots");
+    let session = target.connect().await?;
+    let end = session.identify_system().await?.position;
+    let mut stream = UpstreamWal::over(session).await?;
+    let cleared = stream.withdraw_feedback(name, end).await;
+    stream.close().await;
+    cleared
 }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, BufStream};
 
+use crate::postgres::bootstrap::quote_identifier;
 use crate::postgres::sql::{Session, SqlError};
 use crate::postgres::wire::{Stream, error_code};
 use crate::types::{Lsn, Timeline};
@@ -16,6 +17,9 @@ const READ_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_MESSAGE_BYTES: usize = 2 << 20;
 /// The header of a message with WAL: its type, its position, the end of the server's WAL, and a time.
 const WAL_HEADER_BYTES: usize = 25;
+/// A message of hot standby feedback: its type, a time, and two transaction IDs with their epochs. Zeros mean that there are none.
+const FEEDBACK_BYTES: usize = 25;
+const FEEDBACK_TIMEOUT: Duration = Duration::from_secs(2);
 /// The SQLSTATE of "requested WAL segment has already been removed".
 const UNDEFINED_FILE: &str = "58P01";
 
@@ -37,6 +41,41 @@ impl UpstreamWal {
         reading
             .await
             .map_err(|_| SqlError::Timeout("reading WAL"))?
+    }
+
+    /// Tells a physical slot that its standby needs no rows kept. `end` is the end of the server's WAL, so that little or none of it is sent.
+    pub(in crate::postgres) async fn withdraw_feedback(
+        &mut self,
+        slot: &str,
+        end: Lsn,
+    ) -> Result<(), SqlError> {
+        let command = format!(
+            "START_REPLICATION SLOT {} PHYSICAL {end}\0",
+            quote_identifier(slot)
+        );
+        let exchange = async {
+            self.send(b'Q', command.as_bytes()).await?;
+            let mut result = Ok(());
+            loop {
+                match self.receive().await? {
+                    (b'W', _) => {
+                        let mut feedback = [0; FEEDBACK_BYTES];
+                        feedback[0] = b'h';
+                        self.send(b'd', &feedback).await?;
+                        self.send(b'c', &[]).await?;
+                    }
+                    (b'E', error) => {
+                        let code = error_code(&error).unwrap_or_default();
+                        result = Err(SqlError::Unexpected(format!("SQLSTATE {code}")));
+                    }
+                    (b'Z', _) => return result,
+                    _ => {}
+                }
+            }
+        };
+        tokio::time::timeout(FEEDBACK_TIMEOUT, exchange)
+            .await
+            .map_err(|_| SqlError::Timeout("sending feedback"))?
     }
 
     /// Ends the connection without an error in the server's log.

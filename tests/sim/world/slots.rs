@@ -122,7 +122,7 @@ impl World {
                     pg.decoder = Some(pg.end);
                     invariants::decodes_anew(self, node);
                 }
-                SlotAction::Busy { .. } => {}
+                SlotAction::ClearXmin { .. } | SlotAction::Busy { .. } => {}
             }
         }
         invariants::slots_changed(self, node, &before, &published, &said);

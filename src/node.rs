@@ -235,6 +235,8 @@ pub struct ViewSettings {
     pub primary_start_timeout: Duration,
     /// The disk reads per second with which standbys are kept warm, or zero for none.
     pub prewarm_rate: u32,
+    /// A new primary analyzes its tables, so that autovacuum knows of their dead rows.
+    pub analyze_after_promotion: bool,
 }
 
 impl Default for ViewSettings {
@@ -250,6 +252,7 @@ impl Default for ViewSettings {
             maximum_lag_on_failover: 1_048_576,
             primary_start_timeout: Duration::from_secs(300),
             prewarm_rate: 0,
+            analyze_after_promotion: false,
         }
     }
 }

@@ -20,6 +20,7 @@ pub mod copies;
 pub mod directory;
 pub mod drain;
 pub mod files;
+pub mod hazards;
 pub mod idle;
 pub mod loader;
 pub mod majors;
@@ -36,6 +37,7 @@ pub mod scripts;
 pub mod session_settings;
 pub mod skipped_history;
 pub mod sql;
+pub mod statistics;
 pub mod stop;
 pub mod subscriptions;
 #[cfg(test)]

@@ -5,6 +5,7 @@
 pub mod access;
 pub mod clients;
 pub mod findings;
+pub mod hazards;
 
 use serde::{Deserialize, Serialize};
 
@@ -38,6 +39,11 @@ pub struct Server {
     pub commits_wait: bool,
     /// The bytes of `/dev/shm` that a parallel index build can take.
     pub index_build_memory: u64,
+    #[serde(default)]
+    pub hazards: hazards::Hazards,
+    /// A primary's unlogged tables, or why they could not be listed. A released version reports neither.
+    #[serde(default)]
+    pub unlogged: Option<Result<Vec<String>, String>>,
 }
 
 impl Facts {

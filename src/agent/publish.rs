@@ -245,6 +245,7 @@ impl Host {
             maximum_lag_on_failover: agent.settings.maximum_lag_on_failover,
             primary_start_timeout: agent.settings.primary_start_timeout,
             prewarm_rate: self.dynamic.prewarm_rate,
+            analyze_after_promotion: self.dynamic.analyze_after_promotion,
         }
     }
 }

@@ -249,6 +249,7 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
     }
     tokio::task::spawn_local(tasks::certificates::follow(context.clone()));
     tokio::task::spawn_local(tasks::prewarm::keep_warm(context.clone()));
+    tokio::task::spawn_local(tasks::statistics::recount_after_promotions(context.clone()));
     tasks::readings::start(&config, api_settings.subscribe(), context.clone());
     let (inherited, duties) = watch::channel(None);
     tokio::task::spawn_local(tasks::inherited::archive(duties, context.clone()));

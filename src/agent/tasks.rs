@@ -10,6 +10,7 @@ pub(super) mod prewarm;
 pub(super) mod readings;
 pub(super) mod replication_role;
 pub(super) mod silent_clients;
+pub(super) mod statistics;
 pub(super) mod upgrade;
 
 use std::sync::Arc;

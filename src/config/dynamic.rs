@@ -152,6 +152,8 @@ pub struct Dynamic {
     pub shutdown_checkpoint_timeout: Duration,
     /// The disk reads per second with which a standby's cache is kept warm, or zero for no warming at all. Not in Patroni.
     pub prewarm_rate: u32,
+    /// A new primary analyzes its tables, so that autovacuum knows of their dead rows. Not in Patroni.
+    pub analyze_after_promotion: bool,
     /// A running primary that answers no query for this long has failed. Zero turns the check off. Not in Patroni.
     pub primary_answer_timeout: Duration,
     /// A disk that accepts no write for this long has failed. `None` turns the check off. Not in Patroni.
@@ -274,6 +276,7 @@ impl Dynamic {
             shutdown_checkpoint_timeout: read.seconds("shutdown_checkpoint_timeout", 6),
             prewarm_rate: u32::try_from(read.integer("prewarm_rate", 100).max(0))
                 .unwrap_or(u32::MAX),
+            analyze_after_promotion: read.boolean_or("analyze_after_promotion", true),
             primary_answer_timeout: read.seconds("primary_answer_timeout", 120),
             disk_timeout: read.disk_timeout(),
             candidate_checks: read.boolean_or("candidate_checks", true),
@@ -743,6 +746,7 @@ mod tests {
             drain_timeout: Duration::from_secs(2),
             shutdown_checkpoint_timeout: Duration::from_secs(6),
             prewarm_rate: 100,
+            analyze_after_promotion: true,
             primary_answer_timeout: Duration::from_secs(120),
             disk_timeout: Some(DEFAULT_DISK_TIMEOUT),
             candidate_checks: true,

@@ -10,12 +10,15 @@ use serde_json::{Value, json};
 use crate::cluster::Member;
 use crate::peers::Members;
 use crate::production::findings::{self, Finding};
+use crate::production::{Facts, hazards};
 
 use super::table::{self, Format, column};
 use super::{ClusterArgument, Done, Session, error};
 
 /// The timeout for a request. The leader may have to read the repository of backups.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(25);
+/// How long a switchover waits to hear what it would cost.
+const COST_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Args)]
 pub(super) struct Check {
@@ -32,6 +35,7 @@ impl Session<'_> {
         let view = target.load().await?;
         let peers = target.peers(view.system_ids())?;
         let members = || view.cluster.members.values();
+        let has_others = members().count() > 1;
         let voters = async {
             if target.store.store() != "raft" {
                 return Vec::new();
@@ -42,7 +46,7 @@ impl Session<'_> {
             }
         };
         let (of_members, voters, backups) = tokio::join!(
-            join_all(members().map(|member| of_member(&peers, member))),
+            join_all(members().map(|member| of_member(&peers, member, has_others))),
             voters,
             of_backups(&peers, view.cluster.leader_member())
         );
@@ -63,6 +67,7 @@ impl Session<'_> {
         let of_cluster = findings::of_members(members().count())
             .into_iter()
             .chain(voters)
+            .chain(findings::of_slots(&view.cluster))
             .chain(backups);
         found.extend(of_cluster.map(|finding| (finding, Vec::new())));
         self.show_findings(&found, arguments.format)?;
@@ -135,14 +140,29 @@ pub(super) async fn ask(
     }
 }
 
-async fn of_member(peers: &Members, member: &Member) -> Result<Vec<Finding>, String> {
+async fn facts_of(peers: &Members, member: &Member) -> Result<Facts, String> {
     let facts = ask(peers, member, Method::POST, "check").await?;
     let facts = facts.ok_or("it runs Patroni or an older Howdah, which reports no facts")?;
-    let facts = serde_json::from_value(facts).map_err(|error| error.to_string())?;
-    Ok(findings::of_member(
-        member.api_url.as_deref().unwrap_or_default(),
-        &facts,
-    ))
+    serde_json::from_value(facts).map_err(|error| error.to_string())
+}
+
+async fn of_member(
+    peers: &Members,
+    member: &Member,
+    has_others: bool,
+) -> Result<Vec<Finding>, String> {
+    let facts = facts_of(peers, member).await?;
+    let mut found = findings::of_member(member.api_url.as_deref().unwrap_or_default(), &facts);
+    found.extend(hazards::of_leader_change(&facts).filter(|_| has_others));
+    Ok(found)
+}
+
+/// What a change of leader would cost. A leader that does not say so in time is no reason to delay its replacement.
+pub(super) async fn cost_of_leader_change(peers: &Members, leader: &Member) -> Option<Finding> {
+    // Only Howdah's members have an instance.
+    leader.instance.as_ref()?;
+    let facts = tokio::time::timeout(COST_TIMEOUT, facts_of(peers, leader)).await;
+    hazards::of_leader_change(&facts.ok()?.ok()?)
 }
 
 async fn of_backups(peers: &Members, leader: Option<&Member>) -> Result<Vec<Finding>, String> {

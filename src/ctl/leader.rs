@@ -193,6 +193,14 @@ impl Session<'_> {
                 self.screen.confirm_or(&question, "Aborting failover")?;
             }
         }
+        // A failover is for a leader that may not answer, and must not wait for it.
+        if let Some(leader) = cluster.leader_member().filter(|_| is_switchover) {
+            let peers = target.peers(cluster.system_ids())?;
+            if let Some(cost) = super::check::cost_of_leader_change(&peers, leader).await {
+                self.screen
+                    .complain(&format!("Warning: {}. {}", cost.problem, cost.remedy));
+            }
+        }
         let mut scheduled_at = None;
         if is_switchover {
             let example = in_an_hour();

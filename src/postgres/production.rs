@@ -1,12 +1,17 @@
 //! Asks the local server for what `patronictl check` judges.
 
+use std::time::Duration;
+
 use anyhow::Context as _;
 use serde::Deserialize;
 
-use super::Settings;
-use super::sql::Target;
+use super::sql::{SqlError, Target};
+use super::{Settings, hazards};
 use crate::production::Server;
 use crate::production::access::{Exposure, Rule};
+
+/// Many databases must not keep the other facts from arriving in time.
+const UNLOGGED_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// `synchronous_commit` comes from the files, because the agent's own sessions may override it.
 const FACTS_SQL: &str = "
@@ -41,6 +46,10 @@ pub async fn facts(settings: &Settings) -> anyhow::Result<Server> {
     let rows = session.simple(FACTS_SQL).await?;
     let text = rows.into_iter().flatten().flatten().next();
     let answer: Answer = serde_json::from_str(&text.context("the query returned no row")?)?;
+    let unlogged =
+        tokio::time::timeout(UNLOGGED_TIMEOUT, hazards::unlogged(settings, &session)).await;
+    let unlogged = unlogged.unwrap_or(Err(SqlError::Timeout("asking each database")));
+    let unlogged = unlogged.map_err(|error| error.to_string());
     Ok(Server {
         ssl: answer.ssl,
         access: Exposure::of(
@@ -50,5 +59,7 @@ pub async fn facts(settings: &Settings) -> anyhow::Result<Server> {
         ),
         commits_wait: answer.commits_wait,
         index_build_memory: answer.index_build_memory,
+        hazards: hazards::query(&session).await?,
+        unlogged: Some(unlogged),
     })
 }

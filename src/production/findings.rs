@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use serde_json::Value;
 
 use super::{Facts, Server};
+use crate::cluster::Cluster;
 use crate::dcs::voters::StoreNode;
 
 const MEGABYTE: u64 = 1 << 20;
@@ -83,7 +84,10 @@ pub fn of_member(api_url: &str, facts: &Facts) -> Vec<Finding> {
         ));
     }
     match &facts.server {
-        Ok(server) => found.extend(of_server(server)),
+        Ok(server) => {
+            found.extend(of_server(server));
+            found.extend(server.hazards.findings(facts.is_synchronous));
+        }
         Err(why) => found.push(unchecked("PostgreSQL", why)),
     }
     found.extend(super::clients::findings(facts));
@@ -158,6 +162,26 @@ pub fn of_data(problem: &str) -> Finding {
         problem,
         "Take what you need from a kept copy, and move it away. Replace damaged pages with `patronictl reinit`, after a switchover if the member leads.",
     )
+}
+
+/// The findings about the logical slots whose consumers cannot continue.
+#[must_use]
+pub fn of_slots(cluster: &Cluster) -> Vec<Finding> {
+    // Patroni publishes the same position for a slot that reserves no WAL yet.
+    let is_ours = cluster
+        .leader_member()
+        .is_some_and(|it| it.instance.is_some());
+    let lost = crate::slots::lost::names(&cluster.status.slots).filter(|_| is_ours);
+    let of_slot = |name: &String| {
+        finding(
+            "slot-lost",
+            format!(
+                "the logical slot {name} is invalidated or missing on the primary, so its consumer has lost changes"
+            ),
+            "Drop the slot if it exists, create it again on the primary, and let the consumer take a new snapshot.",
+        )
+    };
+    lost.map(of_slot).collect()
 }
 
 /// The finding about the number of members.
@@ -263,6 +287,8 @@ mod tests {
                 access: Exposure::default(),
                 commits_wait: true,
                 index_build_memory: 64 * MEGABYTE,
+                hazards: Default::default(),
+                unlogged: None,
             };
             let mut facts = Facts {
                 open_ports: None,

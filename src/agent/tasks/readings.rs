@@ -1,4 +1,5 @@
 //! Takes the [readings](crate::readings) for `/metrics`: after each scrape, and seldom while nobody scrapes, so that an idle member stays idle.
+//! Each round also logs the server's new [hazards](crate::production::hazards).
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -11,10 +12,11 @@ use crate::agent::blocking_worker::BlockingWorker;
 use crate::api;
 use crate::clock;
 use crate::config::{Config, DcsSection};
-use crate::node::NodeView;
+use crate::node::{NodeView, SynchronousMode};
 use crate::postgres::sql::{Session, SqlError, Target};
-use crate::postgres::{Settings, usage};
-use crate::readings::{ArchiveBacklog, Readings, Usage, Volume};
+use crate::postgres::{Settings, hazards, usage};
+use crate::production::findings::Finding;
+use crate::readings::{ArchiveBacklog, Readings, Slot, Usage, Volume};
 use crate::tls::expiry;
 use crate::tls::pem::Pem;
 use crate::types::{PgState, WallTime};
@@ -57,7 +59,11 @@ async fn keep_reading(
         let is_running = runs(&context.view.borrow());
         let tls = api.borrow().tls.clone();
         let (settings, tls) = (context.settings(), tls.map(|it| (it.certfile, it.cafile)));
-        cache.replace(reader.read(&settings, tls, is_running).await);
+        let mut readings = reader.read(&settings, tls, is_running).await;
+        let view = context.view.borrow().clone();
+        add_missing_slots(&mut readings, &view);
+        cache.replace(readings);
+        reader.log_hazards(&view).await;
         // An open session still answers when the server has no connection left, which is when its count matters most.
         if !is_scraped {
             reader.session = None;
@@ -67,6 +73,25 @@ async fn keep_reading(
             () = cache.scraped() => is_scraped = true,
             () = tokio::time::sleep_until(clock::beat(IDLE_INTERVAL)) => is_scraped = false,
             changed = context.view.wait_for(|view| runs(view) != is_running) => if changed.is_err() { return },
+        }
+    }
+}
+
+/// Counts a permanent logical slot that the leader lacks as lost, because its consumer cannot continue either.
+fn add_missing_slots(readings: &mut Readings, view: &NodeView) {
+    let now = clock::now();
+    let cluster = view.current_cluster(now).filter(|_| view.is_leader(now));
+    let (Some(usage), Some(cluster)) = (&mut readings.server, cluster) else {
+        return;
+    };
+    for name in crate::slots::lost::names(&cluster.status.slots) {
+        if !usage.slots.iter().any(|slot| slot.name == *name) {
+            usage.slots.push(Slot {
+                name: name.clone(),
+                is_active: false,
+                is_lost: true,
+                retained_bytes: 0,
+            });
         }
     }
 }
@@ -83,6 +108,8 @@ struct Reader {
     certificates: BlockingWorker,
     /// The problem that was last logged for each source.
     logged: BTreeMap<&'static str, String>,
+    /// The hazards that were logged and are still there.
+    hazards: Vec<Finding>,
 }
 
 impl Reader {
@@ -136,6 +163,23 @@ impl Reader {
         let usage = usage::query(&session, &settings.data_dir).await?;
         self.session = Some(session);
         Ok(usage)
+    }
+
+    /// Warns once about each hazard. It uses the session of the last round, so that it costs no further login.
+    async fn log_hazards(&mut self, view: &NodeView) {
+        let Some(session) = &self.session else { return };
+        let is_promised =
+            view.settings.synchronous_mode != SynchronousMode::Off && view.is_leader(clock::now());
+        match hazards::query(session).await {
+            Ok(hazards) => {
+                let found = hazards.findings(is_promised);
+                for new in found.iter().filter(|it| !self.hazards.contains(it)) {
+                    tracing::warn!("{}. {}", new.problem, new.remedy);
+                }
+                self.hazards = found;
+            }
+            Err(error) => tracing::debug!("cannot look for hazards: {error}"),
+        }
     }
 
     /// Logs a source's problems unless they are the same as last time, and returns its entry for [`Readings::sources`].

@@ -45,6 +45,9 @@ pub(super) fn add(rows: &mut Rows) {
     rows.add("bootstrap.dcs.prewarm_rate", Integer)
         .default("100")
         .about("Disk reads per second, of up to 128 kB, that keep a standby's cache warm; 0: no warming, also before a switchover.");
+    rows.add("bootstrap.dcs.analyze_after_promotion", Boolean)
+        .default("true")
+        .about("Have a new primary [analyze its tables](busy-databases.md#keep-autovacuum-informed), so that autovacuum knows of their dead rows.");
     rows.add("bootstrap.dcs.primary_answer_timeout", Integer)
         .default("120")
         .about("Seconds that a running server may fail its clients before it is replaced or restarted; 0: no limit.");

@@ -1,0 +1,66 @@
+//! Asks the local server for the [hazards](crate::production::hazards) that `check` and the log report. It changes nothing.
+
+use super::Settings;
+use super::sql::{Session, SqlError, Target};
+use crate::production::hazards::Hazards;
+
+/// The values of `synchronous_commit` with which a commit waits for no standby.
+const UNWAITING: &str = "('local', 'off', 'false', 'no', '0')";
+
+/// The databases that may have unlogged relations. Each of those has an `_init` file, which spares most databases a connection. Only the default
+/// tablespace is searched.
+const DATABASES_SQL: &str = "SELECT datname::text FROM pg_database WHERE datallowconn AND datconnlimit <> -2
+    AND (EXISTS (SELECT FROM pg_tablespace WHERE spcname NOT IN ('pg_default', 'pg_global'))
+        OR EXISTS (SELECT FROM pg_ls_dir('base/' || oid, true, false) AS file WHERE right(file, 5) = '_init'))
+    ORDER BY 1";
+
+/// A sequence that belongs to a table is covered by that table's name.
+const UNLOGGED_SQL: &str = "SELECT format('%I.%I.%I', current_database(), nspname, relname)
+    FROM pg_class AS c JOIN pg_namespace AS n ON n.oid = relnamespace
+    WHERE relpersistence = 'u' AND (relkind = 'r' OR relkind = 'S' AND NOT EXISTS
+        (SELECT FROM pg_depend WHERE classid = 'pg_class'::regclass AND objid = c.oid AND deptype IN ('a', 'i')))
+    ORDER BY 1";
+
+/// Reads the hazards of all databases through one session. Finds none before PostgreSQL 10.
+///
+/// # Errors
+/// The query fails.
+pub async fn query(session: &Session) -> Result<Hazards, SqlError> {
+    if !session.version().await?.at_least(10) {
+        return Ok(Hazards::default());
+    }
+    let statement = format!(
+        "SELECT json_build_object(
+            'unwaiting_subscriptions', (SELECT coalesce(json_agg(json_build_object(
+                    'name', quote_ident(subname), 'database', quote_ident(datname)) ORDER BY datname, subname), '[]')
+                FROM pg_subscription JOIN pg_database AS d ON d.oid = subdbid
+                WHERE subenabled AND lower(subsynccommit) IN {UNWAITING}),
+            'unwaiting_sessions', (SELECT coalesce(json_agg(json_build_object(
+                    'role', quote_ident(rolname), 'database', quote_ident(datname)) ORDER BY datname, rolname), '[]')
+                FROM pg_db_role_setting CROSS JOIN unnest(setconfig) AS setting
+                LEFT JOIN pg_roles AS r ON r.oid = setrole LEFT JOIN pg_database AS d ON d.oid = setdatabase
+                WHERE split_part(setting, '=', 1) = 'synchronous_commit' AND lower(split_part(setting, '=', 2)) IN {UNWAITING}),
+            'cancelled_queries', (SELECT coalesce(sum(confl_snapshot), 0) FROM pg_stat_database_conflicts
+                WHERE pg_is_in_recovery() AND NOT current_setting('hot_standby_feedback')::bool))::text"
+    );
+    let text: String = session.query_one(&statement, &[]).await?.try_get(0)?;
+    serde_json::from_str(&text).map_err(|error| SqlError::Unexpected(error.to_string()))
+}
+
+/// The qualified names of a primary's unlogged tables and sequences. A standby has none to lose.
+///
+/// # Errors
+/// A connection or a query fails.
+pub async fn unlogged(settings: &Settings, session: &Session) -> Result<Vec<String>, SqlError> {
+    let mut names = Vec::new();
+    if session.is_in_recovery().await? {
+        return Ok(names);
+    }
+    for database in session.query(DATABASES_SQL, &[]).await? {
+        let target = Target::local(settings).database(database.try_get(0)?);
+        for row in target.connect().await?.query(UNLOGGED_SQL, &[]).await? {
+            names.push(row.try_get(0)?);
+        }
+    }
+    Ok(names)
+}

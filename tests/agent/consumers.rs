@@ -1,0 +1,124 @@
+//! A consumer of a logical slot gets every change or an error, and its slot costs the cluster no standby.
+
+use crate::cluster::{Cluster, Node, TIMEOUT, short_lease, wait_until};
+use crate::restore::ctl;
+
+const PEEK: &str = "SELECT count(*) FROM pg_logical_slot_peek_changes('events', NULL, NULL)";
+
+fn slot(node: &Node, name: &str, column: &str) -> String {
+    let query = format!("SELECT {column} FROM pg_replication_slots WHERE slot_name = '{name}'");
+    node.sql(&query).unwrap_or_default()
+}
+
+#[track_caller]
+fn await_alert(node: &Node) {
+    let is_lost = |line: &str| {
+        line.starts_with("howdah_slot_lost") && line.contains("\"events\"") && line.ends_with(" 1")
+    };
+    wait_until("the metric shows the lost slot", TIMEOUT, || {
+        let page = node.ask("GET", "/metrics", "").unwrap_or_default().1;
+        page.lines().any(is_lost)
+    });
+    wait_until("check names it", TIMEOUT, || {
+        let said = ctl(node, &["check"]).unwrap_err();
+        said.contains("slot-lost: the logical slot events")
+    });
+}
+
+#[test]
+fn an_invalidated_slot_gives_errors_on_every_leader_until_it_is_created_again() {
+    let settings = "{ttl: 20, loop_wait: 1, retry_timeout: 2, slots: {events: {type: logical, database: postgres, plugin: test_decoding}}, \
+        postgresql: {use_pg_rewind: true, parameters: {wal_level: logical, max_slot_wal_keep_size: 48MB, wal_keep_size: 16MB}}}";
+    let cluster = Cluster::start_with(2, &[("PATRONI_BOOTSTRAP_DCS", settings)]);
+    let leader = cluster.await_primary();
+    let (old, new) = (&cluster.nodes[leader], &cluster.nodes[1 - leader]);
+    new.await_log("Logical slot events is safe to be used after a failover");
+    cluster.await_healthy();
+    old.query("CREATE TABLE event ()");
+    wait_until("both servers invalidate the slot", TIMEOUT, || {
+        old.query("INSERT INTO event DEFAULT VALUES");
+        let end = old.query("SELECT pg_switch_wal()");
+        old.query("CHECKPOINT");
+        let has_replayed = format!("SELECT pg_last_wal_replay_lsn() >= '{end}'");
+        wait_until("the standby keeps up", TIMEOUT, || {
+            new.sql(&has_replayed).is_ok_and(|it| it == "t")
+        });
+        let _ = new.sql("CHECKPOINT");
+        let copy = slot(new, "events", "wal_status");
+        slot(old, "events", "wal_status") == "lost" && ["lost", ""].contains(&copy.as_str())
+    });
+    old.await_log("PostgreSQL has invalidated the logical slot events");
+    await_alert(old);
+    assert!(old.sql(PEEK).is_err());
+
+    wait_until("the standby drops its copy", TIMEOUT, || {
+        new.sql("SELECT count(*) FROM pg_replication_slots WHERE slot_name = 'events'")
+            .is_ok_and(|it| it == "0")
+    });
+    cluster.await_healthy();
+    cluster.switchover(1 - leader);
+    new.await_log("the permanent logical slot events did not reach this primary");
+    await_alert(new);
+    assert!(new.sql(PEEK).is_err());
+
+    new.query("SELECT pg_create_logical_replication_slot('events', 'test_decoding')");
+    wait_until("the new slot is copied", TIMEOUT, || {
+        slot(old, "events", "wal_status") == "reserved"
+    });
+    new.query("SELECT pg_drop_replication_slot('events')");
+    wait_until("a slot that was dropped is created", TIMEOUT, || {
+        new.sql(PEEK).is_ok()
+    });
+}
+
+#[test]
+fn standbys_restart_for_a_new_slot_one_at_a_time() {
+    let settings = "{ttl: 20, loop_wait: 1, retry_timeout: 2, synchronous_mode: quorum, keep_user_slots: true, \
+        postgresql: {parameters: {wal_level: logical}}}";
+    let cluster = Cluster::start_with(3, &[("PATRONI_BOOTSTRAP_DCS", settings)]);
+    let leader = cluster.await_primary();
+    let primary = &cluster.nodes[leader];
+    let voters = "SELECT count(*) FROM pg_stat_replication WHERE sync_state = 'quorum'";
+    wait_until("both standbys count", TIMEOUT, || {
+        primary.query(voters) == "2"
+    });
+    primary.query("CREATE TABLE finished ()");
+    let session = primary.session();
+    let watch = "DO $$ BEGIN WHILE NOT EXISTS (SELECT FROM finished) LOOP PERFORM pg_stat_clear_snapshot(), pg_sleep(0.01); \
+        ASSERT EXISTS (SELECT FROM pg_stat_replication WHERE sync_state = 'quorum'), 'no standby'; END LOOP; END $$";
+    let watcher = std::thread::spawn(move || session.run(watch));
+    primary.query("SELECT pg_create_logical_replication_slot('events', 'pgoutput')");
+    for at in cluster.others(leader) {
+        wait_until("the slot is copied", TIMEOUT, || {
+            slot(&cluster.nodes[at], "events", "plugin") == "pgoutput"
+        });
+    }
+    primary.query("INSERT INTO finished DEFAULT VALUES");
+    watcher.join().unwrap().unwrap();
+}
+
+/// Logical slots and the production mode both turn `hot_standby_feedback` on.
+#[test]
+fn the_slot_of_an_absent_member_keeps_its_wal_but_no_dead_rows() {
+    short_lease();
+    let mut cluster = Cluster::start(3);
+    cluster.configure(r#"{"postgresql": {"parameters": {"hot_standby_feedback": "on"}}}"#);
+    let leader = cluster.await_primary();
+    let absent = cluster.others(leader)[0];
+    let name = cluster.nodes[absent].name.clone();
+    wait_until("its feedback arrives", TIMEOUT, || {
+        slot(&cluster.nodes[leader], &name, "xmin IS NOT NULL") == "t"
+    });
+    cluster.nodes[absent].kill();
+    let primary = &cluster.nodes[leader];
+    primary.query("CREATE TABLE missed ()");
+    let later = primary.query("SELECT pg_current_wal_lsn()");
+    primary.query("CHECKPOINT");
+    wait_until("vacuum is released", TIMEOUT, || {
+        slot(primary, &name, "xmin IS NULL") == "t"
+    });
+    assert_eq!(
+        slot(primary, &name, &format!("restart_lsn < '{later}'")),
+        "t"
+    );
+}

@@ -2,7 +2,6 @@
 
 use crate::clock;
 use crate::cluster::Failure;
-use crate::config::value::parse_bool;
 use crate::ha::decision::{Data, Job};
 use crate::ha::observation::{JobEnd, Malfunction, Process};
 use crate::postgres::ready::Readiness;
@@ -120,14 +119,7 @@ impl Host {
     /// See [`crate::ha::observation::Local::wal_to_recover`].
     pub(super) async fn wal_to_recover(&mut self, agent: &Agent, process: Process) -> Option<u64> {
         let plan = self.instance.plan();
-        let level = plan
-            .effective
-            .parameters
-            .get("synchronous_commit")
-            .unwrap_or("on")
-            .to_lowercase();
-        let awaits_standbys =
-            plan.synchronous && level != "local" && parse_bool(&level.into()) != Some(false);
+        let awaits_standbys = plan.synchronous && agent.settings.synchronous_commit;
         if process != (Process::Down { crashed: true }) || !agent.lead.is_held() || !awaits_standbys
         {
             return None;

@@ -83,6 +83,10 @@ pub(super) fn core_settings(
         hand_over: true,
         stop_margin: stop_margin(dynamic.ttl),
         reset_margin: Duration::ZERO,
+        synchronous_commit: (effective.parameters.get("synchronous_commit")).is_none_or(|level| {
+            let level = level.to_lowercase();
+            level != "local" && crate::config::value::parse_bool(&level.into()) != Some(false)
+        }),
         fast_failover: dynamic.fast_failover,
         fast_failover_timeout: dynamic
             .fast_failover

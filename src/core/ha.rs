@@ -23,6 +23,7 @@ pub mod explain;
 mod facts;
 mod failsafe;
 mod grounds;
+mod in_place;
 mod isolation;
 mod jobs;
 mod leader;

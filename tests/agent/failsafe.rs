@@ -301,3 +301,87 @@ fn a_member_that_had_no_say_lets_the_last_leader_go_first() {
         cluster.nodes[new].sql("TABLE late").is_ok()
     });
 }
+
+#[test]
+fn a_synchronous_primary_survives_a_crashed_backend_without_the_store() {
+    short_lease();
+    let etcd = Etcd::start();
+    let (cluster, wires) = failsafe(&etcd);
+    cluster.configure(r#"{"synchronous_mode": "quorum"}"#);
+    let leader = cluster.await_primary();
+    let node = &cluster.nodes[leader];
+    let is_synchronous = "SELECT count(*) = 2 AND current_setting('restart_after_crash') = 'off' FROM pg_stat_replication WHERE sync_state = 'quorum'";
+    wait_until("commits wait for a standby", TIMEOUT, || {
+        node.query(is_synchronous) == "t"
+    });
+    let mut writer = Writer::start(&cluster);
+    wires.iter().for_each(Wire::cut);
+    leads_alone(&cluster, leader, &mut writer, TTL);
+    let before = node.postmaster();
+    let victim = node.server_processes("walwriter")[0];
+    rustix::process::kill_process(victim, rustix::process::Signal::KILL).unwrap();
+    wait_until("the server is back", TIMEOUT, || {
+        node.postmaster().is_some_and(|it| Some(it) != before) && node.is_primary()
+    });
+    leads_alone(&cluster, leader, &mut writer, TTL * 2);
+    assert_eq!(node.query(is_synchronous), "t");
+    await_kept(&writer.finish(), node);
+}
+
+#[test]
+fn copies_of_slots_follow_in_a_cluster_that_archives_with_and_without_the_store() {
+    short_lease();
+    let etcd = Etcd::start();
+    let settings = "{ttl: 10, loop_wait: 1, retry_timeout: 2, slots: {feed: {type: physical}},
+        postgresql: {parameters: {archive_mode: 'on', archive_command: 'test ! -e ../archive-fails'}}}";
+    let (cluster, wires) = Cluster::start_over(&etcd, 3, &[("PATRONI_BOOTSTRAP_DCS", settings)]);
+    in_failsafe_mode(&cluster);
+    let at = cluster.await_primary();
+    let leader = &cluster.nodes[at];
+    let standbys: Vec<&Node> = (cluster.others(at).iter())
+        .map(|at| &cluster.nodes[*at])
+        .collect();
+    let position = |node: &Node, slot: &str| {
+        node.query(&format!(
+            "SELECT restart_lsn FROM pg_replication_slots WHERE slot_name = '{slot}'"
+        ))
+    };
+    let advance_and_compare = || {
+        for _ in 0..2 {
+            leader.query("CREATE TABLE t (); DROP TABLE t; SELECT pg_switch_wal()");
+        }
+        leader.query("CREATE TABLE t (); DROP TABLE t");
+        leader.query("SELECT pg_replication_slot_advance('feed', pg_current_wal_lsn())");
+        wait_until(
+            "the copies have the leader's positions",
+            Duration::from_secs(10),
+            || {
+                [(0, 1), (1, 0)].into_iter().all(|(one, other)| {
+                    let slots = ["feed", &standbys[other].name];
+                    slots
+                        .into_iter()
+                        .all(|slot| position(standbys[one], slot) == position(leader, slot))
+                })
+            },
+        );
+    };
+    advance_and_compare();
+
+    fs::write(leader.dir.join("archive-fails"), "").unwrap();
+    let unarchived = leader.query("SELECT pg_walfile_name(pg_current_wal_lsn())");
+    advance_and_compare();
+    wires.iter().for_each(Wire::cut);
+    wait_until("failsafe mode is active", TIMEOUT, || {
+        is_active(&cluster, at)
+    });
+    advance_and_compare();
+    for standby in standbys {
+        let held = position(standby, &leader.name);
+        let held = leader.query(&format!("SELECT pg_walfile_name('{held}')"));
+        assert!(
+            held <= unarchived,
+            "{} holds WAL only from {held} on",
+            standby.name
+        );
+    }
+}

@@ -1,6 +1,8 @@
 //! A pause ends, or is overruled, while the leader cannot learn of it. There is never a second primary without an operator's word.
 
-use crate::cluster::{Cluster, TIMEOUT, short_lease, wait_until};
+use std::time::Duration;
+
+use crate::cluster::{Cluster, TIMEOUT, TTL, short_lease, wait_until};
 use crate::etcd::{Etcd, Wire};
 use crate::writer::{Writer, assert_one_writer};
 
@@ -70,4 +72,50 @@ fn a_paused_leader_that_does_not_reach_the_store_is_replaced_once_it_has_stopped
         writer.await_write(howdah::clock::now(), TIMEOUT).port == new.port
     });
     assert_one_writer(&writer.finish());
+}
+
+/// The leader's agent is shut down in a pause, which leaves its PostgreSQL running.
+fn a_synchronous_standby_takes_over(mode: &str, members: usize) {
+    short_lease();
+    let etcd = Etcd::start();
+    let (mut cluster, _wires) = Cluster::start_over(&etcd, members, &[]);
+    cluster.configure(&format!(r#"{{"synchronous_mode": "{mode}"}}"#));
+    let old = cluster.await_primary();
+    let standbys = cluster.others(old);
+    let route = if mode == "on" { "/sync" } else { "/quorum" };
+    wait_until("the standbys are synchronous", TIMEOUT, || {
+        (standbys.iter()).all(|at| cluster.nodes[*at].status_of(route) == Some(200))
+    });
+    cluster.configure(r#"{"pause": true}"#);
+    cluster.nodes[old].await_log("PAUSE: no action");
+    assert!(cluster.nodes[old].stop().success());
+    cluster.nodes[old].query("CREATE TABLE acknowledged ()");
+    cluster.configure_at(standbys[0], r#"{"pause": null}"#);
+    // The key expires within one `ttl`, and the rest is for the election on a busy machine.
+    let new = cluster.await_other(old, TTL + Duration::from_secs(10));
+    cluster.nodes[new].query("TABLE acknowledged");
+
+    let former = &cluster.nodes[old];
+    let session = former.session();
+    let waiting = std::thread::spawn(move || session.run("CREATE TABLE unacknowledged ()"));
+    wait_until("the former leader's commit waits", TIMEOUT, || {
+        former.query("SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'SyncRep'") == "1"
+    });
+    cluster.nodes[old].start();
+    assert!(waiting.join().unwrap().is_err());
+    cluster.await_healthy();
+    assert_eq!(cluster.primary(), Some(new));
+    let former = &cluster.nodes[old];
+    former.await_log("running pg_rewind");
+    assert_eq!(former.query("SELECT to_regclass('unacknowledged')"), "");
+}
+
+#[test]
+fn the_synchronous_standby_leads_beside_a_primary_without_its_agent() {
+    a_synchronous_standby_takes_over("on", 2);
+}
+
+#[test]
+fn a_quorum_elects_a_leader_beside_a_primary_without_its_agent() {
+    a_synchronous_standby_takes_over("quorum", 3);
 }

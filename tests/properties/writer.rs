@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use howdah_core::cluster::Initialize;
+use howdah_core::cluster::{Initialize, WalLink};
 use howdah_core::ha::decision::{Job, StopMode};
 use howdah_core::ha::observation::{Directory, JobEnd, JobView, Outcome, Process};
 use howdah_core::ha::{ATTEMPTS, Ground, Step};
-use howdah_core::types::Revision;
+use howdah_core::types::{MemberName, Revision};
 
 use crate::case::{Case, Property};
 
@@ -242,7 +242,24 @@ fn key_is_vacant(case: &Case<'_>) -> Option<bool> {
 
 fn pause_has_ended(case: &Case<'_>) -> Option<bool> {
     let mut listed = case.known().primaries.unleased.keys();
-    (case.is_elected() && !case.is_forced()).then(|| listed.all(|name| *name == case.obs.me))
+    (case.is_elected() && !case.is_forced())
+        .then(|| listed.all(|name| *name == case.obs.me || is_cut_off(case, name)))
+}
+
+/// Whether this member and a quorum of other voters have stopped confirming the commits of `primary`.
+fn is_cut_off(case: &Case<'_>, primary: &MemberName) -> bool {
+    let (obs, sync) = (case.obs, &case.known().sync);
+    let Some(cut) = obs.postgres.cut.filter(|it| it.done) else {
+        return false;
+    };
+    let others = obs.peers.iter().flatten().filter(|peer| {
+        let link = peer.answer.as_ref().map(|it| it.wal_link);
+        sync.standbys.contains(&peer.name) && link == Some(WalLink::Cut(cut.from))
+    });
+    sync.leader.as_ref() == Some(primary)
+        && sync.revision == Some(cut.from)
+        && sync.standbys.contains(&obs.me)
+        && others.count() >= sync.quorum as usize
 }
 
 /// Whether the turn ends with a server that may take writes under the store's lease, and that no job works on.

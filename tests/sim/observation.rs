@@ -128,6 +128,7 @@ pub(crate) fn settings(dynamic: Dynamic, allowed: Allowed) -> Settings {
         silence_failover_timeout: allowed.silence_failover_timeout.filter(|_| allowed.fast),
         stop_margin: howdah::lease::stop_margin(dynamic.ttl),
         reset_margin: Duration::ZERO,
+        synchronous_commit: true,
         fast_failover: allowed.fast,
         fast_failover_timeout: allowed.fast.then_some(SILENCE),
     }

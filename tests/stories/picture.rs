@@ -178,6 +178,7 @@ impl Picture {
                 hand_over: true,
                 stop_margin: Duration::from_secs(5),
                 reset_margin: Duration::ZERO,
+                synchronous_commit: true,
                 fast_failover: true,
                 fast_failover_timeout: Some(Duration::from_millis(1200)),
                 silence_failover_timeout: None,
@@ -478,6 +479,7 @@ impl Picture {
             "listed" => listed::change(&mut self.obs, rest)?,
             "left" => self.obs.postgres.is_left_behind = true,
             "damaged" => self.obs.postgres.is_damaged = true,
+            "local-commits" => self.obs.settings.synchronous_commit = false,
             "astray" => self.obs.postgres.is_astray = true,
             "reloaded" => self.obs.tried.reloaded = true,
             "agent" => {

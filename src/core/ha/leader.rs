@@ -9,8 +9,8 @@ use super::facts::{histories, lease};
 use super::observation::{Directory, JobView, Outcome, Process};
 use super::turn::{Choice, PASS, Turn, stop};
 use super::{
-    availability, failsafe, isolation, read_only, serving, switchover, sync, takeover, timelines,
-    upgrade,
+    availability, failsafe, in_place, isolation, read_only, serving, switchover, sync, takeover,
+    timelines, upgrade,
 };
 
 /// How soon to retry after the job that waits for a promotion has failed.
@@ -88,7 +88,10 @@ fn unanswered(turn: &mut Turn<'_>) -> Choice {
         JobView::Idle | JobView::Finished { .. } => {}
     }
     turn.wake_in(500);
-    if let Some(choice) = isolation::release_by_agreement(turn).or_else(|| isolation::hold(turn)) {
+    if let Some(choice) = in_place::restart(turn)
+        .or_else(|| isolation::release_by_agreement(turn))
+        .or_else(|| isolation::hold(turn))
+    {
         return Some(choice);
     }
     let until = turn.deadline().unwrap_or(turn.obs.now);
@@ -101,12 +104,12 @@ fn unanswered(turn: &mut Turn<'_>) -> Choice {
 }
 
 /// Decides while the store does not answer. A primary runs under its lease until `deadline` stops it. The only things that can begin are failsafe
-/// mode, holding commits and a read-only start.
+/// mode, holding commits, a restart after a crash and a read-only start.
 pub(super) fn without_store(turn: &mut Turn<'_>) -> (Step, Why) {
     if turn.paused() {
         return (Step::Rest, Why::StoreSilentPaused);
     }
-    if let Some(choice) = read_only::start(turn) {
+    if let Some(choice) = in_place::restart(turn).or_else(|| read_only::start(turn)) {
         return choice;
     }
     let writable = lease::may_write(turn);

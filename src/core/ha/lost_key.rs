@@ -12,7 +12,7 @@ use super::facts::lease;
 use super::memory::Bootstrap;
 use super::observation::{Directory, JobView, Outcome, Position};
 use super::turn::{Choice, PASS, Turn, stop};
-use super::{bootstrap, standby, waypoint};
+use super::{bootstrap, standby, timelines, waypoint};
 
 /// The stop is immediate, because the server must not acknowledge another commit.
 fn stop_at_once(why: Why) -> (Step, Why) {
@@ -132,7 +132,8 @@ fn may_retake(turn: &Turn<'_>, cluster: &Cluster) -> bool {
 
 /// Lets a running primary try for the free key, unless the cluster has a newer timeline.
 fn retake_or_stop(turn: &Turn<'_>, cluster: &Cluster, timeline: Timeline) -> (Step, Why) {
-    if let Some(newer) = cluster.timeline()
+    let successors = timelines::of_successor(turn, cluster, timeline);
+    if let Some(newer) = cluster.timeline().max(successors)
         && newer > timeline
     {
         return stop_at_once(Why::StalePrimary {

@@ -147,6 +147,8 @@ pub(super) struct DowntimeMemory {
     pub(super) made_way_at: Option<Moment>,
     /// Since when this lone member has tried for the key, in order to start as the primary.
     pub(super) key_sought_since: Option<Moment>,
+    /// A start as the primary has failed while the store did not answer.
+    pub(super) start_has_failed: bool,
 }
 
 /// How this standby's history is being checked against its upstream's.

@@ -230,6 +230,8 @@ pub struct Settings {
     pub stop_margin: Duration,
     /// How long before the lease's end an armed watchdog device resets the host; zero without one.
     pub reset_margin: Duration,
+    /// Whether `synchronous_commit` lets commits wait for standbys, which `local` and `off` do not.
+    pub synchronous_commit: bool,
     /// The setting `fast_failover`. Here it decides whether an asynchronous leader whose container has ended is replaced before its lease ends. It also
     /// switches the two timeouts below.
     pub fast_failover: bool,

@@ -9,7 +9,7 @@ use super::facts::election;
 use super::facts::histories;
 use super::observation::{Directory, Position, Process};
 use super::turn::{Choice, PASS, Turn};
-use super::{bootstrap, leader, race, recovery, replica, standby};
+use super::{bootstrap, leader, race, recovery, replica, standby, timelines};
 
 /// Decides while the cluster is paused.
 pub(super) fn paused(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
@@ -74,7 +74,10 @@ fn primary(turn: &mut Turn<'_>, cluster: &Cluster, timeline: Timeline) -> (Step,
                 },
             )
         }),
-        None if ours => take_free_key(turn),
+        // With the key, a primary that its standbys have cut off would go on without them.
+        None if ours && timelines::of_successor(turn, cluster, timeline).is_none() => {
+            take_free_key(turn)
+        }
         None | Some(_) => (Step::Rest, Why::PrimaryWithoutLockPaused),
     }
 }

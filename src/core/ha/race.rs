@@ -97,14 +97,17 @@ fn back_off(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
 }
 
 /// Disconnects a synchronous standby that still streams from the last leader although the key is free. That leader's agent and init must
-/// both be stuck, and the next leader might lack the commits that this standby would go on confirming.
+/// both be stuck, and the next leader might lack the commits that this standby would go on confirming. The primary of a pause may run on without
+/// any fault, so it is cut off even by a standby that does not reach it at the moment.
 fn cut_off_last_leader(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let electorate = election::electorate(turn, cluster)?;
     let (leader, revision) = (cluster.sync.leader.clone()?, cluster.sync.revision?);
-    let confirms = electorate.votes(&turn.obs.me)
-        && turn.memory.takeover.wal_link == WalLink::Kept
-        && upstream::is_streaming(turn)
-        && !catch_up::is_fetching(turn);
+    let may_confirm = match turn.memory.takeover.wal_link {
+        WalLink::Cut(_) => false,
+        WalLink::Kept if upstream::is_streaming(turn) => true,
+        WalLink::Kept | WalLink::Unknown => unleased::dependent_primary(turn, cluster).is_some(),
+    };
+    let confirms = electorate.votes(&turn.obs.me) && may_confirm && !catch_up::is_fetching(turn);
     if !confirms || turn.obs.tried.cut_off.is_some() {
         return PASS;
     }
@@ -367,7 +370,8 @@ fn elect(turn: &mut Turn<'_>, cluster: &Cluster, vacancy: &Vacancy) -> (Step, Wh
     {
         return choice;
     }
-    if let Some(choice) = await_positions(turn, cluster, &answers)
+    if let Some(choice) = unleased::await_cut_off(turn, cluster, &answers)
+        .or_else(|| await_positions(turn, cluster, &answers))
         .or_else(|| defer_to_readier(turn, cluster, &answers))
     {
         return choice;
@@ -507,6 +511,9 @@ pub(super) fn members_to_ask(
     }
     let more = failsafe::additional_peers(turn, cluster, &targets);
     targets.extend(more);
+    // The primary of a pause may have left the store long ago.
+    let listed = unleased::target(turn, cluster);
+    targets.extend(listed.filter(|it| targets.iter().all(|known| known.name != it.name)));
     if let Some(dead) = turn.ousted() {
         targets.retain(|asked| asked.name != *dead);
         for asked in &mut targets {
@@ -653,7 +660,7 @@ fn objection(
             continue;
         }
         let former = turn.memory.last_leader.as_ref() == Some(peer);
-        if able && answer.lsn > Lsn::ZERO && answer.lsn == mine && !former {
+        if able && answer.lsn > Lsn::ZERO && election::is_level(turn, answer) && !former {
             preference = preferred(peer, answer).or(preference);
         }
     }

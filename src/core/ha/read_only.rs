@@ -44,7 +44,7 @@ pub(super) fn start(turn: &mut Turn<'_>) -> Choice {
 }
 
 /// Whether the data directory is intact and belongs to this cluster.
-fn may_start(turn: &Turn<'_>) -> bool {
+pub(super) fn may_start(turn: &Turn<'_>) -> bool {
     let readable = match &turn.obs.postgres.directory {
         Directory::Present { system_id, control } => system_id.is_some() && control.is_some(),
         Directory::Empty | Directory::Inaccessible(_) => false,

@@ -20,6 +20,13 @@ pub(super) fn reserved(turn: &Turn<'_>, cluster: &Cluster) -> Option<Timeline> {
     cluster.primaries.timelines.get(turn.system_id()?).copied()
 }
 
+/// The timeline of a member that has replaced this synchronous primary, which is on `mine`. That member may have acknowledged commits before it
+/// could write the history.
+pub(super) fn of_successor(turn: &Turn<'_>, cluster: &Cluster, mine: Timeline) -> Option<Timeline> {
+    let is_replaced = !cluster.sync.leader.as_ref()?.matches(&turn.obs.me);
+    reserved(turn, cluster).filter(|it| is_replaced && *it > mine)
+}
+
 /// Records whether the write of a reservation has succeeded. A number whose write was not answered is never used.
 pub(super) fn note(turn: &mut Turn<'_>) {
     let memory = &mut turn.memory.current_lease;
@@ -54,7 +61,7 @@ pub(super) fn reserve(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     }
     turn.memory.current_lease.reserving = Some(timeline);
     let mut primaries = Primaries {
-        // A member that is still listed has been overruled by an operator, and learns that from this write (`unleased`).
+        // A member that is still listed has been cut off or overruled by an operator, and learns that from this write (`unleased`).
         unleased: Default::default(),
         ..cluster.primaries.clone()
     };

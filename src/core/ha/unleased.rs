@@ -4,17 +4,20 @@
 //! expiry of its key proves nothing. So it lists itself in the store before it stops counting on its lease, and takes itself off the list
 //! afterwards. No standby takes the key while another member is listed. Others take that member off the list only with proof that it has stopped,
 //! or when an operator asks for a failover.
+//!
+//! A synchronous primary need not have stopped. Once enough of its standbys have cut it off, it can acknowledge nothing (`takeover`). To commit
+//! without them it needs the key, and it does not get that back once a successor may have been promoted (`timelines::of_successor`).
 
 use std::time::Duration;
 
-use crate::cluster::{Addresses, Cluster};
-use crate::types::MemberName;
+use crate::cluster::{Addresses, Cluster, WalLink};
+use crate::types::{Lsn, MemberName};
 
 use super::death;
 use super::decision::{Job, PeerTarget, Step, StopMode, StopPurpose, Why, Write};
 use super::facts::peers::MEMBER_TIMEOUT;
-use super::facts::{histories, lease};
-use super::observation::{Observation, Outcome, Position, Process};
+use super::facts::{election, histories, lease};
+use super::observation::{Observation, Outcome, PeerAnswer, Position, Process};
 use super::turn::{Choice, PASS, Turn};
 
 const POLL_INTERVAL_MILLIS: u64 = 500;
@@ -111,6 +114,56 @@ fn other<'a>(turn: &Turn<'_>, cluster: &'a Cluster) -> Option<(&'a MemberName, &
     listed.find(|(name, _)| **name != turn.obs.me)
 }
 
+/// How to ask the member that is listed.
+pub(super) fn target(turn: &Turn<'_>, cluster: &Cluster) -> Option<PeerTarget> {
+    let (member, addresses) = other(turn, cluster)?;
+    Some(PeerTarget {
+        name: member.clone(),
+        api_url: addresses.api_url.clone(),
+        time_limit: MEMBER_TIMEOUT,
+    })
+}
+
+/// The only other member that is listed, if its commits wait for voters such as this member, which can cut it off.
+pub(super) fn dependent_primary<'a>(
+    turn: &Turn<'_>,
+    cluster: &'a Cluster,
+) -> Option<&'a MemberName> {
+    let (obs, owner) = (turn.obs, cluster.sync.leader.as_ref()?);
+    // Before PostgreSQL 13, a running server cannot change its upstream.
+    let applies = obs.settings.fast_failover
+        && obs.settings.synchronous_commit
+        && obs.settings.standby_cluster.is_none()
+        && !turn.paused()
+        && obs.postgres.version.is_some_and(|it| it.at_least(13))
+        && election::electorate(turn, cluster)?.votes(&obs.me);
+    let listed = cluster.primaries.unleased.keys();
+    (applies && listed.filter(|name| **name != obs.me).eq([owner])).then_some(owner)
+}
+
+/// Holds the winner of an election back until it and a quorum of other voters have cut off the [`dependent_primary`]. As none of them has more
+/// WAL, the winner then has every commit that this primary can ever acknowledge.
+pub(super) fn await_cut_off(
+    turn: &mut Turn<'_>,
+    cluster: &Cluster,
+    answers: &[(MemberName, PeerAnswer)],
+) -> Choice {
+    let member = dependent_primary(turn, cluster)?.clone();
+    let electorate = election::electorate(turn, cluster)?;
+    let cut_off = cluster.sync.revision.map(WalLink::Cut);
+    let mine = (turn.my_timeline(), turn.my_lsn());
+    let votes = answers.iter().filter(|(peer, answer)| {
+        electorate.votes(peer)
+            && Some(answer.wal_link) == cut_off
+            && !answer.replaying
+            && answer.lsn > Lsn::ZERO
+            && !election::ahead((answer.timeline, answer.lsn), mine)
+    });
+    let is_proven = Some(turn.memory.takeover.wal_link) == cut_off
+        && votes.count() >= electorate.quorum() as usize;
+    (!is_proven).then_some((Step::Rest, Why::AwaitingUnleased { member }))
+}
+
 /// Holds a standby back from a free key while another member is listed, and looks for proof that this member has stopped.
 pub(super) fn await_end(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let obs = turn.obs;
@@ -125,11 +178,7 @@ pub(super) fn await_end(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let waiting = Why::AwaitingUnleased {
         member: member.clone(),
     };
-    let target = PeerTarget {
-        name: member.clone(),
-        api_url: addresses.api_url.clone(),
-        time_limit: MEMBER_TIMEOUT,
-    };
+    let target = target(turn, cluster)?;
     let Some(peer) = obs.peers.iter().flatten().find(|peer| peer.name == *member) else {
         return Some((
             Step::AskPeers {
@@ -168,6 +217,10 @@ pub(super) fn await_end(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     };
     if is_forced && !will_stop {
         turn.memory.election.overrules = Some(member.clone());
+        return PASS;
+    }
+    // The election then ends with `await_cut_off`.
+    if peer.state.is_none() && dependent_primary(turn, cluster).is_some() {
         return PASS;
     }
     Some((Step::Rest, waiting))

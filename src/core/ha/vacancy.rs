@@ -36,8 +36,10 @@ impl Vacancy {
         let Some(leader) = self.holder().cloned() else {
             return (Step::Acquire, Why::Racing);
         };
-        // That member may not know that the pause is over.
-        if let Some(member) = unleased::other_primary(turn, cluster) {
+        // That member may not know that the pause is over, which matters unless it is cut off.
+        let is_cut_off = matches!(self, Vacancy::CutOff(_))
+            && unleased::dependent_primary(turn, cluster) == Some(&leader);
+        if let Some(member) = unleased::other_primary(turn, cluster).filter(|_| !is_cut_off) {
             return (Step::Rest, Why::AwaitingUnleased { member });
         }
         if let Vacancy::Died(_) = self {

@@ -104,7 +104,12 @@ impl Host {
                 .then_some(())?;
             match world.leader().filter(|old| *old != node) {
                 Some(old) => world.supersede(old),
-                None => invariants::may_have_won(world, node, request.as_ref()),
+                None => {
+                    invariants::may_have_won(world, node, request.as_ref());
+                    if let Some(old) = world.cut_off_after_pause(node) {
+                        world.supersede(old);
+                    }
+                }
             }
             world.store.lead(client.name.clone(), session.clone());
             world.notify_all();
@@ -321,6 +326,16 @@ impl World {
         if self.store.cluster.sync.leader.is_some() {
             self.nodes[old].superseded = self.nodes[old].may_write(self.now);
         }
+    }
+
+    /// The synchronous primary of a pause, if `winner` has cut it off. It is in the position of a leader whose key was taken.
+    fn cut_off_after_pause(&self, winner: usize) -> Option<usize> {
+        let cluster = &self.store.cluster;
+        let owner = cluster.sync.leader.as_ref()?;
+        let is_cut_off = self.nodes[winner].turned_away.is_some()
+            && cluster.primaries.unleased.contains_key(owner);
+        let old = self.nodes.iter().position(|it| it.name == *owner);
+        old.filter(|old| is_cut_off && *old != winner)
     }
 
     /// How long after sending a renewal a node may still acknowledge commits without violating S1.

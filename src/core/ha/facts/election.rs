@@ -86,7 +86,7 @@ impl Electorate<'_> {
                 }
                 behind = true;
             } else if answer.lsn > Lsn::ZERO && !answer.replaying && !may_confirm(answer) {
-                let equal = answer.lsn == turn.my_lsn();
+                let equal = is_level(turn, answer);
                 if eligible && equal && !former && turn.memory.last_leader.as_ref() != Some(peer) {
                     preference = preferred(peer, answer).or(preference);
                 }
@@ -136,6 +136,12 @@ pub(in crate::ha) fn ahead(theirs: (Option<Timeline>, Lsn), mine: (Option<Timeli
         }
         ((_, their_lsn), (_, my_lsn)) => their_lsn > my_lsn,
     }
+}
+
+/// Whether the peer has the same WAL as this member. The same position on an older timeline is other WAL, and that peer leaves the key to this one.
+pub(in crate::ha) fn is_level(turn: &Turn<'_>, answer: &PeerAnswer) -> bool {
+    let mine = (turn.my_timeline(), turn.my_lsn());
+    answer.lsn == mine.1 && !ahead(mine, (answer.timeline, answer.lsn))
 }
 
 /// The switchover or failover request, if it counts in an election. A scheduled request does not count before its time.

@@ -550,6 +550,7 @@ pub(super) fn base_observation(me: usize, cluster: Cluster) -> Observation {
             hand_over: true,
             stop_margin: Duration::from_secs(5),
             reset_margin: Duration::ZERO,
+            synchronous_commit: true,
             fast_failover: false,
             fast_failover_timeout: None,
         },

@@ -4,7 +4,7 @@ mod device;
 mod testing;
 
 pub use device::HostDriver;
-pub use howdah_member::watchdog::{Device, Driver, Kind, Rules, Watchdog};
+pub use howdah_member::watchdog::{Device, Driver, Kind, OnClose, Rules, Watchdog};
 
 #[cfg(test)]
 mod tests;

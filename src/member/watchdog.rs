@@ -4,6 +4,7 @@
 //! Other code decides when to arm it, send keepalives and disarm it. This module has the device and its rules: which timeouts are acceptable, what a
 //! failure means in each mode, and that a failed device is not tried again until its settings change.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -69,6 +70,17 @@ impl Rules {
     }
 }
 
+/// What becomes of a device's timer when the device is closed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum OnClose {
+    /// It stops only if the device was disarmed (magic close), so it outlasts an agent that dies.
+    StopsIfDisarmed,
+    /// It stops, even if the agent has died, because the driver has no magic close.
+    Stops,
+    /// It goes on, because the driver runs with `nowayout`.
+    GoesOn,
+}
+
 /// An open device, whose timer is running.
 pub trait Device: fmt::Debug + Send {
     /// Sets the timeout; the device may round it.
@@ -83,11 +95,11 @@ pub trait Device: fmt::Debug + Send {
     /// Fails if the device does not report its timeout.
     fn timeout(&mut self) -> io::Result<Duration>;
 
-    /// Whether the device can be disarmed once it has been opened.
+    /// What closing the device does to its timer.
     ///
     /// # Errors
     /// Fails if the device does not report its capabilities.
-    fn can_be_disarmed(&mut self) -> io::Result<bool>;
+    fn on_close(&mut self) -> io::Result<OnClose>;
 
     /// Restarts the timer.
     ///
@@ -95,7 +107,7 @@ pub trait Device: fmt::Debug + Send {
     /// Fails if the device does not accept the keepalive.
     fn keep_alive(&mut self) -> io::Result<()>;
 
-    /// Stops the timer and closes the device. A device that is only dropped keeps counting.
+    /// Stops the timer and closes the device. For a device that is only dropped, see [`OnClose`].
     ///
     /// # Errors
     /// Fails if the device cannot be disarmed. It then keeps counting.
@@ -120,6 +132,8 @@ pub struct Watchdog {
     /// The settings, or `None` if the mode is off.
     rules: Option<Rules>,
     state: State,
+    /// The devices that guard nothing at the moment and cannot be stopped. They get keepalives instead, so that they do not reset a healthy host.
+    unstoppable: BTreeMap<PathBuf, Box<dyn Device>>,
 }
 
 #[derive(Debug)]
@@ -162,6 +176,7 @@ impl Watchdog {
             driver,
             rules,
             state: left.map_or(State::Idle, State::Left),
+            unstoppable: BTreeMap::new(),
         }
     }
 
@@ -252,7 +267,7 @@ impl Watchdog {
         true
     }
 
-    fn open(&self, rules: &Rules) -> Result<(Box<dyn Device>, Duration), Unusable> {
+    fn open(&mut self, rules: &Rules) -> Result<(Box<dyn Device>, Duration), Unusable> {
         let too_short = |timeout: Duration| Unusable::TooShort {
             timeout: timeout.as_secs(),
             shortest: rules.shortest.as_secs_f64().ceil() as u64,
@@ -261,7 +276,10 @@ impl Watchdog {
         if rules.timeout < rules.shortest && self.driver.is_there(rules.driver, &rules.device) {
             return Err(too_short(rules.timeout));
         }
-        let opened = self.driver.open(rules.driver, &rules.device);
+        let opened = match self.unstoppable.remove(&rules.device) {
+            Some(device) => Ok(device),
+            None => self.driver.open(rules.driver, &rules.device),
+        };
         let mut device = opened.map_err(Unusable::Open)?;
         if let Err(error) = device.set_timeout(rules.timeout) {
             tracing::warn!(device = %rules.device.display(), "the watchdog's timeout cannot be set: {error}");
@@ -281,19 +299,40 @@ impl Watchdog {
                         rules.timeout.as_secs()
                     );
                 }
-                if !device.can_be_disarmed().unwrap_or(false) {
-                    tracing::warn!(
-                        "the watchdog cannot be disarmed (no magic close): when this node stops leading, the host is reset"
-                    );
-                }
+                warn_of_limits(device.as_mut(), &rules.device);
                 match device.keep_alive() {
                     Ok(()) => return Ok((device, actual)),
                     Err(error) => Unusable::KeepAlive(error),
                 }
             }
         };
-        close(device);
+        self.close(device, rules.device.clone());
         Err(reason)
+    }
+
+    /// Stops a device's timer, or else keeps the device open for keepalives. Returns whether the timer was stopped.
+    fn close(&mut self, mut device: Box<dyn Device>, path: PathBuf) -> bool {
+        if device.on_close().is_ok_and(|it| it == OnClose::GoesOn) {
+            self.unstoppable.insert(path, device);
+            self.feed_unstoppable();
+            return false;
+        }
+        let disarmed = device.disarm();
+        if let Err(error) = &disarmed {
+            tracing::error!("the watchdog cannot be disarmed, it will reset this host: {error}");
+        }
+        disarmed.is_ok()
+    }
+
+    fn feed_unstoppable(&mut self) {
+        self.unstoppable.retain(|path, device| {
+            let fed = device.keep_alive();
+            if let Err(error) = &fed {
+                let path = path.display();
+                tracing::error!("the watchdog {path} accepts no keepalive and cannot be stopped, it will reset this host: {error}");
+            }
+            fed.is_ok()
+        });
     }
 
     fn give_up(&mut self, rules: &Rules, reason: &Unusable) {
@@ -315,6 +354,7 @@ impl Watchdog {
 
     /// Restarts the timer. Call it right after the leader key was confirmed, and for no other reason.
     pub fn keep_alive(&mut self) {
+        self.feed_unstoppable();
         let State::Armed { device, .. } = &mut self.state else {
             return;
         };
@@ -324,18 +364,22 @@ impl Watchdog {
         }
     }
 
-    /// Stops the timer. Call it when PostgreSQL does not accept writes.
+    /// Stops the timer. Call it in every turn in which PostgreSQL does not accept writes, because a device that cannot be stopped gets a keepalive
+    /// instead.
     pub fn disarm(&mut self) {
+        self.feed_unstoppable();
         match std::mem::replace(&mut self.state, State::Idle) {
-            State::Armed { device, .. } => {
-                close(device);
-                tracing::info!("the watchdog is disarmed");
+            State::Armed { device, path, .. } => {
+                if self.close(device, path) {
+                    tracing::info!("the watchdog is disarmed");
+                }
             }
             // Every driver disarms by writing the same character.
             State::Left(path) => match self.driver.open(Kind::Linux, &path) {
                 Ok(device) => {
-                    close(device);
-                    tracing::info!("the watchdog that the last agent had armed is disarmed");
+                    if self.close(device, path) {
+                        tracing::info!("the watchdog that the last agent had armed is disarmed");
+                    }
                 }
                 Err(error) => tracing::error!(
                     "cannot disarm the watchdog {} of the last agent, it will reset this host: {error}",
@@ -354,9 +398,21 @@ impl Watchdog {
     }
 }
 
-fn close(device: Box<dyn Device>) {
-    if let Err(error) = device.disarm() {
-        tracing::error!("the watchdog cannot be disarmed, it will reset this host: {error}");
+fn warn_of_limits(device: &mut dyn Device, path: &Path) {
+    let path = path.display();
+    match device.on_close() {
+        Ok(OnClose::StopsIfDisarmed) => {}
+        Ok(OnClose::Stops) => tracing::warn!(
+            "the watchdog {path} has no magic close, so it stops if the agent is killed, and guards only against an agent or host that hangs; \
+             use a driver that has it, such as softdog"
+        ),
+        Ok(OnClose::GoesOn) => tracing::warn!(
+            "the watchdog {path} cannot be stopped (nowayout), so this host is reset whenever the agent is stopped or restarted; \
+             load its driver with nowayout=0"
+        ),
+        Err(error) => {
+            tracing::warn!("the watchdog {path} does not say whether it can be stopped: {error}")
+        }
     }
 }
 

@@ -3,13 +3,13 @@
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write as _};
 use std::os::fd::AsFd as _;
-use std::os::unix::fs::OpenOptionsExt as _;
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::Path;
 use std::time::Duration;
 
-use rustix::fs::Access;
+use rustix::fs::{Access, Dev, major, minor};
 
-use super::{Device, Driver, Kind, testing};
+use super::{Device, Driver, Kind, OnClose, testing};
 
 /// The driver for this host: it opens a device such as `/dev/watchdog`, or the pipe or file that replaces it in tests.
 #[derive(Debug, Clone, Copy, Default)]
@@ -39,6 +39,26 @@ fn open_without_waiting(path: &Path, append: bool) -> io::Result<File> {
         .open(path)
 }
 
+/// What closing does to the device with these `options` and this `number`. Only sysfs shows `nowayout`, and some kernels leave it out.
+pub(super) fn on_close(options: u32, number: Dev, sysfs: &Path) -> OnClose {
+    /// Closing stops the device only if `V` was the last thing written to it.
+    const MAGIC_CLOSE: u32 = 0x0100;
+    /// `/dev/watchdog`, which is a second name for the first device.
+    const FIRST_DEVICE: (u32, u32) = (10, 130);
+    let directory = match (major(number), minor(number)) {
+        FIRST_DEVICE => "class/watchdog/watchdog0".to_owned(),
+        (major, minor) => format!("dev/char/{major}:{minor}"),
+    };
+    let nowayout = std::fs::read_to_string(sysfs.join(directory).join("nowayout"));
+    if nowayout.is_ok_and(|it| it.trim() == "1") {
+        OnClose::GoesOn
+    } else if options & MAGIC_CLOSE != 0 {
+        OnClose::StopsIfDisarmed
+    } else {
+        OnClose::Stops
+    }
+}
+
 #[derive(Debug)]
 struct OpenDevice(File);
 
@@ -55,10 +75,13 @@ impl Device for OpenDevice {
         ))
     }
 
-    fn can_be_disarmed(&mut self) -> io::Result<bool> {
-        /// The device stops when `V` was the last thing written to it.
-        const MAGIC_CLOSE: u32 = 0x0100;
-        Ok(control::options(self.0.as_fd())? & MAGIC_CLOSE != 0)
+    fn on_close(&mut self) -> io::Result<OnClose> {
+        let options = control::options(self.0.as_fd())?;
+        Ok(on_close(
+            options,
+            self.0.metadata()?.rdev(),
+            Path::new("/sys"),
+        ))
     }
 
     fn keep_alive(&mut self) -> io::Result<()> {

@@ -5,7 +5,7 @@ use std::fs::File;
 use std::io::{self, Write as _};
 use std::time::Duration;
 
-use super::Device;
+use super::{Device, OnClose};
 
 /// A transcript instead of a device.
 #[derive(Debug)]
@@ -34,8 +34,8 @@ impl Device for Transcript {
         Ok(self.timeout)
     }
 
-    fn can_be_disarmed(&mut self) -> io::Result<bool> {
-        Ok(true)
+    fn on_close(&mut self) -> io::Result<OnClose> {
+        Ok(OnClose::StopsIfDisarmed)
     }
 
     fn keep_alive(&mut self) -> io::Result<()> {

@@ -16,6 +16,7 @@ struct Inner {
     fixed: Option<u64>,
     timeout: u64,
     watch_stalled: bool,
+    on_close: Option<OnClose>,
 }
 
 impl Fake {
@@ -58,8 +59,13 @@ impl Device for Fake {
         Ok(Duration::from_secs(inner.fixed.unwrap_or(inner.timeout)))
     }
 
-    fn can_be_disarmed(&mut self) -> io::Result<bool> {
-        Ok(true)
+    fn on_close(&mut self) -> io::Result<OnClose> {
+        Ok(self
+            .0
+            .lock()
+            .unwrap()
+            .on_close
+            .unwrap_or(OnClose::StopsIfDisarmed))
     }
 
     fn keep_alive(&mut self) -> io::Result<()> {
@@ -121,6 +127,52 @@ fn it_is_not_disarmed_by_being_dropped() {
     watchdog.arm();
     drop(watchdog);
     assert_eq!(fake.events(), "open:w 1", "the host is reset");
+}
+
+#[test]
+fn a_device_that_cannot_be_stopped_gets_keepalives_while_it_guards_nothing() {
+    let (fake, mut watchdog) = watchdog(rules(true, 25));
+    fake.change(|device| device.on_close = Some(OnClose::GoesOn));
+    watchdog.arm();
+    assert_eq!(fake.events(), "open:w 1");
+    watchdog.disarm();
+    watchdog.disarm();
+    assert_eq!(fake.events(), "1 1");
+    assert!(watchdog.is_wanted() && watchdog.armed().is_none());
+    // The kernel lets only one process open a device, and only once.
+    watchdog.arm();
+    watchdog.keep_alive();
+    assert_eq!(fake.events(), "1 1");
+    watchdog.configure(None);
+    watchdog.keep_alive();
+    assert_eq!(
+        fake.events(),
+        "1 1",
+        "a leader goes on after the mode was turned off"
+    );
+}
+
+#[test]
+fn the_kernel_says_what_closing_does() {
+    const WITH_MAGIC_CLOSE: u32 = 0x8180;
+    const WITHOUT: u32 = 0x8080;
+    let sysfs = tempfile::tempdir().unwrap();
+    for (directory, major, minor) in [
+        ("class/watchdog/watchdog0", 10, 130),
+        ("dev/char/244:1", 244, 1),
+    ] {
+        let number = rustix::fs::makedev(major, minor);
+        let found =
+            || [WITH_MAGIC_CLOSE, WITHOUT].map(|it| device::on_close(it, number, sysfs.path()));
+        let stoppable = [OnClose::StopsIfDisarmed, OnClose::Stops];
+        assert_eq!(found(), stoppable);
+        let directory = sysfs.path().join(directory);
+        std::fs::create_dir_all(&directory).unwrap();
+        std::fs::write(directory.join("nowayout"), "0\n").unwrap();
+        assert_eq!(found(), stoppable);
+        std::fs::write(directory.join("nowayout"), "1\n").unwrap();
+        assert_eq!(found(), [OnClose::GoesOn; 2]);
+    }
 }
 
 #[test]
@@ -255,7 +307,7 @@ fn a_pipe_shows_what_is_written_to_a_device() {
         .unwrap();
     let mut device = HostDriver.open(Kind::Linux, &path).unwrap();
     assert!(device.set_timeout(Duration::from_secs(25)).is_err());
-    assert!(device.timeout().is_err() && device.can_be_disarmed().is_err());
+    assert!(device.timeout().is_err() && device.on_close().is_err());
     device.keep_alive().unwrap();
     device.disarm().unwrap();
     let mut written = String::new();

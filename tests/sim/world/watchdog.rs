@@ -135,8 +135,8 @@ impl watchdog::Device for Host {
         Ok(self.node(|n| n.device.timeout))
     }
 
-    fn can_be_disarmed(&mut self) -> io::Result<bool> {
-        Ok(true)
+    fn on_close(&mut self) -> io::Result<watchdog::OnClose> {
+        Ok(watchdog::OnClose::StopsIfDisarmed)
     }
 
     fn keep_alive(&mut self) -> io::Result<()> {

@@ -125,8 +125,9 @@ impl Leadership {
             tracing::error!("{error}");
             self.has_guard_deadline = true;
         }
-        if self.watchdog.armed().is_some() || self.watchdog.is_armed_by_predecessor() {
-            self.watchdog.disarm();
+        let was_armed = self.watchdog.armed().is_some() || self.watchdog.is_armed_by_predecessor();
+        self.watchdog.disarm();
+        if was_armed {
             self.report_watchdog_to_init();
         }
     }

@@ -372,6 +372,36 @@ fn a_promise_that_is_not_kept(groups: &Groups) {
     ]);
 }
 
+/// A new group's event fails. The group is registered all the same, long before the event's timeout.
+#[test]
+fn a_failed_event_holds_nothing_up() {
+    let groups = Groups::start();
+    let (leader, other) = groups.leader_first();
+    let coordinator = groups.coordinator();
+    let table = [
+        (0, coordinator, "primary"),
+        (1, leader, "primary"),
+        (1, other, "secondary"),
+    ];
+    groups.await_table(&table);
+    groups.app(
+        "CREATE FUNCTION citus_stub.fail() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+             RAISE 'failing with % cached connections', current_setting('citus.max_cached_conns_per_worker', true);
+         END $$;
+         CREATE TRIGGER fail BEFORE INSERT ON citus_stub.calls EXECUTE FUNCTION citus_stub.fail();
+         DELETE FROM pg_dist_node WHERE groupid = 1",
+    );
+    let event = format!(
+        r#"{{"type": "after_promote", "group": 1, "leader": "{}", "timeout": 600, "cooldown": 1}}"#,
+        leader.name
+    );
+    assert_eq!(coordinator.ask("POST", "/citus", &event).unwrap().0, 200);
+    coordinator.await_log("citus: after_promote of group 1: ");
+    groups.app("DROP TRIGGER fail ON citus_stub.calls");
+    groups.await_table(&table);
+    coordinator.await_log("failing with 0 cached connections");
+}
+
 /// The worker's leader is killed, so it cannot notify the coordinator.
 fn a_failover(groups: &mut Groups) {
     let row = groups.primary_row();

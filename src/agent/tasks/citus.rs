@@ -296,6 +296,11 @@ impl CoordinatorTask {
                 }
                 Next::Serve(event, until, ticket) => {
                     let done = self.serve(&event, until).await;
+                    if done.is_err() {
+                        // The sender does not repeat an event, so the comparison has to make up for it.
+                        self.event_queue.over(event.group);
+                        settle_at = now;
+                    }
                     self.complain(
                         done,
                         &format!("{} of group {}", event.phase.name(), event.group),
@@ -548,7 +553,14 @@ impl CoordinatorTask {
                 .named("Patroni citus")
                 .database(&self.database)
                 .statement_limit(None);
-            self.session = Some(target.connect().await?);
+            let session = target.connect().await?;
+            // Citus would reuse a connection to a worker that has restarted since, and fail.
+            let uncached = session.execute("SET citus.max_cached_conns_per_worker = 0");
+            let late = |_| UpdateError::Late("PostgreSQL");
+            tokio::time::timeout(REQUEST_TIMEOUT, uncached)
+                .await
+                .map_err(late)??;
+            self.session = Some(session);
         }
         Ok(())
     }

@@ -472,7 +472,11 @@ fn parse_progress(line: &str) -> Option<(u64, u64)> {
 async fn run_custom(request: &CloneRequest<'_>, method: &CustomMethod) -> anyhow::Result<()> {
     let settings = request.settings;
     let arguments = custom_arguments(request, method);
-    let environment = secrets_for_tool(&settings.pgpass, &settings.replication);
+    let mut environment = secrets_for_tool(&settings.pgpass, &settings.replication);
+    let name = request
+        .source
+        .and_then(|it| it.conninfo.get("application_name"));
+    environment.extend(name.map(|name| ("PGAPPNAME", name.to_owned())));
     let setting = format!("postgresql.{}.command", method.name);
     let command = &method.command;
     Ok(hooks::run(&setting, command, &arguments, &environment, None, pending()).await?)
@@ -481,9 +485,11 @@ async fn run_custom(request: &CloneRequest<'_>, method: &CustomMethod) -> anyhow
 fn custom_arguments(request: &CloneRequest<'_>, method: &CustomMethod) -> Vec<String> {
     let mut values: Vec<(String, String)> = Vec::new();
     if !method.no_params {
-        let conninfo = request
-            .source
-            .map(|source| source.conninfo.for_command_line().to_string());
+        // Scripts split the string at spaces, which the application's name has. It reaches libpq through the environment.
+        let conninfo = request.source.map(|source| {
+            let conninfo = source.conninfo.for_command_line();
+            conninfo.with("application_name", "").to_string()
+        });
         values.push(("scope".into(), request.scope.to_owned()));
         values.push(("role".into(), "replica".into()));
         values.push((
@@ -636,6 +642,19 @@ mod tests {
         let text = arguments.join(" ");
         assert!(!text.contains("hidden"), "{text}");
         assert_eq!(text.matches("service=").count(), 2, "{text}");
+    }
+
+    #[tokio::test]
+    async fn a_script_can_split_its_connection_string_at_spaces() {
+        let mut scene = Scene::new();
+        scene.source.conninfo.set("application_name", "clone for a");
+        let seen = scene.settings.data_dir.join("seen");
+        let script = format!("/bin/sh -c 'echo \"$4;$PGAPPNAME\" >{}' sh", seen.display());
+        run_custom(&scene.request(&[], None), &custom("m", &script))
+            .await
+            .unwrap();
+        let seen = fs::read_to_string(seen).unwrap();
+        assert_eq!(seen, "--connstring=host=a;clone for a\n");
     }
 
     #[test]

@@ -22,6 +22,7 @@ pub(crate) fn cases() -> Vec<Case> {
         server_takes_what_the_chart_gives,
         members_of_a_chart_read_their_settings,
         mistakes_in_values_are_named,
+        values_that_f936d37_took_are_taken,
         pods_get_their_volumes_nodes_and_maps,
         https_is_used_by_probes_monitor_and_members,
         clients_reach_the_pooler,
@@ -85,6 +86,23 @@ async fn chart_has_no_fault() -> Outcome {
     let chart = chart.to_str().context("a path that is no text")?;
     let said = helm(&["lint", "--strict", chart]).await?;
     ensure!(said.is_ok(), "{said:?}");
+    let schema: Value =
+        serde_json::from_slice(&std::fs::read(format!("{chart}/values.schema.json"))?)?;
+    let helpers = std::fs::read_to_string(format!("{chart}/templates/_helpers.tpl"))?;
+    let known = helpers
+        .lines()
+        .find(|line| line.starts_with("replicas "))
+        .context("no known values")?;
+    for key in schema["properties"]
+        .as_object()
+        .context("no properties")?
+        .keys()
+    {
+        ensure!(
+            known.split(' ').any(|it| it == key),
+            "howdah.knownValues lacks {key}"
+        );
+    }
     Ok(())
 }
 
@@ -264,6 +282,8 @@ async fn mistakes_in_values_are_named() -> Outcome {
             "PATRONI_MEMBERS is the chart's",
         ),
         ("replica=5", "replica"),
+        ("Replicas=5", "write replicas"),
+        ("storgae.size=1Ti", "write storage"),
         ("replicas=three", "replicas"),
         ("storage.sise=1Ti", "sise"),
         ("storage.size=100GB", "100GB"),
@@ -282,6 +302,45 @@ async fn mistakes_in_values_are_named() -> Outcome {
             "{value}: {said:?}"
         );
     }
+    Ok(())
+}
+
+async fn values_that_f936d37_took_are_taken() -> Outcome {
+    let chart = chart();
+    let chart = chart.to_str().context("a path that is no text")?;
+    let with = async |values: &str, more: &[&str]| {
+        let file = tempfile::NamedTempFile::new()?;
+        std::fs::write(&file, values)?;
+        let file = file.path().to_str().context("a path that is no text")?;
+        let said = helm(&[&["template", "demo", chart, "-f", file], more].concat()).await?;
+        said.map_err(|said| anyhow::anyhow!("{values}: {said}"))
+    };
+    let resources = "resources: {requests: {memory: 2Gi}, limits: {memory: 2Gi}}";
+    for (values, plain) in [
+        (
+            "variablesFrom:\nimagePullSecrets:\nsecret:\nstorage: {class: }\nbackups: {claim: }",
+            "{}",
+        ),
+        ("variablesFrom: ''\nimagePullSecrets: {}\nmonitor:", "{}"),
+        (
+            "environment: production\ncluster: east\nstorage: {tier: gold}\nbackups: {enabled: true}",
+            "{}",
+        ),
+        (
+            "x-size: &size {memory: 2Gi}\nresources: {requests: *size, limits: *size}",
+            resources,
+        ),
+        (
+            "monitor: 'true'\nreplicas: '5'",
+            "monitor: true\nreplicas: 5",
+        ),
+    ] {
+        ensure!(
+            with(values, &[]).await? == with(plain, &[]).await?,
+            "{values}"
+        );
+    }
+    ensure!(with("replica: 5", &["--is-upgrade"]).await? == with("{}", &[]).await?);
     Ok(())
 }
 

@@ -20,6 +20,7 @@
 {{- end }}
 {{- end }}
 {{- include "howdah.keepMode" . }}
+{{- include "howdah.checkSpelling" . }}
 {{- if not (has .Values.store (list "kubernetes" "members" "other")) }}
 {{- fail (printf "store is %q; it can be kubernetes, members or other" .Values.store) }}
 {{- end -}}

@@ -7,7 +7,9 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::cluster::{Cluster, Node, TIMEOUT, give, wait_until};
+use howdah::config::cluster_secret::ClusterSecret;
+
+use crate::cluster::{Cluster, Node, PROGRAMS, TIMEOUT, as_database_user, give, wait_until};
 use crate::etcd::Etcd;
 
 const ROOT: &str = env!("CARGO_MANIFEST_DIR");
@@ -42,6 +44,18 @@ const LONE: Variables = &[
     ("PATRONI_REPLICATION_PASSWORD", ""),
     ("PATRONI_POSTGRESQL_PARAMETERS_MAX_CONNECTIONS", "50"),
     ("HOWDAH_SERVER_OPTIONS", "max_connections"),
+];
+
+/// Two members in the production mode, with the certificates that the cluster issues.
+const PRODUCTION: Variables = &[
+    ("PATRONI_MEMBERS", "127.0.0.1"),
+    ("PATRONI_ROUTER_LISTEN", "off"),
+    ("PATRONI_ROUTER_REPLICA_LISTEN", "off"),
+    ("PATRONI_SUPERUSER_PASSWORD", ""),
+    ("PATRONI_REPLICATION_PASSWORD", ""),
+    ("PATRONI_RAFT_PASSWORD", ""),
+    ("PATRONI_APPLICATION_USERNAME", "app"),
+    ("PATRONI_APPLICATION_PASSWORD", "app"),
 ];
 
 fn start(node: &mut Node, program: &Path) {
@@ -80,6 +94,10 @@ fn wipe(cluster: &Cluster) {
 }
 
 fn facts(cluster: &Cluster) -> Facts {
+    facts_by(cluster, Node::query)
+}
+
+fn facts_by(cluster: &Cluster, query: fn(&Node, &str) -> String) -> Facts {
     cluster.await_healthy();
     let mut facts = Facts::new();
     for node in &cluster.nodes {
@@ -93,10 +111,16 @@ fn facts(cluster: &Cluster) -> Facts {
             "the settings for a change of leader are withdrawn",
             TIMEOUT,
             || {
-                node.query("SELECT current_setting('wal_init_zero'), current_setting('max_standby_streaming_delay')") == "on|30s"
+                query(
+                    node,
+                    "SELECT current_setting('wal_init_zero'), current_setting('max_standby_streaming_delay')",
+                ) == "on|30s"
             },
         );
-        let settings = node.query("SELECT name, setting FROM pg_settings WHERE source <> 'client'  AND context <> 'internal'");
+        let settings = query(
+            node,
+            "SELECT name, setting FROM pg_settings WHERE source <> 'client'  AND context <> 'internal'",
+        );
         let environment = format!(
             "/proc/{}/environ",
             node.postmaster().unwrap().as_raw_nonzero()
@@ -108,7 +132,13 @@ fn facts(cluster: &Cluster) -> Facts {
         {
             note(name, value);
         }
-        note("pg_hba.conf", &node.query("SELECT type, database, user_name, address, auth_method FROM pg_hba_file_rules ORDER BY line_number"));
+        note(
+            "pg_hba.conf",
+            &query(
+                node,
+                "SELECT type, database, user_name, address, auth_method FROM pg_hba_file_rules ORDER BY line_number",
+            ),
+        );
         note(
             "log.loggers",
             &node.log().contains("Local timeline=").to_string(),
@@ -191,6 +221,86 @@ fn alone(released: &Path) -> [Facts; 3] {
     [before, updated, create(&mut cluster, Path::new(TODAY))]
 }
 
+/// Like [`on_a_host`], in the production mode. The members are updated one at a time, so each release has to accept the other's certificates.
+fn in_production(released: &Path) -> [Facts; 3] {
+    let (mut cluster, _poolers) = crate::pooler::prepare(2);
+    let secret = ClusterSecret::generate();
+    for node in &mut cluster.nodes {
+        let own = [
+            ("SECRET", secret.to_string()),
+            ("RAFT_BIND_ADDR", format!("127.0.0.1:{}", node.raft)),
+            // The same member leads each time.
+            ("TAGS_NOFAILOVER", (node.name != "n1").to_string()),
+        ];
+        (node.environment).extend(own.map(|(name, value)| (format!("PATRONI_{name}"), value)));
+    }
+    configure(&mut cluster, PRODUCTION);
+    let settled = |cluster: &Cluster| {
+        wait_until("the standby is synchronous", TIMEOUT, || {
+            cluster.nodes[0].is_primary() && cluster.nodes[1].status_of("/quorum") == Some(200)
+        });
+        cluster.await_healthy();
+    };
+    let observe = |cluster: &Cluster| {
+        settled(cluster);
+        let mut found = facts_by(cluster, over_the_socket);
+        // The first is a process ID, and the second needs the variables of `HOST`.
+        found.retain(|item, _| item != "HOWDAH_GUARD_PID" && item != "log.loggers");
+        let leader = &cluster.nodes[0];
+        let mut note = |item: &str, value| {
+            found.insert(item.to_owned(), [(leader.name.clone(), value)].into())
+        };
+        note(
+            "pg_ident.conf",
+            over_the_socket(
+                leader,
+                "SELECT map_name, sys_name, pg_username FROM pg_ident_file_mappings ORDER BY line_number",
+            ),
+        );
+        note(
+            "pg_roles",
+            over_the_socket(
+                leader,
+                "SELECT rolname, rolsuper, rolcanlogin, rolreplication FROM pg_roles ORDER BY 1",
+            ),
+        );
+        note("/config", leader.ask("GET", "/config", "").unwrap().1);
+        found
+    };
+    let create = |cluster: &mut Cluster, program: &Path| {
+        cluster
+            .nodes
+            .iter_mut()
+            .for_each(|node| start(node, program));
+        observe(cluster)
+    };
+    let before = create(&mut cluster, released);
+    for node in [1, 0] {
+        assert!(cluster.nodes[node].stop().success());
+        start(&mut cluster.nodes[node], Path::new(TODAY));
+        settled(&cluster);
+    }
+    let updated = observe(&cluster);
+    cluster.nodes.iter_mut().for_each(Node::kill);
+    wipe(&cluster);
+    [before, updated, create(&mut cluster, Path::new(TODAY))]
+}
+
+/// Runs SQL as the superuser, who has no password in the production mode.
+fn over_the_socket(node: &Node, statement: &str) -> String {
+    let address = format!(
+        "host={} port={} user=postgres",
+        node.dir.display(),
+        node.port
+    );
+    let mut psql = Command::new(format!("{PROGRAMS}/psql"));
+    psql.args(["-XwAt", &address, "-c", statement])
+        .current_dir("/");
+    let output = as_database_user(&mut psql).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    String::from_utf8(output.stdout).unwrap().trim().to_owned()
+}
+
 /// The items that the table in the notes lists for a release.
 fn listed(release: &str) -> BTreeSet<String> {
     let notes = fs::read_to_string(format!("{ROOT}/docs/upgrade-notes.md")).unwrap();
@@ -206,23 +316,37 @@ fn listed(release: &str) -> BTreeSet<String> {
         .collect()
 }
 
-fn differs_only_as_listed(release: &str) {
-    let folder = tempfile::tempdir().unwrap();
-    let program: PathBuf = folder.path().join("howdah");
-    // Another program writes the file, because one that this process has had open for writing may not be executable yet.
-    let unpack = Command::new("sh")
-        .args([
-            "-c",
-            "xz -dc \"$0\" >\"$1\" && chmod 755 \"$1\"",
-            &format!("{ROOT}/tests/released/{release}/howdah.xz"),
-        ])
-        .arg(&program)
-        .status();
-    assert!(unpack.unwrap().success());
-    fs::set_permissions(folder.path(), fs::Permissions::from_mode(0o755)).unwrap();
+/// The program of a release, in a temporary directory.
+pub(crate) struct Release(tempfile::TempDir);
 
+impl Release {
+    pub(crate) fn unpack(name: &str) -> Release {
+        let release = Release(tempfile::tempdir().unwrap());
+        // Another program writes the file, because one that this process has had open for writing may not be executable yet.
+        let unpack = Command::new("sh")
+            .args([
+                "-c",
+                "xz -dc \"$0\" >\"$1\" && chmod 755 \"$1\"",
+                &format!("{ROOT}/tests/released/{name}/howdah.xz"),
+            ])
+            .arg(release.program())
+            .status();
+        assert!(unpack.unwrap().success());
+        fs::set_permissions(release.0.path(), fs::Permissions::from_mode(0o755)).unwrap();
+        release
+    }
+
+    pub(crate) fn program(&self) -> PathBuf {
+        self.0.path().join("howdah")
+    }
+}
+
+type Setup = fn(&Path) -> [Facts; 3];
+
+fn differs_only_as_listed(release: &str, setups: &[Setup]) {
+    let unpacked = Release::unpack(release);
     let mut differences = BTreeMap::new();
-    for [before, updated, new] in [on_a_host(&program), alone(&program)] {
+    for [before, updated, new] in setups.iter().map(|setup| setup(&unpacked.program())) {
         for today in [updated, new] {
             for item in before
                 .keys()
@@ -251,15 +375,20 @@ fn differs_only_as_listed(release: &str) {
 
 #[test]
 fn b649a89() {
-    differs_only_as_listed("b649a89");
+    differs_only_as_listed("b649a89", &[on_a_host, alone]);
 }
 
 #[test]
 fn a2119ff() {
-    differs_only_as_listed("a2119ff");
+    differs_only_as_listed("a2119ff", &[on_a_host, alone]);
 }
 
 #[test]
 fn f936d37() {
-    differs_only_as_listed("f936d37");
+    differs_only_as_listed("f936d37", &[on_a_host, alone]);
+}
+
+#[test]
+fn the_latest_1b3dd43() {
+    differs_only_as_listed("1b3dd43", &[on_a_host, alone, in_production]);
 }

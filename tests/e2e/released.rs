@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use crate::client::{Recorder, assert_one_writer, longest_gap, missing};
 use crate::cluster::{Cluster, Node, Store, TIMEOUT, await_healthy, await_quorum, primary};
-use crate::docker::{Lab, docker, docker_output, image, wait_until};
+use crate::docker::{Container, Lab, docker, docker_output, image, wait_until};
 
 const RELEASED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/released");
 const VOLUME: &str = "/var/lib/postgresql";
@@ -73,8 +73,14 @@ fn a_single_node_opens_under_another_host_name() {
     assert_eq!(configuration(&node)["ttl"], 21);
 }
 
-/// Starts the single member of a release that made backups, and checks its rows, its backups and that its archive goes on.
-fn opens_with_its_backups(release: &str, system: &str, rows: u32, backups: usize) {
+/// Starts the single member of a release that made backups, and checks its rows, its backups and that its archive goes on. `check` adds to that.
+fn opens_with_its_backups(
+    release: &str,
+    system: &str,
+    (rows, backups): (u32, usize),
+    arguments: &[&str],
+    check: fn(&Node),
+) {
     let lab = Lab::new(&format!("one-{release}"));
     let unpack = "tar -xJf /tmp/archive --strip-components 1 $volume";
     let mounts = volumes(&lab, &format!("{release}/one.tar.xz"), &["a", "b"], unpack);
@@ -90,7 +96,7 @@ fn opens_with_its_backups(release: &str, system: &str, rows: u32, backups: usize
         "PATRONI_BACKUP_REPOSITORY=/backups",
     ];
     let node = Node {
-        container: lab.run("elsewhere", &image(), &options, &[]),
+        container: lab.run("elsewhere", &image(), &options, arguments),
         password: String::new(),
     };
     node.await_primary();
@@ -101,21 +107,48 @@ fn opens_with_its_backups(release: &str, system: &str, rows: u32, backups: usize
         node.get("/backups")
             .is_some_and(|(_, body)| body.matches("\"label\"").count() >= backups)
     });
-    sql(&node, "create table later ()");
-    let segment = sql(&node, "select pg_walfile_name(pg_switch_wal())");
+    the_archive_goes_on(&node);
+    check(&node);
+}
+
+fn the_archive_goes_on(node: &Node) {
+    sql(node, "create table later ()");
+    let segment = sql(node, "select pg_walfile_name(pg_switch_wal())");
     wait_until("the archive goes on", TIMEOUT, || {
-        sql(&node, "select last_archived_wal from pg_stat_archiver") >= segment
+        sql(node, "select last_archived_wal from pg_stat_archiver") >= segment
     });
+}
+
+fn assert_kept(member: &Container, label: &str) {
+    let list = member.exec(&["patronictl", "backup", "list"]).unwrap();
+    let is_kept = |line: &str| line.contains(&format!("{label} ")) && line.contains("kept");
+    assert!(list.lines().any(is_kept), "{list}");
 }
 
 #[test]
 fn a_single_node_of_a2119ff_opens_with_its_backups() {
-    opens_with_its_backups("a2119ff", "7722218180949446706", 1001, 2);
+    opens_with_its_backups("a2119ff", "7722218180949446706", (1001, 2), &[], |_| {});
 }
 
 #[test]
 fn a_single_node_of_f936d37_opens_with_its_backups() {
-    opens_with_its_backups("f936d37", "7723749045967204391", 1002, 3);
+    opens_with_its_backups("f936d37", "7723749045967204391", (1002, 3), &[], |_| {});
+}
+
+#[test]
+fn a_single_node_of_1b3dd43_opens_with_its_backups() {
+    let arguments = ["-c", "max_connections=50"];
+    opens_with_its_backups(
+        "1b3dd43",
+        "7724922129273081911",
+        (1001, 2),
+        &arguments,
+        |node| {
+            assert_eq!(sql(node, "show max_connections"), "120");
+            assert_eq!(sql(node, SLOTS), "audit");
+            assert_kept(&node.container, "20261230-024316F");
+        },
+    );
 }
 
 /// Starts the three members of a release with `more` options, and checks that they are the cluster that they were.
@@ -209,6 +242,102 @@ fn three_members_of_f936d37_open() {
     let nodes = three_members(&lab, "f936d37", "7723749146200399937", &more);
     let history = primary(&nodes).get("/history").unwrap().1;
     assert!(history.contains("pg2"), "{history}");
+}
+
+#[test]
+fn three_members_of_1b3dd43_open_in_the_production_mode() {
+    let lab = Lab::new("three-1b3dd43");
+    let (archive, names) = ("1b3dd43/three.tar.xz", ["db1", "db3", "db4"]);
+    let unpack = "tar -xJOf /tmp/archive $volume.tar | tar -x";
+    let repository = volumes(&lab, archive, &["backups"], unpack)[0].replace(VOLUME, "/backups");
+    let secrets = volumes(
+        &lab,
+        archive,
+        &["secrets"],
+        "tar -xJf /tmp/archive secret root.crt",
+    )[0]
+    .replace(VOLUME, "/etc/howdah");
+    let variables = [
+        "PATRONI_MEMBERS=db1,db3,db4",
+        "PATRONI_SECRET_FILE=/etc/howdah/secret",
+        "PATRONI_BACKUP_REPOSITORY=/backups",
+        "PATRONI_APPLICATION_USERNAME=app",
+        "PATRONI_APPLICATION_PASSWORD=app-password",
+        "PATRONI_POSTGRESQL_PARAMETERS_WAL_LEVEL=logical",
+    ];
+    let start = |(name, mount): (&&str, &String)| {
+        let mut options = vec![
+            "--memory",
+            "1g",
+            "-v",
+            mount,
+            "-v",
+            &repository,
+            "-v",
+            &secrets,
+        ];
+        options.extend(variables.iter().flat_map(|it| ["-e", it]));
+        Node {
+            container: lab.run(name, &image(), &options, &[]),
+            password: String::new(),
+        }
+    };
+    let nodes: Vec<Node> = names
+        .iter()
+        .zip(&volumes(&lab, archive, &names, unpack))
+        .map(start)
+        .collect();
+    await_healthy(&nodes);
+    await_quorum(&nodes);
+    for node in &nodes {
+        assert_eq!(sql(node, SYSTEM), "7724918381131395113");
+        let log = node.container.logs();
+        assert!(
+            !log.contains("basebackup"),
+            "{} was copied: {log}",
+            node.name()
+        );
+        wait_until("both slots are there", TIMEOUT, || {
+            sql(
+                node,
+                "select count(*) from pg_replication_slots where slot_name in ('audit', 'feed')",
+            ) == "2"
+        });
+        for port in [5432, 5000, 6432] {
+            let address = format!(
+                "host={} port={port} user=app password=app-password sslmode=verify-full sslrootcert=/etc/howdah/root.crt connect_timeout=5",
+                node.name()
+            );
+            wait_until(
+                &format!("the application reads at {address}"),
+                TIMEOUT,
+                || {
+                    let rows = nodes[0].container.exec(&[
+                        "psql",
+                        &address,
+                        "-XwAtc",
+                        "select count(*) from orders",
+                    ]);
+                    rows.is_ok_and(|rows| rows.trim() == "1000")
+                },
+            );
+        }
+    }
+    let leader = primary(&nodes);
+    assert_eq!(configuration(leader)["ttl"], 21);
+    assert_eq!(sql(leader, "show work_mem"), "5MB");
+    let history = leader.get("/history").unwrap().1;
+    assert!(history.contains("db1"), "{history}");
+    let voters = leader
+        .container
+        .exec(&["patronictl", "voters", "list"])
+        .unwrap();
+    assert!(
+        names.iter().all(|it| voters.contains(it)) && !voters.contains("db2"),
+        "{voters}"
+    );
+    assert_kept(&leader.container, "20261230-022901F");
+    the_archive_goes_on(leader);
 }
 
 /// An image with the released binary. Dropping this removes the image.

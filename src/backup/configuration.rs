@@ -111,6 +111,15 @@ pub fn forget_access_rules(saved: &mut Document) {
     }
 }
 
+/// Keeps a cluster from writing to its archive and from reading it. Two copies of one source have the same system identifier and the same names for
+/// different WAL, so pgBackRest cannot keep them apart.
+pub fn turn_archive_off(document: &mut Document) {
+    let off = json!({"postgresql": {"parameters": {"archive_mode": "off"}, "recovery_conf": {"restore_command": ""}}});
+    if let Value::Object(off) = off {
+        value::patch(document, &off);
+    }
+}
+
 /// The settings of `saved` that `document` does not have with the same value, for the log.
 #[must_use]
 pub fn left_out(saved: &Document, document: &Document) -> Vec<String> {

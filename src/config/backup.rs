@@ -34,6 +34,8 @@ pub struct Backup {
     pub trial_schedule: Option<Schedule>,
     /// Whether a cluster that has neither data nor an entry in the store is restored from these backups.
     pub restore_if_lost: bool,
+    /// Whether such a cluster is created anew instead, and leaves these backups alone.
+    pub start_anew: bool,
     /// Which member reads the database for a backup.
     pub from: Source,
     /// The port on which the leader's pgBackRest accepts the replica that makes a backup.
@@ -176,6 +178,15 @@ pub(super) fn section(
             "is inside the data directory and would be lost with it",
         );
     }
+    let restore_if_lost = reader.boolean("backup.restore_if_lost").unwrap_or(false);
+    let start_anew = reader.boolean("backup.start_anew").unwrap_or(false);
+    if restore_if_lost && start_anew {
+        let other = reader.layers.name_of("backup.restore_if_lost");
+        reader.fault(
+            "backup.start_anew",
+            format!("contradicts {other}: set only one of them"),
+        );
+    }
     Some(Backup {
         repository,
         stanza: stanza(reader, "backup.stanza", cluster)?,
@@ -186,7 +197,8 @@ pub(super) fn section(
             .unsigned("backup.keep_days", 36_500)
             .unwrap_or_default(),
         replica_wal: replica_wal(reader),
-        restore_if_lost: reader.boolean("backup.restore_if_lost").unwrap_or(false),
+        restore_if_lost,
+        start_anew,
         trial_schedule: schedule(reader, "backup.trial_schedule"),
         from: reader
             .word(

@@ -21,7 +21,7 @@ pub(crate) fn copy_of(dir: &Path, scope: &str, variables: &[(&str, &str)]) -> Cl
 }
 
 /// Like `copy_of`, but does not start the member.
-fn prepare_copy(dir: &Path, scope: &str, variables: &[(&str, &str)]) -> Cluster {
+pub(crate) fn prepare_copy(dir: &Path, scope: &str, variables: &[(&str, &str)]) -> Cluster {
     let mut cluster = Cluster::prepare(1);
     let node = &mut cluster.nodes[0];
     let settings = [

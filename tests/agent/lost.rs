@@ -1,14 +1,17 @@
 //! A cluster that has lost everything but its backups.
 
+use std::collections::BTreeMap;
 use std::fs;
+use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 
-use crate::backups::{at, repository};
+use crate::backups::{at, files, repository};
 use crate::bucket::Bucket;
 use crate::cluster::{Cluster, Node, TIMEOUT, short_lease, wait_until};
-use crate::copies::{archive_everything, copy_of};
+use crate::copies::{archive_everything, copy_of, prepare_copy};
 use crate::etcd::Etcd;
+use crate::releases::Release;
 
 /// Kills the members, and empties their volumes.
 fn lose(cluster: &mut Cluster) {
@@ -30,6 +33,15 @@ fn lose(cluster: &mut Cluster) {
 
 fn configuration(node: &Node) -> Value {
     serde_json::from_str(&node.ask("GET", "/config", "").unwrap().1).unwrap()
+}
+
+/// The backup task records the configuration before it answers a request for a backup that does not exist.
+fn await_record(leader: &Node) {
+    wait_until("the configuration is recorded", TIMEOUT * 2, || {
+        leader
+            .ask("POST", "/keep_backup", r#"{"backup": "none"}"#)
+            .is_some_and(|it| it.1.contains("no backup"))
+    });
 }
 
 /// The harness gives the timings as a variable, and no other setting.
@@ -58,12 +70,7 @@ fn the_same_members_bring_rows_and_settings_back_twice() {
         wait_until("the setting applies", TIMEOUT, || {
             leader.query("SHOW work_mem") == memory
         });
-        // The backup task records a change before it answers a request for a backup that does not exist.
-        wait_until("the change is recorded", TIMEOUT * 2, || {
-            leader
-                .ask("POST", "/keep_backup", r#"{"backup": "none"}"#)
-                .is_some_and(|it| it.1.contains("no backup"))
-        });
+        await_record(leader);
         leader.query(&format!("INSERT INTO sales VALUES ({round})"));
         let before = configuration(leader);
         archive_everything(leader);
@@ -103,6 +110,7 @@ fn neither_an_empty_cluster_nor_an_older_source_takes_the_place_of_the_backups()
         cluster.nodes[0].is_primary()
     });
     cluster.nodes[0].await_backups(&["full"]);
+    await_record(&cluster.nodes[0]);
     cluster.nodes[0].query("CREATE TABLE since AS SELECT 1 AS v");
     archive_everything(&cluster.nodes[0]);
     lose(&mut cluster);
@@ -124,6 +132,78 @@ fn neither_an_empty_cluster_nor_an_older_source_takes_the_place_of_the_backups()
     node.start();
     assert!(!node.ended(TIMEOUT).success());
     node.await_log("has backups of demo");
+    node.await_log("set PATRONI_BACKUP_START_ANEW=on");
+    node.environment
+        .insert(START_ANEW.0.to_owned(), START_ANEW.1.to_owned());
+    node.start();
+    node.await_trouble("belongs to another cluster");
+    node.query("CREATE TABLE anew ()");
+}
+
+const START_ANEW: (&str, &str) = ("PATRONI_BACKUP_START_ANEW", "on");
+
+/// The files of a stanza, with their contents.
+fn stanza(repository: &Path, name: &str) -> BTreeMap<PathBuf, Vec<u8>> {
+    let all = ["archive", "backup"].map(|it| files(&repository.join(it).join(name)));
+    let read = |path: PathBuf| (path.clone(), fs::read(path).unwrap());
+    all.into_iter()
+        .flatten()
+        .filter(|it| it.is_file())
+        .map(read)
+        .collect()
+}
+
+/// Runs a job's first night in `first`, and two more with `variables` and this program. Each starts from the source, with a standby.
+fn nights(repository: &Path, mut first: Cluster, variables: &[(&str, &str)]) {
+    first.nodes[0].await_backups(&["full"]);
+    first.nodes[0].query("CREATE TABLE tonight ()");
+    archive_everything(&first.nodes[0]);
+    assert!(first.nodes[0].stop().success());
+    let before = stanza(repository, "nightly");
+    for _ in 0..2 {
+        let mut night = Cluster::prepare(2);
+        for node in &mut night.nodes {
+            let copy = prepare_copy(repository, "nightly", variables);
+            node.environment.extend(copy.nodes[0].environment.clone());
+            node.start();
+        }
+        wait_until("the copy leads", TIMEOUT * 4, || night.primary().is_some());
+        night.await_healthy();
+        let at = night.await_primary();
+        let (leader, standby) = (&night.nodes[at], &night.nodes[1 - at]);
+        leader.query("CREATE TABLE tonight (); SELECT pg_switch_wal()");
+        leader.await_log("belongs to an earlier cluster and is left alone");
+        leader.await_trouble("archive_mode is off");
+        assert_eq!(standby.query("SHOW restore_command"), "");
+        standby.await_log("replica has been created using basebackup");
+        assert!(
+            stanza(repository, "nightly") == before,
+            "the stanza was changed"
+        );
+    }
+}
+
+#[test]
+fn a_job_that_starts_anew_leaves_the_last_backups_alone() {
+    let dir = repository();
+    let source = Cluster::start_with(1, &[at(dir.path())]);
+    source.nodes[0].await_backups(&["full"]);
+    let first = copy_of(dir.path(), "nightly", &[START_ANEW]);
+    first.nodes[0].await_backups(&["full"]);
+    await_record(&first.nodes[0]);
+    nights(dir.path(), first, &[START_ANEW]);
+}
+
+#[test]
+fn a_job_that_copied_a_cluster_under_f936d37_goes_on_unchanged() {
+    let (dir, release) = (repository(), Release::unpack("f936d37"));
+    let source = Cluster::start_with(1, &[at(dir.path())]);
+    source.nodes[0].await_backups(&["full"]);
+    let mut first = prepare_copy(dir.path(), "nightly", &[]);
+    let node = &mut first.nodes[0];
+    (node.environment, node.program) = (node.variables(), Some(vec![release.program()]));
+    node.start();
+    nights(dir.path(), first, &[]);
 }
 
 #[test]

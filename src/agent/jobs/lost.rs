@@ -5,8 +5,9 @@ use std::time::Duration;
 use anyhow::{Context as _, anyhow, bail};
 
 use super::JobContext;
+use super::restore::succeeds_source;
 use crate::agent::tasks::backups::program::{self, ProgramError};
-use crate::backup::inventory::{self, Inventory};
+use crate::backup::inventory::{self, Inventory, Part};
 use crate::backup::options::Address;
 use crate::backup::restoring::RestoreSpec;
 use crate::clock;
@@ -36,7 +37,15 @@ impl JobContext {
             .iter()
             .flat_map(|part| &part.backups)
             .max_by_key(|made| made.ended);
-        let anew = "To create a new cluster instead, set a different PATRONI_BACKUP_STANZA";
+        let anew = "To create a new cluster instead, set PATRONI_BACKUP_START_ANEW=on, or a different PATRONI_BACKUP_STANZA if it needs backups";
+        if !parts.is_empty() && (backup.start_anew || self.is_repeated_copy(backup, &parts)) {
+            tracing::warn!(
+                "{stanza} in {place} belongs to an earlier cluster and is left alone: this one starts anew, and without backups unless it gets \
+                 a different PATRONI_BACKUP_STANZA. To restore the earlier one instead, start on an empty volume with \
+                 PATRONI_BACKUP_RESTORE_IF_LOST=on"
+            );
+            return Ok(None);
+        }
         match last {
             Some(_) if backup.restore_if_lost => {
                 self.check_nobody_has_data()?;
@@ -67,10 +76,39 @@ impl JobContext {
         }
     }
 
+    /// Whether this is a copy of another cluster's newest state that was last made by a release which never refused to make it again. Jobs rely on
+    /// that. The later releases record the configuration with their backups, so a cluster that has run one of them is protected.
+    fn is_repeated_copy(&self, backup: &Backup, parts: &[&Part]) -> bool {
+        let (Some(restore), Some((config, _))) =
+            (&self.plan.bootstrap.restore, self.initial.as_deref())
+        else {
+            return false;
+        };
+        let is_fresh_copy = restore.target == Target::End
+            && restore.backup.is_none()
+            && !restore.follow
+            && !succeeds_source(restore, config);
+        let mut backups = parts.iter().flat_map(|part| &part.backups).peekable();
+        is_fresh_copy
+            && !backup.restore_if_lost
+            && backups.peek().is_some()
+            && backups.all(|made| made.takes_annotations && made.configuration.is_none())
+    }
+
+    /// Whether an earlier cluster has used this cluster's stanza.
+    pub(super) async fn is_stanza_used(&self) -> anyhow::Result<bool> {
+        let Some(backup) = &self.plan.backup else {
+            return Ok(false);
+        };
+        let inventory = self.look_at(backup).await?;
+        Ok(inventory.is_some_and(|it| it.present().next().is_some()))
+    }
+
     /// Reads the cluster's own repositories. Returns `None` if they cannot be read and nothing suggests that the cluster has existed before.
     async fn look_at(&self, backup: &Backup) -> anyhow::Result<Option<Inventory>> {
         let address = Address::of(backup, &self.settings().data_dir);
-        let must_know = backup.restore_if_lost || self.plan.bootstrap.restore.is_some();
+        let must_know =
+            backup.restore_if_lost || (self.plan.bootstrap.restore.is_some() && !backup.start_anew);
         let read = match must_know {
             true => program::info(&address).await,
             false => tokio::time::timeout(LOOK_TIMEOUT, program::info(&address))
@@ -95,7 +133,7 @@ impl JobContext {
             "cannot tell whether {} has backups of this cluster",
             backup.repository.place
         );
-        if must_know || trouble.contains(inventory::UNDECRYPTABLE) {
+        if must_know || (trouble.contains(inventory::UNDECRYPTABLE) && !backup.start_anew) {
             return Err(anyhow!(trouble)).context(unknown);
         }
         tracing::warn!("{unknown}, so a new one is created: {trouble}");

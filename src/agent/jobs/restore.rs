@@ -17,6 +17,7 @@ use crate::backup::inventory::BackupInfo;
 use crate::backup::options::{Address, WorkDirectory};
 use crate::backup::restoring;
 use crate::causes;
+use crate::config::Config;
 use crate::config::restore::{Restore, Target};
 use crate::postgres::bootstrap;
 use crate::postgres::directory;
@@ -55,6 +56,14 @@ pub(super) struct Recovered<'a> {
     found: &'a Found,
     /// The recovery is the repetition of one that ended within `DROP DATABASE`.
     is_repeated: bool,
+    /// This cluster starts anew, and its stanza belongs to an earlier one.
+    leaves_stanza_alone: bool,
+}
+
+/// Whether the restored cluster takes the place of its source, instead of being a copy beside it.
+pub(super) fn succeeds_source(restore: &Restore, config: &Config) -> bool {
+    let group = config.citus.as_ref().map(|it| it.group);
+    restore.replaces || restore.stanza == Stanza::of_cluster(&config.scope, group)
 }
 
 /// The recovery has to be repeated with this target.
@@ -151,6 +160,7 @@ impl JobContext {
             source,
             found,
             is_repeated: earlier.is_some(),
+            leaves_stanza_alone: !is_own && self.is_stanza_used().await?,
         };
         let has_new_rules = self.replace_rules_of_production()?;
         let (configured, dynamic) = self.with_saved_configuration(&recovered, has_new_rules)?;
@@ -210,6 +220,7 @@ impl JobContext {
             restore,
             is_own,
             found,
+            leaves_stanza_alone,
             ..
         } = recovered;
         let mut configured = self.clone();
@@ -224,20 +235,21 @@ impl JobContext {
             .as_deref()
             .and_then(configuration::decode)
             .or_else(of_backup);
-        let (Some((config, initial)), Some(mut saved)) = (self.initial.as_deref(), saved) else {
+        let Some((config, initial)) = self.initial.as_deref() else {
+            return Ok((configured, None));
+        };
+        let Some(mut saved) = saved.or_else(|| leaves_stanza_alone.then(|| initial.clone())) else {
             return Ok((configured, None));
         };
         if has_new_rules {
             configuration::forget_access_rules(&mut saved);
         }
-        let has_its_name = restore.stanza
-            == Stanza::of_cluster(&config.scope, config.citus.as_ref().map(|it| it.group));
         let (kinship, why) = match is_own {
             true => (
                 Kinship::Same,
                 "a variable overrides them, or they do not outlast a restore",
             ),
-            false if restore.replaces || has_its_name => (
+            false if succeeds_source(restore, config) => (
                 Kinship::Successor,
                 "a variable overrides them, or they belong to the old cluster alone",
             ),
@@ -246,7 +258,7 @@ impl JobContext {
                 "a copy gets them only with PATRONI_RESTORE_REPLACES=on",
             ),
         };
-        let document = configuration::of_restored(
+        let mut document = configuration::of_restored(
             &saved,
             initial,
             &config.bootstrap.from_environment,
@@ -259,6 +271,9 @@ impl JobContext {
                 restore.stanza.as_str(),
                 left_out.join(", ")
             );
+        }
+        if *leaves_stanza_alone {
+            configuration::turn_archive_off(&mut document);
         }
         let (dynamic, _) =
             Dynamic::read(&document).context("use the dynamic configuration from the backups")?;

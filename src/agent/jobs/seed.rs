@@ -22,7 +22,9 @@ impl JobContext {
     /// could be elected as if it had them.
     pub(super) async fn backup_as_seed(&self, source: &Upstream) -> Option<Method> {
         let backup = self.plan.backup.as_ref()?;
-        if backup.replica_wal == 0 || self.plan.synchronous {
+        // The backups of a cluster that does not archive may be an earlier cluster's.
+        let archives = self.plan.effective.parameters.get("archive_mode") != Some("off");
+        if backup.replica_wal == 0 || self.plan.synchronous || !archives {
             return None;
         }
         let settings = self.settings();

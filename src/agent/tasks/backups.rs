@@ -599,8 +599,12 @@ impl BackupWorker {
         }
         let inventory = self.admit(backup, settings, inventory, &ours).await?;
         keep_wal(backup, settings, options::Archive::Kept).await;
-        self.save_configuration(&address, &inventory).await;
-        let mut trouble = match archiving::check(&address, settings).await {
+        let archiving = archiving::check(&address, settings).await;
+        // The backups of a cluster that does not archive may be an earlier cluster's.
+        if !matches!(archiving, Err(BackupError::NotArchiving)) {
+            self.save_configuration(&address, &inventory).await;
+        }
+        let mut trouble = match archiving {
             Ok(()) => None,
             // A repository that refuses WAL does not stop backups to the others. A restore is refused meanwhile, because that repository would never
             // get the WAL that is still waiting.

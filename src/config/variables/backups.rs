@@ -27,6 +27,9 @@ pub(super) fn add(rows: &mut Rows) {
     rows.add("backup.restore_if_lost", Boolean)
         .default("false")
         .about("Restores the newest state from the repository if no member has data and the store has no cluster. Meant to stay set.");
+    rows.add("backup.start_anew", Boolean)
+        .default("false")
+        .about("Creates a new cluster even if the stanza has the backups of an earlier one, as a nightly job does. Those backups are left alone, and the new cluster makes none.");
     rows.add("backup.trial_schedule", Text)
         .default("off")
         .about("Cron schedule for verifying the latest backup with a trial restore on one member. Needs free space of twice the database's size.");

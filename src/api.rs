@@ -71,7 +71,7 @@ use crate::types::Moment;
 use crate::{clock, holdings, json_text, page, peers, roll_call, topology};
 use access::{AllowedMembers, Caller, Refused, Rules};
 use actions::Answer;
-use connections::{Busy, ConnectionState};
+use connections::{Busy, CLIENT_TIMEOUT, ConnectionState};
 use health::Query;
 use listener::{ConnectionLimits, Listener};
 use permits::{Permits, Waiting};
@@ -81,8 +81,6 @@ use tls::Tls;
 /// The limit on connections that have sent data. Each holds up to 20 kB, so together they stay below 25 MB.
 const MAX_CONNECTIONS: usize = 1024;
 const BODY_LIMIT: usize = 1 << 20;
-/// Time for a request body to arrive.
-const BODY_TIMEOUT: Duration = Duration::from_secs(5);
 /// The timeout for answering a request that is not a long call. It is shorter than the connection's own deadline.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(25);
 /// The limit on concurrent long calls, such as restarts and switchovers.
@@ -848,8 +846,9 @@ async fn read_object(
             )),
         };
     }
-    let collected =
-        tokio::time::timeout(BODY_TIMEOUT, Limited::new(body, BODY_LIMIT).collect()).await;
+    let context = head.extensions.get::<Context>();
+    let limit = context.map_or(CLIENT_TIMEOUT, |it| it.mark.timeouts.request);
+    let collected = tokio::time::timeout(limit, Limited::new(body, BODY_LIMIT).collect()).await;
     let bytes = match collected {
         Ok(Ok(collected)) => collected.to_bytes(),
         Ok(Err(_)) => return Err(bad_request("The request body is incomplete or too long")),

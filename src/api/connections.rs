@@ -20,8 +20,8 @@ use crate::clock;
 use crate::mutex::lock;
 use crate::types::Moment;
 
-/// Time for a TLS handshake and the head of the first request together.
-pub(super) const REQUEST_HEAD_TIMEOUT: Duration = Duration::from_secs(5);
+/// The default for [`ClientTimeouts::handshake`] and [`ClientTimeouts::request`].
+pub(super) const CLIENT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The timeout for producing and sending a response, except in long calls.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The timeout for the next request on an idle connection. It is longer than the usual scrape interval of a minute.
@@ -30,6 +30,17 @@ pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
 const HANGUP_GRACE_PERIOD: Duration = Duration::from_millis(500);
 /// How many requests on reused connections are answered before other tasks get to run.
 const REQUESTS_PER_YIELD: usize = 8;
+
+/// How long a client may take to send something.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct ClientTimeouts {
+    /// For its first byte.
+    pub(super) silence: Duration,
+    /// For the rest of the TLS handshake.
+    pub(super) handshake: Duration,
+    /// For the head of the first request, and for the body of each.
+    pub(super) request: Duration,
+}
 
 /// The phase of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -140,12 +151,14 @@ impl Connections {
     /// Runs a connection as a task of its own that is in the table while it lasts.
     pub(super) fn run<Connection: Future<Output = ()> + Send + 'static>(
         self: &Arc<Self>,
+        timeouts: ClientTimeouts,
         connection: impl FnOnce(Arc<ConnectionState>) -> Connection,
     ) -> Arc<ConnectionState> {
         let mut table = self.lock();
         table.came += 1;
         let mark = Arc::new(ConnectionState {
             number: table.came,
+            timeouts,
             connections: self.clone(),
             hung_up: watch::Sender::new(false),
             place: Mutex::new(QueuePosition {
@@ -173,6 +186,7 @@ impl Connections {
 #[derive(Debug)]
 pub(crate) struct ConnectionState {
     number: u64,
+    pub(super) timeouts: ClientTimeouts,
     connections: Arc<Connections>,
     hung_up: watch::Sender<bool>,
     /// Lock order: the table first, then this.
@@ -199,6 +213,11 @@ impl ConnectionState {
     /// Returns the number that identifies the connection while it is open.
     pub(super) fn number(&self) -> u64 {
         self.number
+    }
+
+    /// Starts the time for the first request, once the TLS handshake is done.
+    pub(super) fn shook_hands(self: &Arc<Self>) {
+        self.enter(Phase::Beginning);
     }
 
     /// Closes the connection, whatever its phase.
@@ -246,7 +265,7 @@ impl ConnectionState {
     pub(super) fn deadline(&self) -> Moment {
         let QueuePosition { phase, since, .. } = *self.place();
         match phase {
-            Phase::Beginning => since + REQUEST_HEAD_TIMEOUT,
+            Phase::Beginning => since + self.timeouts.request,
             Phase::Idle => since + IDLE_TIMEOUT,
             Phase::Answering => since + RESPONSE_TIMEOUT,
             Phase::LongCall => clock::now() + RESPONSE_TIMEOUT,
@@ -287,7 +306,11 @@ mod tests {
     use super::*;
 
     fn open(table: &Arc<Connections>) -> Arc<ConnectionState> {
-        table.run(|_| std::future::pending())
+        table.run(timeouts(), |_| std::future::pending())
+    }
+
+    fn timeouts() -> ClientTimeouts {
+        crate::api::Settings::default().client_timeouts()
     }
 
     fn are_open(marks: &[&Arc<ConnectionState>]) -> Vec<bool> {
@@ -366,7 +389,7 @@ mod tests {
     #[tokio::test]
     async fn one_that_ends_makes_room() {
         let table = Arc::new(Connections::default());
-        let mark = table.run(|_| std::future::ready(()));
+        let mark = table.run(timeouts(), |_| std::future::ready(()));
         while mark.place().phase != Phase::Gone {
             tokio::task::yield_now().await;
         }
@@ -380,9 +403,9 @@ mod tests {
     async fn deadlines_follow_the_phase() {
         let mark = open(&Arc::default());
         let left = || mark.deadline().since(clock::now());
-        assert!(left() <= REQUEST_HEAD_TIMEOUT);
+        assert!(left() <= CLIENT_TIMEOUT);
         let answering = mark.answering().await;
-        assert!(left() > REQUEST_HEAD_TIMEOUT && left() <= RESPONSE_TIMEOUT);
+        assert!(left() > CLIENT_TIMEOUT && left() <= RESPONSE_TIMEOUT);
         drop(answering);
         assert!(left() > RESPONSE_TIMEOUT && left() <= IDLE_TIMEOUT);
     }

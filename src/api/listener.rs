@@ -23,7 +23,7 @@ use tokio::sync::watch;
 use tokio_rustls::TlsAcceptor;
 
 use super::access::Caller;
-use super::connections::{ConnectionState, Connections, IDLE_TIMEOUT, REQUEST_HEAD_TIMEOUT};
+use super::connections::{ClientTimeouts, ConnectionState, Connections};
 use super::hangups::Hangups;
 use super::listen_socket::ListenSocket;
 use super::pending::PendingConnections;
@@ -74,6 +74,11 @@ impl Listener {
             tokio::time::interval_at(clock::beat(RECHECK_INTERVAL), RECHECK_INTERVAL);
         let mut settings_open = true;
         loop {
+            let timeouts = in_force.client_timeouts();
+            let silence_ends = self
+                .pending
+                .longest_silence()
+                .map(|it| timeouts.silence.saturating_sub(it));
             let failed = tokio::select! {
                 accepted = self.listen_socket.accept() => accepted.and_then(|(stream, peer)| {
                     if self.pending.len() >= room.silent {
@@ -83,7 +88,7 @@ impl Listener {
                 }),
                 active = self.pending.next_readable() => active.map(|active| {
                     for (stream, peer) in active {
-                        self.receive(&api, stream, peer, room.active);
+                        self.receive(&api, stream, peer, room.active, timeouts);
                     }
                 }),
                 gone = self.hangups.next() => gone.map(|gone| {
@@ -98,8 +103,11 @@ impl Listener {
                     self.follow(&in_force);
                     Ok(())
                 }
+                () = tokio::time::sleep(silence_ends.unwrap_or_default()), if silence_ends.is_some() => {
+                    self.pending.close_silent_for(timeouts.silence);
+                    Ok(())
+                }
                 _ = second_look.tick() => {
-                    self.pending.close_silent_for(IDLE_TIMEOUT);
                     self.follow(&in_force);
                     Ok(())
                 }
@@ -114,7 +122,14 @@ impl Listener {
     }
 
     /// Starts serving a connection on which the first data has arrived.
-    fn receive(&self, api: &Arc<Api>, stream: std::net::TcpStream, peer: IpAddr, cap: usize) {
+    fn receive(
+        &self,
+        api: &Arc<Api>,
+        stream: std::net::TcpStream,
+        peer: IpAddr,
+        cap: usize,
+        timeouts: ClientTimeouts,
+    ) {
         if !self.connections.make_room(cap) {
             tracing::warn!("{cap} requests in progress: connection of {peer} closed");
             return;
@@ -145,11 +160,11 @@ impl Listener {
             }
         };
         match acceptor.filter(|_| !avoids_tls) {
-            None => self.connections.run(|mark| {
+            None => self.connections.run(timeouts, |mark| {
                 watch(&stream, &mark);
                 exchanges(api, stream, caller, mark)
             }),
-            Some(tls) => self.connections.run(|mark| {
+            Some(tls) => self.connections.run(timeouts, |mark| {
                 watch(&stream, &mark);
                 encrypted(api, stream, tls, caller, mark)
             }),
@@ -215,9 +230,10 @@ async fn encrypted(
     mark: Arc<ConnectionState>,
 ) {
     let peer = caller.address;
-    let limit = mark.deadline().since(clock::now());
+    let limit = mark.timeouts.handshake;
     match tokio::time::timeout(limit, acceptor.accept(stream)).await {
         Ok(Ok(stream)) => {
+            mark.shook_hands();
             let has_certificate = stream.get_ref().1.peer_certificates().is_some();
             let caller = Caller {
                 has_certificate,
@@ -228,7 +244,7 @@ async fn encrypted(
         Ok(Err(error)) => tracing::debug!("TLS handshake with {peer}: {error}"),
         Err(_) => tracing::debug!(
             "TLS handshake with {peer}: timed out after {} s",
-            REQUEST_HEAD_TIMEOUT.as_secs()
+            limit.as_secs()
         ),
     }
 }

@@ -80,6 +80,12 @@ impl PendingConnections {
         self.waiting.pop_first().is_some()
     }
 
+    /// How long the oldest connection has been silent.
+    pub(super) fn longest_silence(&self) -> Option<Duration> {
+        let (_, first) = self.waiting.first_key_value()?;
+        Some(clock::now().since(first.since))
+    }
+
     /// Closes the connections that have been silent for at least `limit`.
     pub(super) fn close_silent_for(&mut self, limit: Duration) {
         let now = clock::now();

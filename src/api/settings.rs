@@ -8,6 +8,7 @@ use crate::dcs::Store;
 use crate::tls::pem::Fingerprint;
 use crate::{config, peers};
 
+use super::connections::{CLIENT_TIMEOUT, ClientTimeouts, IDLE_TIMEOUT};
 use super::{MAX_CONNECTIONS, REQUEST_TIMEOUT};
 
 /// `restapi.*` (spec §16).
@@ -34,6 +35,10 @@ pub struct Settings {
     pub https_extra_headers: Vec<(String, String)>,
     /// The backlog of the listening socket. At least 4096 is used.
     pub request_queue_size: u32,
+    /// See [`config::RestApi::handshake_timeout`].
+    pub handshake_timeout: Option<Duration>,
+    /// See [`config::RestApi::request_timeout`].
+    pub request_timeout: Option<Duration>,
     /// `original`, `productonly` or `minimal`, in any case.
     pub server_tokens: String,
     /// The limit on connections that have sent data. It is lowered if the process may not open that many files.
@@ -58,6 +63,8 @@ impl Default for Settings {
             http_extra_headers: Vec::new(),
             https_extra_headers: Vec::new(),
             request_queue_size: 5,
+            handshake_timeout: None,
+            request_timeout: None,
             server_tokens: "original".to_owned(),
             max_connections: MAX_CONNECTIONS,
             time_limit: REQUEST_TIMEOUT,
@@ -67,6 +74,16 @@ impl Default for Settings {
 }
 
 impl Settings {
+    pub(super) fn client_timeouts(&self) -> ClientTimeouts {
+        let first = self.handshake_timeout.filter(|_| self.tls.is_some());
+        ClientTimeouts {
+            // A silent connection costs next to nothing, and browsers open some in advance.
+            silence: first.or(self.request_timeout).unwrap_or(IDLE_TIMEOUT),
+            handshake: self.handshake_timeout.unwrap_or(CLIENT_TIMEOUT),
+            request: self.request_timeout.unwrap_or(CLIENT_TIMEOUT),
+        }
+    }
+
     /// Builds the settings from a node's configuration.
     #[must_use]
     pub fn from_config(config: &config::Config) -> Settings {
@@ -97,6 +114,8 @@ impl Settings {
             http_extra_headers: Vec::from_iter(rest.http_extra_headers.clone()),
             https_extra_headers: Vec::from_iter(rest.https_extra_headers.clone()),
             request_queue_size: rest.request_queue_size,
+            handshake_timeout: rest.handshake_timeout,
+            request_timeout: rest.request_timeout,
             server_tokens: server_tokens.to_owned(),
             client: peers::ClientSettings::for_daemon(config),
             ..Settings::default()

@@ -327,6 +327,12 @@ fn build() -> Vec<Variable> {
     rows.add("restapi.request_queue_size", Integer)
         .default("5")
         .about("Listen backlog. Howdah uses at least 1024, even if this is lower, so that a burst of health checks is not dropped.");
+    rows.add("restapi.handshake_timeout", Integer)
+        .computed("`5`")
+        .about("Seconds for a client's TLS handshake. If set, it also ends a connection to an HTTPS port that sends nothing.");
+    rows.add("restapi.request_timeout", Integer)
+        .computed("`5`")
+        .about("Seconds for a client to send the head of its first request, and the body of each. If set, it also ends a connection that sends nothing.");
     rows.add("restapi.thread_pool_size", Integer)
         .default("5")
         .about("Accepted for compatibility.");

@@ -385,3 +385,61 @@ async fn upgrades_restores_and_reindexing_are_long_calls() {
     };
     tokio::join!(worker, client);
 }
+
+/// Sends `bytes` and nothing more. Returns the answer if the server closes the connection within 4 s, which is sooner than any default.
+async fn closed_early(server: SocketAddr, bytes: &[u8]) -> Option<String> {
+    let mut stream = TcpStream::connect(server).await.unwrap();
+    stream.write_all(bytes).await.unwrap();
+    let mut answer = String::new();
+    let reading = tokio::time::timeout(Duration::from_secs(4), stream.read_to_string(&mut answer));
+    reading.await.is_ok().then_some(answer)
+}
+
+#[tokio::test]
+async fn slow_clients_get_the_configured_timeouts() {
+    let folder = tempfile::tempdir().unwrap();
+    let made = rcgen::generate_simple_self_signed(vec!["localhost".to_owned()]).unwrap();
+    let file = folder.path().join("server.pem");
+    std::fs::write(&file, made.cert.pem() + &made.signing_key.serialize_pem()).unwrap();
+    let with = async |variables: &[(&str, &str)]| {
+        let variables = [variables, &[("PATRONI_SCOPE", "demo")]].concat();
+        let environment = crate::config::FakeEnvironment::new(&variables);
+        let loaded = crate::config::Config::load(None, &environment).unwrap();
+        let about_timeouts = |warning: &String| warning.to_lowercase().contains("timeout");
+        assert!(
+            !loaded.warnings.iter().any(about_timeouts),
+            "{:?}",
+            loaded.warnings
+        );
+        let configured = Settings::from_config(&loaded.config);
+        server(Settings {
+            tls: configured.tls,
+            handshake_timeout: configured.handshake_timeout,
+            request_timeout: configured.request_timeout,
+            ..Settings::default()
+        })
+        .await
+    };
+    let plain = with(&[("PATRONI_RESTAPI_REQUEST_TIMEOUT", "1")]).await;
+    let encrypted = with(&[
+        ("PATRONI_RESTAPI_CERTFILE", file.to_str().unwrap()),
+        ("PATRONI_RESTAPI_HANDSHAKE_TIMEOUT", "0"),
+        ("PATRONI_RESTAPI_REQUEST_TIMEOUT", "60"),
+    ])
+    .await;
+    let unset = with(&[]).await;
+    let half_a_body = b"PATCH /config HTTP/1.1\r\nHost: x\r\nContent-Length: 8\r\n\r\n{";
+    let (silent, head, body, no_hello, hello, silent_by_default) = tokio::join!(
+        closed_early(plain.address, b""),
+        closed_early(plain.address, b"GET /primary HT"),
+        closed_early(plain.address, half_a_body),
+        closed_early(encrypted.address, b""),
+        closed_early(encrypted.address, b"\x16\x03\x01\x02\x00\x01"),
+        closed_early(unset.address, b""),
+    );
+    for closed in [silent, head, no_hello, hello] {
+        assert_eq!(closed.as_deref(), Some(""));
+    }
+    assert!(body.unwrap().starts_with("HTTP/1.1 408 "));
+    assert_eq!(silent_by_default, None);
+}

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use base64::Engine as _;
 
@@ -90,6 +91,10 @@ pub struct RestApi {
     pub https_extra_headers: BTreeMap<String, String>,
     /// The backlog of the listening socket.
     pub request_queue_size: u32,
+    /// How long a client may take for the TLS handshake.
+    pub handshake_timeout: Option<Duration>,
+    /// How long a client may take for the head of its first request, and for the body of each.
+    pub request_timeout: Option<Duration>,
     /// `Server` header.
     pub server_tokens: ServerTokens,
     /// Whether `/primary` requires a PostgreSQL that takes writes. Otherwise the leader key is enough, as in Patroni.
@@ -137,6 +142,12 @@ pub(super) fn basic_auth(reader: &mut Reader<'_>, section: &str) -> Option<Basic
             None
         }
     }
+}
+
+/// Reads whole seconds. As in Patroni, a value below one second counts as one.
+fn timeout(reader: &mut Reader<'_>, key: &str) -> Option<Duration> {
+    let seconds = reader.integer(key, i64::MIN, i64::from(i32::MAX))?;
+    Some(Duration::from_secs(seconds.max(1).unsigned_abs()))
 }
 
 pub(super) fn rest_api(reader: &mut Reader<'_>, host: &super::super::Host) -> Option<RestApi> {
@@ -194,6 +205,8 @@ pub(super) fn rest_api(reader: &mut Reader<'_>, host: &super::super::Host) -> Op
         request_queue_size: reader
             .unsigned("restapi.request_queue_size", 4096)
             .unwrap_or(5),
+        handshake_timeout: timeout(reader, "restapi.handshake_timeout"),
+        request_timeout: timeout(reader, "restapi.request_timeout"),
         server_tokens: reader
             .word("restapi.server_tokens", &tokens)
             .unwrap_or(ServerTokens::Original),

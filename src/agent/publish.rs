@@ -144,8 +144,8 @@ impl Host {
             Some(Job::StartStandby { of }) => Some(of),
             _ => local.follows.as_ref(),
         };
-        let is_shut_out = matches!(obs.store, StoreView::Silent { refuses: true, .. })
-            || agent.store.is_refused();
+        let is_shut_out =
+            matches!(obs.store, StoreView::Silent { refuses: true, .. }) || self.store.is_refused();
         next.follows_nobody = follows == Some(&Upstream::Nobody) && !is_shut_out;
         next.system_id = self.instance.system_id();
         next.leader_until = agent.leader_until(obs);

@@ -513,7 +513,7 @@ impl Dcs for RaftStore {
     fn is_refused(&self) -> bool {
         match &self.access {
             Access::Member(running) => running.node.troubles.is_refused(),
-            Access::Client(client) => client.troubles.is_refused(),
+            Access::Client(client) => client.is_refused(),
         }
     }
 

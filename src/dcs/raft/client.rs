@@ -47,11 +47,15 @@ struct NodePool {
     addresses: Vec<String>,
     peers: Vec<OnceLock<Peer>>,
     credentials: Arc<dyn Fn() -> Credentials + Send + Sync>,
-    pub(super) troubles: Arc<ProblemLog>,
+    troubles: Arc<ProblemLog>,
     current: AtomicUsize,
 }
 
 impl Client {
+    pub(crate) fn is_refused(&self) -> bool {
+        self.reach.troubles.is_refused()
+    }
+
     /// Creates a client without connecting yet.
     pub(crate) fn new(
         addresses: Vec<String>,

@@ -25,7 +25,7 @@ async function work(label, strings, worker) {
         console.log(inserted === table ? `ack ${row}` : `wrong ${row}: ${inserted}`);
         const read = await run(`SELECT '${table} ' || $1`, row);
         if (read !== `${table} ${row}`) console.log(`wrong ${row}: ${read}`);
-        await sleep(100);
+        await sleep(250);
       }
     } catch (error) {
       console.log(`error ${error}`);

@@ -81,10 +81,10 @@ def work(connect: Callable[[str, int], Run], label: str, strings: list[str], wor
                 answer = run(f"SELECT '{table} ' || ?", row)
                 if answer != f"{table} {row}":
                     say(f"wrong {row}: {answer}")
-                time.sleep(0.1)
+                time.sleep(0.25)
         except Exception as error:  # noqa: BLE001 - every driver has errors of its own
             say(f"error {error!r}")
-            time.sleep(0.5)
+            time.sleep(1)
 
 
 def migrate(string: str) -> None:

@@ -7,14 +7,13 @@ use std::process::Command;
 use howdah::config::cluster_secret::ClusterSecret;
 use rustix::process::Signal;
 
-use crate::cluster::{Cluster, Node, PROGRAMS, TIMEOUT, as_database_user, short_lease, wait_until};
+use crate::cluster::{Cluster, Node, PROGRAMS, TIMEOUT, as_database_user, wait_until};
 use crate::restore::ctl;
 
 const ALL: [usize; 3] = [0, 1, 2];
 
 /// Three members in the production mode. Their APIs share a port, as the mode expects, so each has a loopback address of its own.
 fn prepare(secret: &str) -> Cluster {
-    short_lease();
     let mut cluster = Cluster::prepare(3);
     let port = cluster.nodes[0].rest;
     let hosts = ALL.map(|at| format!("127.0.68.{}", at + 1));
@@ -227,10 +226,11 @@ fn a_copy_that_returns_to_a_reverted_majority_is_kept() {
     let snapshots = [first, second].map(|at| (at, snapshot(&cluster.nodes[at])));
     assert_eq!(await_leader(&cluster, &ALL), best);
     insert(&cluster.nodes[best]);
-    let position = app(&cluster.nodes[best], "SELECT pg_current_wal_flush_lsn()").unwrap();
-    wait_until("the store has gone on too", TIMEOUT, || {
-        let list = ctl(&cluster.nodes[best], &["list"]).unwrap_or_default();
-        list.contains(&position) || list.matches(" 0 |").count() >= 4
+    // The store goes on by itself within one `loop_wait`, and this write saves that wait.
+    let setting = ["edit-config", "--force", "-p", "work_mem=5MB"];
+    ctl(&cluster.nodes[best], &setting).unwrap();
+    wait_until("the setting is in force", TIMEOUT, || {
+        app(&cluster.nodes[best], "SHOW work_mem").as_deref() == Ok("5MB")
     });
     cluster.nodes.iter_mut().for_each(Node::kill);
     for (at, snapshot) in snapshots {

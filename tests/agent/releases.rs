@@ -264,7 +264,12 @@ fn in_production(released: &Path) -> [Facts; 3] {
                 "SELECT rolname, rolsuper, rolcanlogin, rolreplication FROM pg_roles ORDER BY 1",
             ),
         );
-        note("/config", leader.ask("GET", "/config", "").unwrap().1);
+        let (_, dynamic) = leader.ask("GET", "/config", "").unwrap();
+        let dynamic: BTreeMap<String, serde_json::Value> = serde_json::from_str(&dynamic).unwrap();
+        // PostgreSQL's own settings are among the facts already.
+        for (name, value) in dynamic.iter().filter(|(name, _)| *name != "postgresql") {
+            note(name, value.to_string());
+        }
         found
     };
     let create = |cluster: &mut Cluster, program: &Path| {

@@ -417,6 +417,8 @@ impl Prepared {
         if !self.added_settings.is_empty() {
             disk::append(&base, &format!("\n{}", self.added_settings))?;
         }
+        // After its own sync, `pg_upgrade` runs the new server once more with `fsync=off`, which rewrites files that crash recovery needs.
+        disk::sync_file_system(&place)?;
         Ok(gone)
     }
 

@@ -131,6 +131,11 @@ pub(crate) fn sync(path: &Path) -> Result {
     call("sync", path, || File::open(path)?.sync_all())
 }
 
+/// Makes everything on the file system of `path` survive a power failure.
+pub(crate) fn sync_file_system(path: &Path) -> Result {
+    call("sync", path, || Ok(rustix::fs::syncfs(File::open(path)?)?))
+}
+
 /// Durably removes a file or a link, which may be missing.
 pub(crate) fn remove_file(path: &Path) -> Result {
     match path.symlink_metadata() {

@@ -50,6 +50,7 @@ fn a_production_cluster_records_no_password_and_its_ordinary_copy_admits_clients
         ("PATRONI_MEMBERS", "127.0.0.1"),
         ("PATRONI_SECRET", &secret),
         ("PATRONI_RAFT_BIND_ADDR", &store),
+        ("PATRONI_RAFT_PARTNER_ADDRS", &store),
         ("PATRONI_ROUTER_LISTEN", "off"),
         ("PATRONI_ROUTER_REPLICA_LISTEN", "off"),
         ("PATRONI_POOLER_LISTEN", "off"),

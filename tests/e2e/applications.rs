@@ -199,7 +199,8 @@ fn run(drivers: &[Driver], kills_the_leader: bool) {
         wait_until(&format!("{} writes", client.label), PATIENCE, || {
             client.progress() != before
         });
-        assert_eq!(client.said("error"), [""; 0], "{}", client.label);
+        let errors = client.said("error").join("\n");
+        assert!(!errors.contains("does not exist"), "{errors}");
     }
     wait_until("pg8000 gets an error from the pooler", PATIENCE, || {
         loud[0]

@@ -215,6 +215,7 @@ pub(crate) fn provide_in_memory(config: &mut Config) -> anyhow::Result<()> {
         *files = made.context("provide the cluster's certificates")?;
     }
     let mut used = [
+        &mut config.ctl.cacert,
         &mut config.ctl.certfile,
         &mut config.restapi.certfile,
         &mut config.restapi.cafile,

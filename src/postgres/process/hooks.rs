@@ -356,7 +356,7 @@ mod tests {
         assert!(
             failed
                 .to_string()
-                .contains("pre_promote: the command ended with exit status: 2: why"),
+                .contains("pre_promote: the command ended with exit status: 2, and printed: why"),
             "{failed}"
         );
         assert!(matches!(

@@ -321,8 +321,7 @@ fn the_survivor_continues_alone_and_the_lost_hosts_do_not_lead_when_they_return(
         .into_iter()
         .for_each(|at| cluster.nodes[at].kill());
     cluster.nodes[survivor].start();
-    // Reads come back without the store, so the request reaches a node that is running.
-    await_rows(&cluster, &[survivor], "100");
+    cluster.nodes[survivor].await_log("DCS is not accessible");
     let said = alone(&cluster).unwrap();
     assert!(
         said.contains("only the other members had are lost"),

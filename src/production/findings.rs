@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 
+use super::clients::{PoolerState, Ports};
 use super::{Facts, Server};
 use crate::cluster::Cluster;
 use crate::dcs::voters::StoreNode;
@@ -90,7 +91,7 @@ pub fn of_member(api_url: &str, facts: &Facts) -> Vec<Finding> {
         }
         Err(why) => found.push(unchecked("PostgreSQL", why)),
     }
-    found.extend(super::clients::findings(facts));
+    found.extend(of_ports(facts));
     let index_build = facts.server.as_ref().map_or(0, |it| it.index_build_memory);
     if let Some(size) = facts
         .shared_memory
@@ -101,6 +102,44 @@ pub fn of_member(api_url: &str, facts: &Facts) -> Vec<Finding> {
             "shared-memory",
             format!("/dev/shm has only {} MB, so parallel queries and index builds can fail", size / MEGABYTE),
             format!("Start the container with --shm-size={enough}m (in Compose, shm_size), or enlarge the mount."),
+        ));
+    }
+    found
+}
+
+/// The findings about the router and the pooler.
+fn of_ports(facts: &Facts) -> Vec<Finding> {
+    let Ports { has_router, pooler } = facts.ports;
+    let mut found = Vec::new();
+    match pooler {
+        Some(PoolerState::LacksProgram) => found.push(finding(
+            "pooler",
+            "the pooler cannot run, because there is no PgBouncer 1.21 or later",
+            "Install one, as the images for PostgreSQL 17 and later have, or turn the pooler off (in the production mode, PATRONI_POOLER_LISTEN=off).",
+        )),
+        Some(PoolerState::Down) => found.push(finding(
+            "pooler",
+            "the pooler is not running",
+            "Unless the member has only just started, look for the reason in its log.",
+        )),
+        Some(PoolerState::LeaksSessions) => found.push(finding(
+            "pooler-reset",
+            "the pooler does not reset server connections between clients, so one can run another's unnamed statement (lib/pq, pg8000) and get its settings",
+            "Move such applications to the router's port, and set PATRONI_POOLER_PARAMETERS='{server_reset_query_always: 1}', which turns this into errors.",
+        )),
+        Some(PoolerState::Sound) | None => {}
+    }
+    let lines = facts.server.iter().flat_map(|it| &it.access.by_address);
+    let lines: Vec<String> = lines.map(u32::to_string).collect();
+    if (has_router || pooler.is_some()) && !lines.is_empty() {
+        let noun = if lines.len() == 1 { "line" } else { "lines" };
+        found.push(finding(
+            "client-addresses",
+            format!(
+                "pg_hba.conf's rules about addresses do not hold for clients of the router and the pooler, which arrive from a member's address ({noun} {})",
+                lines.join(", ")
+            ),
+            "Restrict those ports with a firewall, and let pg_hba.conf decide by role, password or client certificate.",
         ));
     }
     found
@@ -296,7 +335,7 @@ mod tests {
                 store_is_plain: false,
                 is_synchronous: true,
                 shared_memory: Some(1024 * MEGABYTE),
-                ports: super::super::clients::Ports::default(),
+                ports: Ports::default(),
                 server: Ok(server.clone()),
             };
             change(&mut facts, &mut server);

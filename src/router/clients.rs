@@ -16,8 +16,6 @@ use crate::clock;
 use crate::mutex::lock;
 use crate::types::MemberName;
 
-use super::table::Key;
-
 /// How many closed sessions are remembered.
 const MAX_CLOSED: usize = 2000;
 /// The time for sending or reading the list.
@@ -42,14 +40,15 @@ pub(super) struct Clients(Arc<Mutex<Sessions>>);
 
 #[derive(Debug, Default)]
 struct Sessions {
-    open: BTreeMap<Key, RoutedClient>,
+    /// By their place in the forwarder's table.
+    open: BTreeMap<u32, RoutedClient>,
     closed: VecDeque<RoutedClient>,
 }
 
 impl Clients {
     pub(super) fn open(
         &self,
-        key: Key,
+        place: u32,
         client: SocketAddr,
         server: &MemberName,
         seen_as: SocketAddr,
@@ -62,12 +61,12 @@ impl Clients {
             opened: clock::wall().0,
             closed: None,
         };
-        lock(&self.0).open.insert(key, session);
+        lock(&self.0).open.insert(place, session);
     }
 
-    pub(super) fn close(&self, key: Key) {
+    pub(super) fn close(&self, place: u32) {
         let mut sessions = lock(&self.0);
-        let Some(mut session) = sessions.open.remove(&key) else {
+        let Some(mut session) = sessions.open.remove(&place) else {
             return;
         };
         session.closed = Some(clock::wall().0);

@@ -549,7 +549,9 @@ impl Forwarder {
         if let (Some(client), Some(member), Some(seen_as)) =
             (session.peer, &session.member, seen_as)
         {
-            self.counters.clients.open(key, client, member, seen_as);
+            self.counters
+                .clients
+                .open(key.place, client, member, seen_as);
         }
         let can_be_repeated = protocol::opening(&session.unanswered) != Opening::Other;
         if !can_be_repeated {
@@ -738,7 +740,7 @@ impl Forwarder {
             return;
         };
         session.server = None;
-        self.counters.clients.close(key);
+        self.counters.clients.close(key.place);
         let port = session.port;
         if let Some(member) = session.member.take()
             && port == Port::Replica

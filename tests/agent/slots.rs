@@ -367,9 +367,11 @@ fn a_slot_that_the_server_refuses_to_make_is_complained_of_once() {
     };
     cluster.configure(&slot("no_such_plugin"));
     let node = &cluster.nodes[0];
-    let refusal = "the logical slot more could not be created: PostgreSQL: could not access file \"no_such_plugin\"";
+    let refusal = "the logical slot more could not be created: PostgreSQL: ";
     node.await_log(refusal);
-    let tries = || node.log().matches("could not access file").count();
+    // The words of the error differ between minor versions.
+    let is_refusal = |line: &&str| line.contains("ERROR:  ") && line.contains("no_such_plugin");
+    let tries = || node.log().lines().filter(is_refusal).count();
     // PostgreSQL logs each failed attempt itself.
     let before = tries();
     wait_until("it was tried again", TIMEOUT, || tries() > before + 2);

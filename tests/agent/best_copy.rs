@@ -337,6 +337,9 @@ fn the_survivor_continues_alone_and_the_lost_hosts_do_not_lead_when_they_return(
         .for_each(|at| cluster.nodes[at].start());
     await_rows(&cluster, &ALL, "101");
     assert_eq!(await_leader(&cluster, &ALL), survivor);
+    // Both returning members have the lost commits, and the commands name every copy that is kept.
+    let second = &cluster.nodes[other].dir;
+    fs::rename(second.join("data.unrewindable"), second.join("examined")).unwrap();
     is_told_of_a_kept_copy(&cluster.nodes[leader]);
     wait_until("all three vote again", TIMEOUT, || {
         ctl(&cluster.nodes[survivor], &["voters"]).is_ok_and(|it| it.contains("3 of 3"))

@@ -6,8 +6,8 @@ use crate::percent::encoded;
 
 const VERIFY: &str = "sslmode=verify-full&sslrootcert=root.crt";
 const LIBPQ_TIMEOUTS: &str = "connect_timeout=5&tcp_user_timeout=10000&keepalives_idle=5&keepalives_interval=2&keepalives_count=3";
-/// The seconds that a driver without `tcp_user_timeout` waits for an answer.
-const ANSWER_TIMEOUT: u32 = 15;
+/// The seconds that a driver without `tcp_user_timeout` waits for an answer. Java waits as long again while it closes a TLS socket.
+const ANSWER_TIMEOUT: u32 = 10;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum)]
 pub(super) enum Driver {

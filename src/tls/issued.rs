@@ -18,7 +18,7 @@ use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
     Issuer, KeyPair, KeyUsagePurpose, PublicKeyData, SignatureAlgorithm,
 };
-use rustix::fs::{MemfdFlags, memfd_create};
+use rustix::fs::{FlockOperation, MemfdFlags, flock, memfd_create};
 use rustix::process::{Signal, getpid, kill_process};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -255,8 +255,17 @@ fn provide_at(production: &Production, now: Duration) -> anyhow::Result<Edition>
     private_directory::create(directory)
         .with_context(|| format!("create {}", directory.display()))?;
     let edition_file = directory.join(EDITION_FILE);
-    let is_whole = FILES.iter().all(|file| production.path(*file).exists());
-    if is_whole && fs::read_to_string(&edition_file).is_ok_and(|found| found == edition) {
+    let is_current = || {
+        let is_whole = FILES.iter().all(|file| production.path(*file).exists());
+        is_whole && fs::read_to_string(&edition_file).is_ok_and(|found| found == edition)
+    };
+    if is_current() {
+        return Ok(Edition(edition));
+    }
+    // The agent and the router start together. If both issued, one could read a certificate of its own and then the other's key.
+    let turn = File::open(directory)?;
+    rustix::io::retry_on_intr(|| flock(&turn, FlockOperation::LockExclusive))?;
+    if is_current() {
         return Ok(Edition(edition));
     }
     for (file, text) in contents(production, own.as_ref(), start)? {
@@ -378,6 +387,23 @@ mod tests {
         verifier
             .verify_server_cert(&shown[0], &[], &name, &[], at)
             .is_ok()
+    }
+
+    #[test]
+    fn processes_that_start_together_use_the_same_key() {
+        let place = tempfile::tempdir().unwrap();
+        let production = member(place.path(), &secret(), None);
+        fs::remove_file(production.directory.join(EDITION_FILE)).unwrap();
+        let start = || {
+            provide_at(&production, TODAY).unwrap();
+            fs::read_to_string(production.path(TlsFile::Api)).unwrap()
+        };
+        let read = std::thread::scope(|scope| {
+            [(); 8]
+                .map(|()| scope.spawn(start))
+                .map(|it| it.join().unwrap())
+        });
+        assert!(read.iter().all(|it| *it == read[0]));
     }
 
     #[test]

@@ -10,7 +10,7 @@
 //! - `extraction` describes requests for a part of the data.
 //! - `report` has the state that users see.
 //!
-//! The agent runs pgBackRest (`agent/tasks/backups.rs`).
+//! The agent runs pgBackRest (`host/tasks/backups.rs`).
 
 pub mod configuration;
 pub mod extraction;

@@ -19,59 +19,39 @@ pub use howdah_core::{cluster, ha, holdings, lease, slots, types};
 use howdah_member::mutex;
 pub use howdah_member::{clock, histogram, timestamps};
 
-pub mod causes;
-mod durable;
-pub mod printable;
-mod private_directory;
-pub mod systemd;
-pub mod telemetry;
-
-pub mod init;
-pub mod killed;
-
-pub mod agent;
-pub mod obstacle;
-
-pub mod citus;
+pub mod support;
 
 pub mod config;
-
-pub mod dcs;
-pub mod witness;
-
-pub mod postgres;
-pub mod watchdog;
+pub mod init;
+mod tls;
 
 pub mod backup;
+pub mod stores;
+pub mod view;
 
-pub mod node;
-pub mod readings;
-pub mod resident;
+pub mod peers;
+pub mod postgres;
 
 pub mod api;
-mod dial;
-pub mod json_text;
-mod listen;
-mod page;
-pub mod peers;
-pub mod prewarm;
-pub mod production;
-pub mod restart;
-pub mod roll_call;
-mod silent_peers;
-mod tls;
-pub mod topology;
-pub mod upgrade;
+pub mod clients;
 
-pub mod pooler;
-pub mod router;
+pub mod host;
 
-pub mod ctl;
-pub mod daemon;
-pub mod entrypoint;
-pub mod healthcheck;
-pub mod helpers;
-pub mod test_cluster;
+pub mod commands;
+
+// The paths under which releases offered these modules.
+#[doc(hidden)]
+pub use {
+    clients::{pooler, router},
+    commands::{ctl, daemon, entrypoint, healthcheck, helpers, test_cluster, witness},
+    host as agent,
+    host::{citus, watchdog},
+    stores as dcs,
+    support::{
+        causes, json_text, killed, obstacle, prewarm, printable, resident, systemd, telemetry,
+    },
+    view::{node, production, readings, restart, topology, upgrade},
+};
 
 #[cfg(test)]
 mod tests {
@@ -99,6 +79,3 @@ mod tests {
         assert_eq!(written.expect("a thread is free").unwrap(), "written");
     }
 }
-
-#[cfg(test)]
-mod properties;

@@ -18,16 +18,24 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use howdah::clients::router;
+use howdah::commands::ctl;
+use howdah::commands::daemon::validate::SystemProbes;
+use howdah::commands::daemon::{self, OneShotCommand, Request};
+use howdah::commands::entrypoint::{self, Entry};
+use howdah::commands::healthcheck;
+use howdah::commands::helpers::{self, Helper};
+use howdah::commands::test_cluster;
 use howdah::config::cluster_secret::ClusterSecret;
 use howdah::config::{
     self, Config, EXIT_BAD_CONFIGURATION, Environment as _, Faults, Guard as GuardMode,
     IN_CONTAINER, Loaded, ProcessEnvironment, Purpose,
 };
-use howdah::daemon::validate::SystemProbes;
-use howdah::daemon::{self, OneShotCommand, Request};
-use howdah::entrypoint::{self, Entry};
-use howdah::helpers::{self, Helper};
-use howdah::{agent, causes, ctl, healthcheck, init, printable, router, telemetry, test_cluster};
+use howdah::host;
+use howdah::init;
+use howdah::support::causes;
+use howdah::support::printable;
+use howdah::support::telemetry;
 use signal_hook::consts::SIGXFSZ;
 
 /// What to run: under which name, with which arguments.
@@ -303,12 +311,12 @@ fn run_agent(loaded: Loaded) -> ExitCode {
         Ok(runtime) => runtime,
         Err(error) => return fail(&format!("cannot start the runtime: {error}")),
     };
-    let end = runtime.block_on(tokio::task::LocalSet::new().run_until(agent::start(loaded, guard)));
+    let end = runtime.block_on(tokio::task::LocalSet::new().run_until(host::start(loaded, guard)));
     // Abandoned blocking work (an fsync, a name look-up) must not hold up the exit.
     runtime.shutdown_background();
     let clean = match end {
-        Ok(agent::End::Clean) => true,
-        Ok(agent::End::Failure) => false,
+        Ok(host::End::Clean) => true,
+        Ok(host::End::Failure) => false,
         Err(error) => {
             telemetry::critical(&causes::line(&error));
             false
@@ -329,11 +337,11 @@ fn command_line(arguments: Vec<OsString>) -> ExitCode {
     // The command also works if the log cannot be installed.
     let _log = telemetry::install(&ctl::log_settings(&ProcessEnvironment));
     let opener = |config: Config,
-                  identity: howdah::dcs::Identity|
+                  identity: howdah::stores::Identity|
      -> futures_util::future::BoxFuture<
         'static,
-        anyhow::Result<howdah::dcs::Store>,
-    > { Box::pin(async move { howdah::dcs::open_client(&config, &identity) }) };
+        anyhow::Result<howdah::stores::Store>,
+    > { Box::pin(async move { howdah::stores::open_client(&config, &identity) }) };
     let mut screen = ctl::Screen::process();
     let command = ctl::run(arguments, &ProcessEnvironment, &opener, &mut screen);
     daemon::in_runtime(command).map_or_else(|error| fail(&error), ExitCode::from)
@@ -423,7 +431,8 @@ fn health_check(arguments: &[OsString]) -> ExitCode {
     // A witness has no REST API, and must not fail the image's health check for that reason.
     let ask = |endpoint: &str| {
         healthcheck::run(&settings, endpoint).or_else(|silent| {
-            howdah::witness::check(&loaded.config).map_err(|error| format!("{silent}; {error}"))
+            howdah::commands::witness::check(&loaded.config)
+                .map_err(|error| format!("{silent}; {error}"))
         })
     };
     let outcome = match arguments.first().and_then(|argument| argument.to_str()) {
@@ -449,7 +458,7 @@ fn route(arguments: &[OsString]) -> ExitCode {
         return conclude(router::beside_agent(config, &ProcessEnvironment));
     }
     if let [first, parent, program @ ..] = arguments
-        && first == howdah::pooler::BECOME_POOLER
+        && first == howdah::clients::pooler::BECOME_POOLER
     {
         return become_pooler(&parent.to_string_lossy(), program);
     }
@@ -461,7 +470,7 @@ fn route(arguments: &[OsString]) -> ExitCode {
 
 /// Replaces this process with PgBouncer, set up to end together with the router that started it.
 fn become_pooler(parent: &str, words: &[OsString]) -> ExitCode {
-    let started = howdah::pooler::prepare_exec(parent).and_then(|()| {
+    let started = howdah::clients::pooler::prepare_exec(parent).and_then(|()| {
         let (program, arguments) = words.split_first().context("no program is named")?;
         Err(Command::new(program).args(arguments).exec().into())
     });
@@ -470,7 +479,7 @@ fn become_pooler(parent: &str, words: &[OsString]) -> ExitCode {
 
 /// `howdah raft-controller`.
 fn voter(config: Option<&Path>) -> ExitCode {
-    conclude(howdah::witness::main(config, &ProcessEnvironment))
+    conclude(howdah::commands::witness::main(config, &ProcessEnvironment))
 }
 
 fn conclude(outcome: anyhow::Result<()>) -> ExitCode {

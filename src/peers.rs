@@ -7,6 +7,7 @@ pub(crate) mod events;
 mod identity;
 pub(crate) mod lifeline;
 pub(crate) mod persistent;
+pub mod roll_call;
 pub(crate) mod tls;
 
 use std::sync::{Arc, PoisonError, RwLock};
@@ -28,12 +29,14 @@ use tokio_rustls::client::TlsStream;
 use crate::clock;
 use crate::cluster::wire;
 use crate::config::{BasicAuth, Config, Secret};
-use crate::dial::{self, Unresolved};
 use crate::ha::observation::{Peer, PeerAnswer, Received};
-use crate::node::{FailsafePing, FailsafeRelease};
+use crate::support::dial::{self, Unresolved};
 use crate::tls::pem::Fingerprint;
 use crate::types::{Lsn, MemberName, PgState, SystemId, Timeline};
+use crate::view::node::{FailsafePing, FailsafeRelease};
 
+use crate::support::url::split_authority;
+pub use crate::support::url::{address_of, host_of};
 pub use crate::tls::TlsError;
 pub use howdah_member::peers::{Duplicate, FailsafeError};
 pub(crate) use identity::ReportedIdentity;
@@ -515,7 +518,7 @@ pub struct Identity<'a> {
     pub name: &'a MemberName,
     /// The cluster's name.
     pub scope: &'a str,
-    /// [`crate::node::NodeView::instance`].
+    /// [`crate::view::node::NodeView::instance`].
     pub instance: &'a str,
 }
 
@@ -556,7 +559,7 @@ pub fn release_text(release: &FailsafeRelease) -> String {
         .to_string()
 }
 
-/// Carries [`crate::node::NodeView::instance`] in answers of `/patroni`.
+/// Carries [`crate::view::node::NodeView::instance`] in answers of `/patroni`.
 pub const INSTANCE_HEADER: &str = "x-howdah-instance";
 
 /// Sets the `Host` and `User-Agent` headers.
@@ -710,39 +713,6 @@ impl Target {
             authority: authority.to_owned(),
         })
     }
-}
-
-/// Splits `host:port`, `[v6]:port`, a bare IPv6 address included.
-fn split_authority(authority: &str) -> Option<(String, Option<u16>)> {
-    if let Some(rest) = authority.strip_prefix('[') {
-        let (host, rest) = rest.split_once(']')?;
-        let port = match rest.strip_prefix(':') {
-            Some(port) => Some(port.parse().ok()?),
-            None => None,
-        };
-        return Some((host.to_owned(), port));
-    }
-    match authority.rsplit_once(':') {
-        Some((host, port)) if !host.contains(':') => {
-            Some((host.to_owned(), Some(port.parse().ok()?)))
-        }
-        _ if authority.is_empty() => None,
-        _ => Some((authority.to_owned(), None)),
-    }
-}
-
-/// The host part of a URL, without brackets.
-#[must_use]
-pub fn host_of(url: &str) -> Option<String> {
-    address_of(url).map(|(host, _)| host)
-}
-
-/// Host, without brackets, and port of a URL.
-#[must_use]
-pub fn address_of(url: &str) -> Option<(String, Option<u16>)> {
-    let rest = url.split_once("://").map_or(url, |(_, rest)| rest);
-    let authority = rest.split(['/', '?', '#']).next()?.rsplit('@').next()?;
-    split_authority(authority)
 }
 
 #[cfg(test)]

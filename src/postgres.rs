@@ -30,6 +30,8 @@ pub mod pooler;
 pub mod process;
 pub mod production;
 pub mod promote;
+#[cfg(test)]
+pub(crate) mod properties;
 pub mod provision;
 pub mod ready;
 pub mod rewind;

@@ -9,8 +9,8 @@ use axum::http::uri::Authority;
 
 use crate::cluster::Cluster;
 use crate::config::OtherHosts;
-use crate::node::NodeView;
 use crate::types::Moment;
+use crate::view::node::NodeView;
 
 use super::{Settings, VerifyClient};
 

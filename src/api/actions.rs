@@ -13,17 +13,18 @@ use axum::http::{HeaderName, HeaderValue, Response};
 use serde_json::{Map, Value};
 use tokio::sync::oneshot;
 
+use crate::clock;
 use crate::cluster::Cluster;
 use crate::config::value;
-use crate::dcs::{Document, Expect, Write};
-use crate::node::{
+use crate::stores::{Document, Expect, Write};
+use crate::timestamps::{self, Parsed};
+use crate::types::{Lsn, MemberName};
+use crate::view::node::{
     CitusEvent, Command, FailsafeOutcome, FailsafePing, FailsafeRelease, ReinitializeOutcome,
     RestartOutcome, SynchronousMode,
 };
-use crate::restart::{RestartConditions, ScheduledRestart};
-use crate::timestamps::{self, Parsed};
-use crate::types::{Lsn, MemberName};
-use crate::{clock, topology};
+use crate::view::restart::{RestartConditions, ScheduledRestart};
+use crate::view::topology;
 
 use super::{
     Api, BodyRequirement, Context, PEER_STATUS_TIMEOUT, ask_through, bad_request, error_page,

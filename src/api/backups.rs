@@ -17,11 +17,12 @@ use crate::backup::inventory::{Inventory, Part};
 use crate::backup::replica::Task;
 use crate::backup::report::{BackupRequest, Backups, Report, RequestOutcome, Restoration};
 use crate::backup::restoring::RestoreSpec;
+use crate::clock;
 use crate::config::restore::{LATEST, TARGETS, Target, is_timeline};
-use crate::node::NodeView;
+use crate::support::causes;
 use crate::timestamps::iso_utc;
 use crate::types::WallTime;
-use crate::{causes, clock};
+use crate::view::node::NodeView;
 
 use super::actions::Answer;
 use super::{Api, BodyRequirement, Context, ask_through, read_object};

@@ -12,10 +12,10 @@ use axum::extract::{Extension, Request, State};
 use axum::http::{Method, Response, StatusCode};
 use serde_json::json;
 
-use crate::node::NodeView;
-use crate::page;
-use crate::topology;
 use crate::types::Moment;
+use crate::view::node::NodeView;
+use crate::view::page;
+use crate::view::topology;
 
 use super::actions::{Answer, name_in};
 use super::{Api, BodyRequirement, Context, backups, feed, health, read_object};

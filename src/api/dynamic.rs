@@ -16,8 +16,8 @@ use tokio::sync::oneshot;
 use crate::clock;
 use crate::cluster::wire;
 use crate::config::value;
-use crate::dcs::{Document, Expect, Refusal, Write};
-use crate::node::Command;
+use crate::stores::{Document, Expect, Refusal, Write};
+use crate::view::node::Command;
 
 use super::actions::Answer;
 use super::{Api, BodyRequirement, error_page, read_object};

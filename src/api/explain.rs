@@ -9,7 +9,8 @@ use axum::extract::{RawQuery, State};
 use axum::http::Response;
 use serde_json::json;
 
-use crate::{clock, topology};
+use crate::clock;
+use crate::view::topology;
 
 use super::{Api, PEER_STATUS_TIMEOUT, backups, health};
 

@@ -13,8 +13,8 @@ use futures_util::stream;
 use hyper::body::Bytes;
 
 use crate::clock;
-use crate::node::{NodeView, ViewReceiver};
 use crate::types::Moment;
+use crate::view::node::{NodeView, ViewReceiver};
 
 use super::connections::{Busy, ConnectionState};
 use super::permits::{Permit, Permits};

@@ -2,9 +2,9 @@
 //! published view, the time and the query. No lock, no store, no PostgreSQL.
 
 use crate::cluster::{Cluster, lag, wire};
-use crate::node::{NodeView, SynchronousMode, Xlog};
 use crate::percent;
 use crate::types::{Lsn, MemberName, Moment, PgState, Role};
+use crate::view::node::{NodeView, SynchronousMode, Xlog};
 
 use super::values;
 

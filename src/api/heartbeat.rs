@@ -20,8 +20,8 @@ use super::connections::{Busy, ConnectionState, IDLE_TIMEOUT};
 use super::health::Query;
 use super::permits::Permit;
 use crate::clock;
-use crate::node::{Command, CommandSender};
-use crate::page;
+use crate::view::node::{Command, CommandSender};
+use crate::view::page;
 
 /// The duration of one response, in milliseconds. A caller that is still listening asks again, and the others are dropped.
 const STREAM_DURATION_MS: u128 = IDLE_TIMEOUT.as_millis() * 4 / 5;

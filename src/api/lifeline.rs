@@ -24,9 +24,9 @@ use super::Api;
 use super::actions::{Answer, ask};
 use super::health::Query;
 use crate::init::Lifelines;
-use crate::node::Command;
 use crate::peers::end_to_end;
 use crate::peers::lifeline::{HELD_MESSAGE, PROTOCOL};
+use crate::view::node::Command;
 
 const AGENT_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -142,10 +142,10 @@ mod tests {
     use super::*;
     use crate::api::{Settings, TlsSettings, VerifyClient, bind};
     use crate::clock;
-    use crate::node::NodeView;
     use crate::peers::lifeline::End;
     use crate::peers::{Client, ClientSettings};
     use crate::types::MemberName;
+    use crate::view::node::NodeView;
 
     /// Runs a leader that holds its key in session 7. This process plays its agent.
     async fn outlives_the_agent(tls: Option<TlsSettings>) {

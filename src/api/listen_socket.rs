@@ -8,8 +8,8 @@ use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::sync::watch;
 
-use crate::listen;
 use crate::peers::end_to_end;
+use crate::support::listen;
 
 use super::{Settings, pending};
 

@@ -5,12 +5,12 @@ mod readings;
 use std::fmt::{Display, Write};
 
 use crate::backup::report::Report;
+use crate::clients::router::counters::RouterCounters;
 use crate::cluster::CONTRACT_VERSION;
 use crate::histogram::Histogram;
-use crate::node::{NodeView, PgTimestamp, Xlog};
-use crate::readings::ArchiveBacklog;
-use crate::router::counters::RouterCounters;
 use crate::types::{Lsn, Moment, PgState, ReplicationState, Role, WallTime};
+use crate::view::node::{NodeView, PgTimestamp, Xlog};
+use crate::view::readings::ArchiveBacklog;
 
 use super::health::{self, SyncRole};
 
@@ -494,8 +494,8 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::readings::{Readings, Room, Usage, Volume};
     use crate::types::MemberName;
+    use crate::view::readings::{Readings, Room, Usage, Volume};
 
     #[test]
     fn a_fresh_node() {
@@ -568,7 +568,7 @@ mod tests {
             view.counters.failovers.observe(took);
             view.counters.turn_times.observe(took);
         }
-        view.job = Some(crate::node::RunningJob {
+        view.job = Some(crate::view::node::RunningJob {
             name: "clone",
             since: Moment(Duration::from_secs(48)),
             bytes: Some((10, 100)),

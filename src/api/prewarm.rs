@@ -5,7 +5,7 @@ use std::sync::Arc;
 use axum::extract::{Request, State};
 use tokio::sync::Semaphore;
 
-use crate::prewarm::{self, Batch, MAX_BATCH_EXTENTS};
+use crate::support::prewarm::{self, Batch, MAX_BATCH_EXTENTS};
 
 use super::actions::Answer;
 use super::{Api, BodyRequirement, read_object};

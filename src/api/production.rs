@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use axum::extract::State;
 
-use crate::node::Command;
+use crate::view::node::Command;
 
 use super::Api;
 use super::actions::{Answer, ask};

@@ -6,7 +6,7 @@ use std::time::Duration;
 use axum::extract::{Request, State};
 use serde_json::Value;
 
-use crate::node::Command;
+use crate::view::node::Command;
 
 use super::actions::{Answer, ask};
 use super::{Api, BodyRequirement, read_object};

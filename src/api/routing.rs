@@ -14,12 +14,12 @@ use axum::extract::{Request, State};
 use axum::http::Response;
 use serde_json::Value;
 
+use crate::clients::router::counters::RouterCounters;
+use crate::clients::router::report::{self, Availability, ClusterSnapshot, HeldSessions, Report};
 use crate::clock;
 use crate::mutex::lock;
-use crate::node::{Command, NodeView};
-use crate::router::counters::RouterCounters;
-use crate::router::report::{self, Availability, ClusterSnapshot, HeldSessions, Report};
 use crate::types::Moment;
+use crate::view::node::{Command, NodeView};
 
 use super::actions::{Answer, ask};
 use super::health::{self, Query};
@@ -58,7 +58,7 @@ pub(super) async fn post(State(api): State<Arc<Api>>, request: Request) -> Answe
 }
 
 pub(super) async fn clients(State(api): State<Arc<Api>>) -> Answer {
-    match crate::router::clients::ask(&api.live().listen).await {
+    match crate::clients::router::clients::ask(&api.live().listen).await {
         Ok(clients) => Ok(api.json(&clients.unwrap_or_default())),
         Err(error) => Err(api.text(503, &format!("Its router does not answer: {error}"))),
     }

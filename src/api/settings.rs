@@ -4,7 +4,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use crate::config::{BasicAuth, Secret, VerifyClient};
-use crate::dcs::Store;
+use crate::stores::Store;
 use crate::tls::pem::Fingerprint;
 use crate::{config, peers};
 

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use serde_json::{Map, Value, json};
 
 use crate::cluster::{CONTRACT_VERSION, Cluster, PendingChange, wire};
-use crate::node::{NodeView, PostgresStatus, Xlog};
 use crate::timestamps::of_postgres;
 use crate::types::Moment;
+use crate::view::node::{NodeView, PostgresStatus, Xlog};
 
 use super::health::{self, SyncRole};
 
@@ -151,7 +151,7 @@ fn xlog(postgres: &PostgresStatus) -> Value {
 }
 
 fn walsenders(postgres: &PostgresStatus) -> Value {
-    let row = |sender: &crate::node::Walsender| {
+    let row = |sender: &crate::view::node::Walsender| {
         json!({
             "usename": sender.usename,
             "application_name": sender.application_name,

@@ -17,9 +17,9 @@ use tokio::task::JoinHandle;
 use super::*;
 use crate::cluster::{ConfigDocument, FailoverRequest, Leader, Member, Schedule};
 use crate::config::Secret;
-use crate::dcs::{DcsError, Document, Expect, Lease, Refusal, Write};
-use crate::node::{Command, RestartOutcome, Snapshot, ViewSender};
+use crate::stores::{DcsError, Document, Expect, Lease, Refusal, Write};
 use crate::types::{MemberName, Revision, WallTime};
+use crate::view::node::{Command, RestartOutcome, Snapshot, ViewSender};
 
 /// What a store does when it is asked.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -71,7 +71,7 @@ impl FixedStore {
 }
 
 #[async_trait::async_trait]
-impl crate::dcs::Dcs for FixedStore {
+impl crate::stores::Dcs for FixedStore {
     fn store(&self) -> &'static str {
         "fixed"
     }
@@ -176,7 +176,7 @@ impl crate::dcs::Dcs for FixedStore {
     fn set_timings(&self, _: Duration, _: Duration) {}
 }
 
-impl crate::dcs::Backend for FixedStore {}
+impl crate::stores::Backend for FixedStore {}
 
 fn name(text: &str) -> MemberName {
     MemberName::new(text).unwrap()
@@ -532,7 +532,7 @@ async fn open_pages_are_told_of_every_change() {
 
 #[tokio::test]
 async fn routers_are_told_at_once_and_tell_their_figures() {
-    use crate::router::report::Report;
+    use crate::clients::router::report::Report;
     let server = server(Settings::default()).await;
     let url = format!("http://{}", server.address);
     let client = peers::Client::new(&peers::ClientSettings::default()).unwrap();
@@ -662,12 +662,12 @@ async fn answers_carry_the_configured_headers() {
 }
 
 /// A standby that has received up to `received`.
-fn standby_at(received: u64) -> crate::node::PostgresStatus {
-    crate::node::PostgresStatus {
+fn standby_at(received: u64) -> crate::view::node::PostgresStatus {
+    crate::view::node::PostgresStatus {
         server_version: crate::types::PgVersion(170_000),
-        postmaster_start_time: crate::node::PgTimestamp(0),
+        postmaster_start_time: crate::view::node::PgTimestamp(0),
         timeline: None,
-        xlog: crate::node::Xlog::Standby {
+        xlog: crate::view::node::Xlog::Standby {
             received: crate::types::Lsn(received),
             replayed: crate::types::Lsn(received),
             replayed_timestamp: None,
@@ -684,13 +684,13 @@ fn standby_at(received: u64) -> crate::node::PostgresStatus {
 async fn peers_read_the_position_of_this_moment_or_none() {
     let server = server(Settings::default()).await;
     let (live, mut requests) =
-        mpsc::channel::<tokio::sync::oneshot::Sender<Option<crate::node::PostgresStatus>>>(1);
+        mpsc::channel::<tokio::sync::oneshot::Sender<Option<crate::view::node::PostgresStatus>>>(1);
     server.view.send_modify(|view| {
         let mut next = (**view).clone();
         next.state = crate::types::PgState::Running;
         next.role = crate::types::Role::Replica;
         next.postgres = Some(standby_at(1000));
-        next.live = Some(crate::node::LiveStatus(live));
+        next.live = Some(crate::view::node::LiveStatus(live));
         *view = Arc::new(next);
     });
     let answering = tokio::spawn(async move {

@@ -12,7 +12,7 @@ use serde_json::{Map, Value, json};
 
 use crate::timestamps::iso_utc;
 use crate::types::PgVersion;
-use crate::upgrade::{Finding, Report, Upgrade, UpgradeRequest, Upgrades};
+use crate::view::upgrade::{Finding, Report, Upgrade, UpgradeRequest, Upgrades};
 
 use super::actions::Answer;
 use super::{Api, BodyRequirement, Context, ask_through, read_object};

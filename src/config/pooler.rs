@@ -1,4 +1,4 @@
-//! The section `pooler`: PgBouncer beside a router. `crate::pooler` translates this into PgBouncer's configuration.
+//! The section `pooler`: PgBouncer beside a router. `crate::clients::pooler` translates this into PgBouncer's configuration.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

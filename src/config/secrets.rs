@@ -363,7 +363,7 @@ fn write(path: &Path, passwords: &Map<String, Value>) -> io::Result<()> {
 /// Writes a temporary file and renames it, so that a crash leaves no partial file. Assumes that no other process uses the data directory.
 pub(crate) fn place(path: &Path, text: &[u8]) -> io::Result<()> {
     let temporary = path.with_extension(format!("json.{}", std::process::id()));
-    crate::durable::replace(path, &temporary, 0o600, text)
+    crate::support::durable::replace(path, &temporary, 0o600, text)
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@
 //!    ended, needs a `Leader::session` that changes when a member restarts.
 //! 2. Give it a feature in `Cargo.toml`. Add that to `all-stores`, and to the lists in the Makefile and `tests/features.sh`.
 //! 3. Add a row below. The compiler then asks for a `DcsSection` and the function that reads it (`config/stores.rs`), and for the call that
-//!    opens it (`dcs/open.rs`).
+//!    opens it (`stores/open.rs`).
 //! 4. Describe its keys in `config/variables/stores.rs`, which gives them variables and puts them in the manual.
 //! 5. Write a `Backend` for it and register that in `tests/dcs/main.rs`. Besides the shared suite, it needs its own cases for server
 //!    failures, or a reason in `reason_not_applicable` of `tests/dcs/table.rs`.

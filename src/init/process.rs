@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::killed;
+use crate::support::killed;
 
 /// Identifies one process despite pid reuse, by its pid and its start time (field 22 of /proc/PID/stat).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

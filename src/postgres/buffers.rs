@@ -1,10 +1,10 @@
-//! Lists what a primary has in its shared buffers, for its standbys to read (`crate::prewarm`).
+//! Lists what a primary has in its shared buffers, for its standbys to read (`crate::support::prewarm`).
 
 use std::time::Duration;
 
 use super::Settings;
 use super::sql::{SqlError, Target};
-use crate::prewarm::{Extent, MAX_EXTENT_BYTES};
+use crate::support::prewarm::{Extent, MAX_EXTENT_BYTES};
 
 /// Only so many of the most used extents are listed, which is up to 25 GB.
 const MAX_EXTENTS: u32 = 200_000;

@@ -1,8 +1,8 @@
-//! Asks the local server for the [hazards](crate::production::hazards) that `check` and the log report. It changes nothing.
+//! Asks the local server for the [hazards](crate::view::production::hazards) that `check` and the log report. It changes nothing.
 
 use super::Settings;
 use super::sql::{Session, SqlError, Target};
-use crate::production::hazards::Hazards;
+use crate::view::production::hazards::Hazards;
 
 /// The values of `synchronous_commit` with which a commit waits for no standby.
 const UNWAITING: &str = "('local', 'off', 'false', 'no', '0')";

@@ -32,8 +32,9 @@ use rustix::process::{
 };
 
 use super::Settings;
+use crate::clock;
+use crate::support::killed;
 use crate::types::Moment;
-use crate::{clock, killed};
 
 /// A handle to a process, which need not be our child.
 #[derive(Debug, Clone)]

@@ -7,8 +7,8 @@ use serde::Deserialize;
 
 use super::sql::{SqlError, Target};
 use super::{Settings, hazards};
-use crate::production::Server;
-use crate::production::access::{Exposure, Rule};
+use crate::view::production::Server;
+use crate::view::production::access::{Exposure, Rule};
 
 /// Many databases must not keep the other facts from arriving in time.
 const UNLOGGED_TIMEOUT: Duration = Duration::from_secs(4);
@@ -55,7 +55,7 @@ pub async fn facts(settings: &Settings) -> anyhow::Result<Server> {
         access: Exposure::of(
             &answer.rules,
             &answer.superusers,
-            &crate::listen::own_addresses().unwrap_or_default(),
+            &crate::support::listen::own_addresses().unwrap_or_default(),
         ),
         commits_wait: answer.commits_wait,
         index_build_memory: answer.index_build_memory,

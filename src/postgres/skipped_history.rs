@@ -40,7 +40,7 @@ pub fn skip_to(
         (current.0 + 1..reserved.0).map(|number| history_file(settings, version, Timeline(number)));
     for path in paths.filter(|path| !path.exists()) {
         let new = wal.join("howdah.history.new");
-        crate::durable::replace(&path, &new, 0o666, PLACEHOLDER.as_bytes())?;
+        crate::support::durable::replace(&path, &new, 0o666, PLACEHOLDER.as_bytes())?;
     }
     Ok(())
 }

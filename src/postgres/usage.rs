@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 
 use super::sql::{Session, SqlError, other_clients};
 use super::wal;
-use crate::readings::{ArchiveBacklog, Room, Slot, Usage, Volume};
 use crate::types::{PgVersion, WallTime};
+use crate::view::readings::{ArchiveBacklog, Room, Slot, Usage, Volume};
 
 /// Queries the server whose data directory is `data_dir`.
 ///

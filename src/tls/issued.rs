@@ -26,11 +26,13 @@ use sha2::{Digest as _, Sha256};
 
 use super::legacy::certified_key;
 use super::pem::Pem;
+use crate::clock;
 use crate::config::cluster_secret::{ClusterSecret, KeyUse, hexadecimal};
 use crate::config::production::{OwnCertificate, TlsFile};
 use crate::config::{Config, Production};
 use crate::mutex::lock;
-use crate::{causes, clock, private_directory};
+use crate::support::causes;
+use crate::support::private_directory;
 
 /// The common names of the client certificates.
 pub(crate) const MEMBER_NAME: &str = "howdah-member";

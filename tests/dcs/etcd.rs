@@ -11,8 +11,8 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use async_trait::async_trait;
 use howdah::config::{DcsSection, Etcd as Settings, TlsFiles};
-use howdah::dcs::etcd::{Etcd as Handle, connect};
-use howdah::dcs::{
+use howdah::stores::etcd::{Etcd as Handle, connect};
+use howdah::stores::{
     Backend as _, Dcs, Document, Expect, Freshness, Identity, Refusal, Store, Write,
 };
 use howdah::types::MemberName;

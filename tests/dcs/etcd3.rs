@@ -12,8 +12,8 @@ use anyhow::{Context, ensure};
 use async_trait::async_trait;
 use etcd_client::{GetOptions, Permission};
 use howdah::config::{Etcd as Settings, TlsFiles};
-use howdah::dcs::etcd3::{Etcd3, connect};
-use howdah::dcs::{Dcs, Document, Expect, Freshness, Identity, Store, Write};
+use howdah::stores::etcd3::{Etcd3, connect};
+use howdah::stores::{Dcs, Document, Expect, Freshness, Identity, Store, Write};
 use howdah::types::MemberName;
 use tokio::time::Instant;
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use async_trait::async_trait;
 use howdah::cluster::{Cluster, Member, wire};
-use howdah::dcs::{Freshness, Lease, Refusal, Store, Write};
+use howdah::stores::{Freshness, Lease, Refusal, Store, Write};
 use howdah::types::MemberName;
 use tokio::sync::watch;
 

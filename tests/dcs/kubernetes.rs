@@ -12,9 +12,9 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use async_trait::async_trait;
 use howdah::config::Kubernetes as Section;
-use howdah::dcs::kubernetes::Kubernetes as Handle;
-use howdah::dcs::kubernetes::access::Access;
-use howdah::dcs::{Document, Expect, Freshness, Identity, Refusal, Store, Write};
+use howdah::stores::kubernetes::Kubernetes as Handle;
+use howdah::stores::kubernetes::access::Access;
+use howdah::stores::{Document, Expect, Freshness, Identity, Refusal, Store, Write};
 use howdah::types::MemberName;
 use serde_json::{Value, json};
 use tokio::process::Command;
@@ -155,7 +155,12 @@ struct Settings {
 }
 
 fn connect(identity: &Identity, settings: &Settings) -> anyhow::Result<Arc<Handle>> {
-    howdah::dcs::kubernetes::connect(identity, &settings.section, "demo", settings.access.clone())
+    howdah::stores::kubernetes::connect(
+        identity,
+        &settings.section,
+        "demo",
+        settings.access.clone(),
+    )
 }
 
 fn access(kubernetes: &Kubernetes, server: &str, token: &str) -> anyhow::Result<Access> {

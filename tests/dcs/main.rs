@@ -289,6 +289,9 @@ async fn run_case(store: &str, backend: Rc<dyn Backend>, case: Case) -> anyhow::
         .context("the case")??;
     let seconds = clock::now().since(began).as_secs_f64();
     // The line has nextest's form, from which tests/tier.sh takes the progress and the times.
-    println!("PASS [{seconds:8.3}s] howdah::dcs {store}::{}", case.name);
+    println!(
+        "PASS [{seconds:8.3}s] howdah::stores {store}::{}",
+        case.name
+    );
     Ok(Verdict::Passed)
 }

@@ -6,8 +6,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use howdah::dcs::memory::{Fault, MemoryDcs, MemoryNode, MemoryStore};
-use howdah::dcs::{Identity, Store};
+use howdah::stores::memory::{Fault, MemoryDcs, MemoryNode, MemoryStore};
+use howdah::stores::{Identity, Store};
 use howdah::types::{MemberName, Moment};
 
 use crate::harness::{Backend, Cut, Harness};

@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use async_trait::async_trait;
-use howdah::dcs::raft::{self, ExternalClient, RaftNode, Settings};
-use howdah::dcs::{Freshness, Identity, Store};
+use howdah::stores::raft::{self, ExternalClient, RaftNode, Settings};
+use howdah::stores::{Freshness, Identity, Store};
 use howdah::types::MemberName;
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};

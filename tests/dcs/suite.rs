@@ -8,7 +8,7 @@ use anyhow::{Context, ensure};
 use futures_util::future::join_all;
 use howdah::clock;
 use howdah::cluster::Initialize;
-use howdah::dcs::{Document, Expect, Freshness, Refusal, Store, Write};
+use howdah::stores::{Document, Expect, Freshness, Refusal, Store, Write};
 use tokio::time::Instant;
 
 use crate::harness::{

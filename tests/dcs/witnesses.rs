@@ -10,8 +10,8 @@ use std::time::Duration;
 use anyhow::{Context as _, bail, ensure};
 use async_trait::async_trait;
 use howdah::config::Secret;
-use howdah::dcs::raft::{self, ExternalClient};
-use howdah::dcs::{Document, Expect, Freshness, Identity, Store, Write};
+use howdah::stores::raft::{self, ExternalClient};
+use howdah::stores::{Document, Expect, Freshness, Identity, Store, Write};
 use howdah::types::MemberName;
 use tempfile::TempDir;
 

@@ -13,13 +13,13 @@ use std::time::Duration;
 use howdah::api::{self, Settings};
 use howdah::clock;
 use howdah::config::{BasicAuth, Secret};
-use howdah::dcs::Identity;
-use howdah::dcs::memory::{MemoryNode, MemoryStore};
-use howdah::node::{
+use howdah::peers::ClientSettings;
+use howdah::stores::Identity;
+use howdah::stores::memory::{MemoryNode, MemoryStore};
+use howdah::types::{Lsn, MemberName, PgState, PgVersion, Role};
+use howdah::view::node::{
     Command, NodeView, PgTimestamp, PostgresStatus, RestartOutcome, Snapshot, ViewSender, Xlog,
 };
-use howdah::peers::ClientSettings;
-use howdah::types::{Lsn, MemberName, PgState, PgVersion, Role};
 use serde_json::{Value, json};
 use tokio::sync::{mpsc, watch};
 
@@ -94,7 +94,7 @@ fn serve(name: &str, role: Role, store: &MemoryStore) -> Served {
     };
     let slot = Arc::new(OnceLock::new());
     assert!(
-        slot.set(store.handle(&identity(name)) as howdah::dcs::Store)
+        slot.set(store.handle(&identity(name)) as howdah::stores::Store)
             .is_ok()
     );
     let (address_sender, address) = channel();

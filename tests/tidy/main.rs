@@ -121,24 +121,50 @@ fn no_module_is_called_mod() {
     assert!(offences.is_empty(), "{offences:?}");
 }
 
-/// Lists the modules that each layer must not use. `agent` may use all of them.
+/// `ls src` is the first thing that a newcomer reads. The other names that `lib.rs` offers are for programs that were written against a release.
+#[test]
+fn the_top_level_is_small_and_its_aliases_are_unused() {
+    let files = sources("src");
+    let mut top: Vec<&str> = (files.iter())
+        .filter_map(|(path, _)| path.split(['/', '.']).nth(1))
+        .filter(|name| !["lib", "main"].contains(name))
+        .collect();
+    top.sort_unstable();
+    top.dedup();
+    assert!(top.len() <= 15, "{top:?}");
+    let library = &module("lib")[0].1;
+    let aliases = library.split("#[doc(hidden)]").nth(1).unwrap();
+    let aliases = aliases.split(';').next().unwrap();
+    let aliases = aliases.split(|c: char| !c.is_alphanumeric() && c != '_');
+    let banned: Vec<String> = aliases
+        .filter(|name| !name.is_empty() && !top.contains(name))
+        .map(|name| format!("crate::{name}::"))
+        .collect();
+    let banned: Vec<&str> = banned.iter().map(String::as_str).collect();
+    let of_host = |path: &str| !path.starts_with("src/core") && !path.starts_with("src/member");
+    let host: Vec<_> = files.iter().filter(|it| of_host(&it.0)).cloned().collect();
+    let found = offences(&host, &banned);
+    assert!(found.is_empty(), "{}", found.join("\n"));
+}
+
+/// Lists the modules that each layer must not use. `host` may use all of them.
 #[test]
 fn layers_point_one_way() {
     let rules: [(&str, &[&str]); 5] = [
         (
-            "dcs",
-            &["crate::postgres", "crate::api", "crate::agent", "crate::ha"],
+            "stores",
+            &["crate::postgres", "crate::api", "crate::host", "crate::ha"],
         ),
-        ("postgres", &["crate::dcs", "crate::api", "crate::agent"]),
-        ("api", &["crate::postgres", "crate::agent", "crate::ha"]),
+        ("postgres", &["crate::stores", "crate::api", "crate::host"]),
+        ("api", &["crate::postgres", "crate::host", "crate::ha"]),
         ("core/cluster", &["crate::ha"]),
         (
             "init",
             &[
-                "crate::dcs",
+                "crate::stores",
                 "crate::postgres",
                 "crate::api",
-                "crate::agent",
+                "crate::host",
                 "crate::ha",
                 "crate::cluster",
                 "crate::config",
@@ -200,11 +226,11 @@ fn programs_inherit_what_one_place_decides() {
         "src/init/lifeline.rs",
         "src/main.rs",
         // This starts the members of a test cluster, which need their variables.
-        "src/test_cluster/process.rs",
+        "src/commands/test_cluster/process.rs",
         // Commands that a user runs keep the user's environment: an editor, a pager, a server's version query and Patroni's helpers.
-        "src/ctl/dynamic.rs",
+        "src/commands/ctl/dynamic.rs",
         "src/config/sample.rs",
-        "src/helpers/wale.rs",
+        "src/commands/helpers/wale.rs",
     ];
     let mut others = sources("src");
     let all = others.len();
@@ -226,11 +252,11 @@ fn programs_inherit_what_one_place_decides() {
 fn data_is_deleted_in_one_place() {
     let allowed = [
         // Keys and certificates.
-        ("src/agent/tasks/backups/tls_identity.rs", 1),
+        ("src/host/tasks/backups/tls_identity.rs", 1),
         // Dumps that have been imported.
-        ("src/agent/jobs/import.rs", 2),
+        ("src/host/jobs/import.rs", 2),
         // PgBouncer's configuration.
-        ("src/pooler/files.rs", 1),
+        ("src/clients/pooler/files.rs", 1),
         // The file layer, which offers it to `directory::remove`.
         ("src/postgres/directory/disk.rs", 1),
         // A logical slot that a new copy replaces.
@@ -261,7 +287,7 @@ fn init_uses_types_the_clock_and_the_list_of_processes_only() {
         for (number, line) in text.lines().enumerate() {
             let code = line.split("//").next().unwrap();
             for used in code.split("crate::").skip(1) {
-                let name: String = used
+                let name: String = (used.trim_start_matches("support::"))
                     .chars()
                     .take_while(|c| c.is_alphanumeric() || *c == '_')
                     .collect();

@@ -8,8 +8,8 @@ use serde_json::Value;
 use crate::api::access::AllowedMembers;
 use crate::api::health::Query;
 use crate::api::{Api, Context};
-use crate::causes::{self, WITHHELD};
 use crate::clock;
+use crate::support::causes::{self, WITHHELD};
 
 /// The failures of work that evaluates users' objects. Any part of PostgreSQL's message for them may be a value from a table.
 const PRIVATE_FAILURES: [&str; 3] = ["/extraction/failed", "/reindex/failed", "/upgrade/failed"];
@@ -66,7 +66,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::causes::PRINTED;
+    use crate::support::causes::PRINTED;
 
     #[test]
     fn an_open_document_says_what_has_failed_and_no_more() {

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use super::*;
 use crate::cluster::{Cluster, Leader};
-use crate::node::{PgTimestamp, PostgresStatus, Snapshot};
 use crate::types::{PgVersion, ReplicationState, Revision, Timeline};
+use crate::view::node::{PgTimestamp, PostgresStatus, Snapshot};
 
 const NOW: Moment = Moment(Duration::from_secs(1000));
 

@@ -1,8 +1,8 @@
-//! The metrics of the member's [readings](crate::readings).
+//! The metrics of the member's [readings](crate::view::readings).
 
 use std::fmt::{Display, Write as _};
 
-use crate::readings::{Readings, Usage, Volume};
+use crate::view::readings::{Readings, Usage, Volume};
 
 use super::{Page, escape};
 

@@ -217,7 +217,7 @@ async fn who_waits_for_a_silent_store_keeps_nobody_from_health_checks_and_member
             Some(Command::FailsafePing { ping, reply }) => {
                 assert_eq!(ping.ttl, Some(Duration::from_secs(120)));
                 reply
-                    .send(crate::node::FailsafeOutcome::Accepted(None))
+                    .send(crate::view::node::FailsafeOutcome::Accepted(None))
                     .unwrap();
             }
             command => panic!("{command:?}"),
@@ -323,7 +323,7 @@ async fn whoever_waits_too_long_is_told_so_unless_it_is_a_long_call() {
 #[tokio::test]
 async fn upgrades_restores_and_reindexing_are_long_calls() {
     use crate::backup::report::{BackupRequest, Backups, Report, RequestOutcome};
-    use crate::upgrade::{UpgradeRequest, Upgrades};
+    use crate::view::upgrade::{UpgradeRequest, Upgrades};
 
     let settings = Settings {
         time_limit: Duration::from_millis(200),

@@ -192,11 +192,11 @@ async fn with_candidate() -> (Server, Server) {
     candidate.publish(|view| {
         view.name = name("b");
         view.state = crate::types::PgState::Running;
-        view.postgres = Some(crate::node::PostgresStatus {
+        view.postgres = Some(crate::view::node::PostgresStatus {
             server_version: crate::types::PgVersion(170_002),
-            postmaster_start_time: crate::node::PgTimestamp(0),
+            postmaster_start_time: crate::view::node::PgTimestamp(0),
             timeline: None,
-            xlog: crate::node::Xlog::Primary {
+            xlog: crate::view::node::Xlog::Primary {
                 location: crate::types::Lsn(1),
             },
             replication_state: None,
@@ -351,8 +351,9 @@ async fn restart_goes_through_the_agent() {
 #[test]
 fn versions_of_postgres() {
     use crate::types::PgVersion;
-    let parse =
-        |text: &str| crate::restart::parse_version(&Value::from(text)).map(|(_, number)| number);
+    let parse = |text: &str| {
+        crate::view::restart::parse_version(&Value::from(text)).map(|(_, number)| number)
+    };
     assert_eq!(parse("17.2"), Ok(PgVersion(170_002)));
     assert_eq!(parse("9.6.24"), Ok(PgVersion(90_624)));
     assert!(

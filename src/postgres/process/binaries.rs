@@ -74,7 +74,10 @@ pub enum ToolError {
         program: String,
         source: std::io::Error,
     },
-    #[error("{program} ended with {status}{}{stderr}", crate::causes::PRINTED)]
+    #[error(
+        "{program} ended with {status}{}{stderr}",
+        crate::support::causes::PRINTED
+    )]
     Failed {
         /// The program's path or name.
         program: String,

@@ -172,7 +172,7 @@ pub enum HookError {
     /// The command exited with an error.
     #[error(
         "{setting}: the command ended with {status}{}{stderr}",
-        crate::causes::PRINTED
+        crate::support::causes::PRINTED
     )]
     Failed {
         setting: String,

@@ -24,7 +24,7 @@ pub enum SingleUserError {
     /// The server failed.
     #[error(
         "PostgreSQL in single-user mode ended with {status}{}{output}",
-        crate::causes::PRINTED
+        crate::support::causes::PRINTED
     )]
     Failed {
         status: std::process::ExitStatus,

@@ -145,7 +145,7 @@ pub(super) async fn execute(
         true => Ok(()),
         false => Err(UpgradeError::Refused(format!(
             "PostgreSQL failed in the database {database}{}{}",
-            crate::causes::PRINTED,
+            crate::support::causes::PRINTED,
             report_of(&output.stderr)
         ))),
     }

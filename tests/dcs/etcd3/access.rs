@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use howdah::config::{DcsSection, Etcd as Settings, TlsFiles};
-use howdah::dcs::etcd3::connect;
-use howdah::dcs::{Backend as _, Dcs, Document, Expect, Freshness, Refusal, Store, Write};
+use howdah::stores::etcd3::connect;
+use howdah::stores::{Backend as _, Dcs, Document, Expect, Freshness, Refusal, Store, Write};
 use tokio::time::Instant;
 
 use crate::etcd_front::Front;

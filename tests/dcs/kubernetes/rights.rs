@@ -6,8 +6,8 @@ use anyhow::{Context, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use howdah::config::FakeEnvironment;
-use howdah::dcs::kubernetes::access::Access;
-use howdah::dcs::{Document, Expect, Freshness, Refusal, Store, Write};
+use howdah::stores::kubernetes::access::Access;
+use howdah::stores::{Document, Expect, Freshness, Refusal, Store, Write};
 use serde_json::json;
 
 use crate::harness::{acquired, document, done, eventually, latest, name, rejects_certificate};

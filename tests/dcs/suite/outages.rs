@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use futures_util::future::select_ok;
 use howdah::clock;
-use howdah::dcs::{Document, Expect, Freshness, Lease, Store, Write};
+use howdah::stores::{Document, Expect, Freshness, Lease, Store, Write};
 
 use crate::harness::{
     Cut, Harness, acquired, document, done, eventually, latest, name, notified, refused, unknown,

@@ -1,0 +1,4 @@
+//! The process that carries clients to the right server: the router, and PgBouncer as its child.
+
+pub mod pooler;
+pub mod router;

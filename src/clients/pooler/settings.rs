@@ -1,0 +1,388 @@
+//! PgBouncer's configuration file, and the file with the password of the role that looks up users.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::path::Path;
+use std::time::{Duration, SystemTime};
+
+use crate::config::value::parse_bool;
+use crate::config::{HostPort, Pooler, Secret};
+use crate::postgres::pooler::{AUTH_QUERY, Defaults, ROLE};
+use crate::support::silent_peers::Keepalive;
+
+use super::access::KEY;
+use super::share::{LOOKUP_POOL_SIZE, PoolUse, Share};
+
+/// Defaults that the user's parameters override.
+const DEFAULT_PARAMETERS: [(&str, &str); 7] = [
+    ("pool_mode", "transaction"),
+    // Without this, the statements that drivers prepare fail in transaction mode.
+    ("max_prepared_statements", "200"),
+    // pgjdbc sends this parameter, and the server's own value works for it.
+    ("ignore_startup_parameters", "extra_float_digits"),
+    // The router holds a connection until there is a server, so a failed one can be retried soon.
+    ("server_login_retry", "1"),
+    ("log_connections", "0"),
+    ("log_disconnections", "0"),
+    ("log_stats", "0"),
+];
+
+const KEEPALIVE_PARAMETERS: [&str; 3] = ["tcp_keepidle", "tcp_keepintvl", "tcp_keepcnt"];
+
+/// The setting with which PgBouncer resets a server connection after every transaction.
+const RESET_ALWAYS: &str = "server_reset_query_always";
+
+/// Does what `DISCARD ALL` does, but keeps the named statements that PgBouncer shares among clients, and their plans. Like any simple query, it
+/// drops the unnamed statement. A connection with statements from SQL `PREPARE` is ended, because `DEALLOCATE` needs their names. So is one on
+/// which the reset fails, because PgBouncer would reuse it.
+const RESET_QUERY: &str = "SET exit_on_error = on; SET SESSION AUTHORIZATION DEFAULT; CLOSE ALL; UNLISTEN *; DISCARD TEMP; DISCARD SEQUENCES; \
+    SELECT pg_catalog.pg_advisory_unlock_all(), \
+    (SELECT pg_catalog.pg_terminate_backend(pg_catalog.pg_backend_pid()) FROM pg_catalog.pg_prepared_statement() WHERE from_sql LIMIT 1); RESET ALL";
+
+/// What the settings depend on, besides the configuration.
+#[derive(Debug, Clone)]
+pub(super) struct Circumstances {
+    pub(super) defaults: Defaults,
+    /// Both the server and PgBouncer can keep a client's `search_path`.
+    pub(super) tracks_search_path: bool,
+    /// The server connections that this pooler may have, if that is known.
+    pub(super) share: Option<Share>,
+    pub(super) pools: Vec<PoolUse>,
+}
+
+impl Circumstances {
+    /// For a PgBouncer that no application uses.
+    pub(super) fn of_trial(defaults: Defaults) -> Circumstances {
+        Circumstances {
+            defaults,
+            tracks_search_path: false,
+            share: None,
+            pools: Vec::new(),
+        }
+    }
+}
+
+/// How much PgBouncer's `server_connect_timeout` exceeds the time for which the router lets a connection wait.
+const CONNECT_TIMEOUT_MARGIN: Duration = Duration::from_secs(5);
+
+/// How long clients wait for a server by PgBouncer's default (`query_wait_timeout`).
+const CLIENT_WAIT: Duration = Duration::from_secs(120);
+
+/// How long the router lets a connection of the pooler wait for a primary, if it lets others wait for `wait`. After a refusal, PgBouncer would
+/// disconnect its clients instead of letting them wait.
+pub(crate) fn server_wait(wait: Duration) -> Duration {
+    wait.max(CLIENT_WAIT)
+}
+
+/// Settings that PgBouncer reads only at start-up.
+const RESTART_ONLY_PARAMETERS: [&str; 14] = [
+    "disable_pqexec",
+    "job_name",
+    "listen_addr",
+    "listen_backlog",
+    "listen_port",
+    "pkt_buf",
+    "resolv_conf",
+    "service_name",
+    "so_reuseport",
+    "track_extra_parameters",
+    "unix_socket_dir",
+    "unix_socket_group",
+    "unix_socket_mode",
+    "user",
+];
+
+/// The settings with which PgBouncer is to run.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Settings {
+    listen: HostPort,
+    /// The database in which users are looked up. PgBouncer also serves it under the name of the look-up role.
+    database: String,
+    all: BTreeMap<String, String>,
+    password: Secret,
+    /// The decrypted key, which takes the place of the configured file.
+    key: Option<Secret>,
+    size: u32,
+    share: Option<Share>,
+    /// When each file that a setting names was last changed. Certificates are renewed in place.
+    changed: Vec<Option<SystemTime>>,
+}
+
+impl Settings {
+    /// Returns `None` if no pooler is configured. `database` is where users are looked up. `wait` is how long the router lets a connection wait.
+    pub(super) fn new(
+        pooler: &Pooler,
+        database: &str,
+        wait: Duration,
+        password: Secret,
+        circumstances: &Circumstances,
+    ) -> Option<Settings> {
+        let listen = pooler.listen.clone()?;
+        let host = match listen.host.as_str() {
+            "" => "*",
+            host => host,
+        };
+        let mut all: BTreeMap<String, String> = (DEFAULT_PARAMETERS.iter())
+            .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))
+            .collect();
+        let time_limit = (server_wait(wait) + CONNECT_TIMEOUT_MARGIN)
+            .as_secs()
+            .to_string();
+        all.insert("server_connect_timeout".to_owned(), time_limit);
+        all.extend(
+            KEEPALIVE_PARAMETERS
+                .map(str::to_owned)
+                .into_iter()
+                .zip(Keepalive::OF_CLIENTS.values()),
+        );
+        all.extend(pooler.parameters.clone());
+        let shares_sessions = all["pool_mode"] != "session";
+        let is_new = circumstances.defaults >= Defaults::Reset;
+        // In session mode, a client that is left without a connection waits until another disconnects. An older cluster may rely on having none wait.
+        let share = circumstances.share.filter(|_| shares_sessions || is_new);
+        let size = share.map_or(Some(pooler.size), |it| {
+            it.pool_size(pooler.size, &circumstances.pools)
+        });
+        for (applies, name, value) in [
+            (shares_sessions && is_new, RESET_ALWAYS, "1"),
+            (shares_sessions, "server_reset_query", RESET_QUERY),
+            (
+                circumstances.tracks_search_path,
+                "track_extra_parameters",
+                "IntervalStyle, search_path",
+            ),
+            // More pools than connections have to take turns.
+            (size.is_none(), "server_idle_timeout", "1"),
+        ] {
+            if applies {
+                all.entry(name.to_owned())
+                    .or_insert_with(|| value.to_owned());
+            }
+        }
+        let size = size.unwrap_or(1);
+        all.extend(
+            [
+                ("listen_addr", host.to_owned()),
+                ("listen_port", listen.port.unwrap_or(6432).to_string()),
+                ("default_pool_size", size.to_string()),
+                ("max_client_conn", pooler.max_connections.to_string()),
+                ("auth_user", ROLE.to_owned()),
+                ("auth_dbname", ROLE.to_owned()),
+                ("auth_query", AUTH_QUERY.to_owned()),
+            ]
+            .map(|(name, value)| (name.to_owned(), value)),
+        );
+        let files = all.iter().filter(|(name, _)| name.ends_with("_file"));
+        let changed =
+            files.map(|(_, path)| std::fs::metadata(path).and_then(|it| it.modified()).ok());
+        Some(Settings {
+            changed: changed.collect(),
+            listen,
+            database: database.to_owned(),
+            all,
+            password,
+            key: None,
+            size,
+            share,
+        })
+    }
+
+    /// The size of each application's pool.
+    pub(super) fn size(&self) -> u32 {
+        self.size
+    }
+
+    /// The server connections that all pools together may have, if they are limited.
+    pub(super) fn share(&self) -> Option<Share> {
+        self.share
+    }
+
+    /// Whether what one client leaves on a server connection reaches the next.
+    pub(super) fn leaks_sessions(&self) -> bool {
+        let resets = self
+            .all
+            .get(RESET_ALWAYS)
+            .and_then(|it| parse_bool(&it.as_str().into()));
+        self.shares_sessions()
+            && (resets != Some(true) || self.all["server_reset_query"].is_empty())
+    }
+
+    /// The keepalive settings for clients, unless they are off or left to the operating system.
+    pub(super) fn keepalive(&self) -> Option<Keepalive> {
+        let [idle, interval, count] = KEEPALIVE_PARAMETERS.map(|name| self.all[name].parse().ok());
+        let is_on = self.all.get("tcp_keepalive").is_none_or(|it| it != "0");
+        Keepalive::read(idle?, interval?, count?).filter(|_| is_on)
+    }
+
+    pub(super) fn key(&self) -> Option<&Secret> {
+        self.key.as_ref()
+    }
+
+    pub(super) fn with_key(self, key: Option<Secret>) -> Settings {
+        Settings { key, ..self }
+    }
+
+    /// The address on which PgBouncer listens for clients.
+    pub(super) fn listen(&self) -> &HostPort {
+        &self.listen
+    }
+
+    /// Whether sessions share connections, so that nothing of a session outlives its transaction.
+    pub(super) fn shares_sessions(&self) -> bool {
+        self.all["pool_mode"] != "session"
+    }
+
+    /// Whether PgBouncer must be restarted to change from `before` to these settings.
+    pub(super) fn need_restart(&self, before: &Settings) -> bool {
+        (RESTART_ONLY_PARAMETERS.iter()).any(|name| self.all.get(*name) != before.all.get(*name))
+    }
+
+    /// The password with which PgBouncer logs in to look up users.
+    pub(super) fn password(&self) -> &Secret {
+        &self.password
+    }
+
+    pub(super) fn with_password(&self, password: &Secret) -> Settings {
+        Settings {
+            password: password.clone(),
+            ..self.clone()
+        }
+    }
+
+    /// The console's commands that set the limits on server connections to these settings.
+    pub(super) fn limits(&self) -> [String; 2] {
+        ["default_pool_size", "max_db_connections"].map(|name| {
+            let value = self.all.get(name).map_or("0", String::as_str);
+            format!("SET {name} = {value}")
+        })
+    }
+
+    /// The same settings for a PgBouncer that listens only on its Unix socket.
+    pub(super) fn unreachable(&self) -> Settings {
+        let mut settings = self.clone();
+        settings.all.insert("listen_addr".to_owned(), String::new());
+        settings
+    }
+
+    /// Renders the configuration file. `home` is the directory of PgBouncer's files and socket. `server` is the router's listener for PgBouncer.
+    pub(super) fn configuration(&self, home: &Path, server: SocketAddr) -> String {
+        let (home, host, port) = (home.display(), server.ip(), server.port());
+        let database = self.database.replace('\'', "''");
+        let mut text = format!(
+            "[databases]\n{ROLE} = host={host} port={port} dbname='{database}' pool_size={LOOKUP_POOL_SIZE} min_pool_size=1\n* = host={host} port={port}\n\n[pgbouncer]\nunix_socket_dir = {home}\nauth_file = {home}/{AUTH_FILE}\n"
+        );
+        for (name, value) in &self.all {
+            text.push_str(&match self.key.is_some() && name == KEY {
+                true => format!("{name} = {home}/{KEY_FILE}\n"),
+                false => format!("{name} = {value}\n"),
+            });
+        }
+        text
+    }
+
+    /// Renders the `auth_file`. Users that it does not list are looked up in the database.
+    pub(super) fn users(&self) -> String {
+        let password = self.password.expose().replace('"', "\"\"");
+        format!("\"{ROLE}\" \"{password}\"\n")
+    }
+}
+
+/// The name of the `auth_file`.
+pub(super) const AUTH_FILE: &str = "users.txt";
+/// The name of the file with the decrypted key.
+pub(super) const KEY_FILE: &str = "server.key";
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn pooler() -> Pooler {
+        Pooler {
+            listen: "*:6432".parse().ok(),
+            password: None,
+            size: 7,
+            max_connections: 300,
+            parameters: BTreeMap::new(),
+        }
+    }
+
+    fn settings(pooler: &Pooler) -> Settings {
+        settings_in(pooler, &Circumstances::of_trial(Defaults::Reset))
+    }
+
+    fn settings_in(pooler: &Pooler, circumstances: &Circumstances) -> Settings {
+        let (wait, password) = (Duration::from_secs(20), Secret::new("a \"b\" 'c'"));
+        Settings::new(pooler, "postgres", wait, password, circumstances).unwrap()
+    }
+
+    #[test]
+    fn only_a_new_cluster_resets_its_connections_unasked() {
+        let leaks = |defaults, given: &[(&str, &str)]| {
+            let mut pooler = pooler();
+            let given = given.iter().map(|it| (it.0.to_owned(), it.1.to_owned()));
+            pooler.parameters = given.collect();
+            settings_in(&pooler, &Circumstances::of_trial(defaults)).leaks_sessions()
+        };
+        assert!(!leaks(Defaults::Reset, &[]));
+        assert!(leaks(Defaults::Reset, &[(RESET_ALWAYS, "0")]));
+        assert!(leaks(Defaults::Reset, &[("server_reset_query", "")]));
+        assert!(leaks(Defaults::Tls, &[]));
+        assert!(!leaks(Defaults::Tls, &[(RESET_ALWAYS, "1")]));
+        assert!(!leaks(Defaults::Plain, &[("pool_mode", "session")]));
+    }
+
+    #[test]
+    fn the_files_say_what_was_asked_for() {
+        let mut pooler = pooler();
+        let given = [("pool_mode", "session"), ("verbose", "1")];
+        pooler.parameters = (given.iter())
+            .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))
+            .collect();
+        let settings = settings(&pooler);
+        let server = "127.0.0.1:4711".parse().unwrap();
+        let text = settings.configuration(Path::new("/run/p"), server);
+        let (databases, rest) = text.split_once("\n\n").unwrap();
+        let server = "host=127.0.0.1 port=4711";
+        let wanted = format!(
+            "[databases]\nhowdah_pooler = {server} dbname='postgres' pool_size=2 min_pool_size=1\n* = {server}"
+        );
+        assert_eq!(databases, wanted);
+        for line in [
+            "unix_socket_dir = /run/p",
+            "auth_file = /run/p/users.txt",
+            "auth_dbname = howdah_pooler",
+            "default_pool_size = 7",
+            "listen_addr = *",
+            "listen_port = 6432",
+            "max_client_conn = 300",
+            "max_prepared_statements = 200",
+            "pool_mode = session",
+            "server_connect_timeout = 125",
+            "verbose = 1",
+        ] {
+            assert_eq!(
+                rest.lines().filter(|it| *it == line).count(),
+                1,
+                "{line}: {text}"
+            );
+        }
+        assert!(!settings.shares_sessions());
+        assert_eq!(settings.users(), "\"howdah_pooler\" \"a \"\"b\"\" 'c'\"\n");
+        pooler.listen = None;
+        let trial = Circumstances::of_trial(Defaults::Reset);
+        let none = Settings::new(&pooler, "postgres", Duration::ZERO, Secret::new(""), &trial);
+        assert_eq!(none, None);
+    }
+
+    #[test]
+    fn only_some_changes_cost_the_clients_their_sessions() {
+        let mut pooler = pooler();
+        let before = settings(&pooler);
+        pooler.size = 8;
+        (pooler.parameters).insert("query_wait_timeout".to_owned(), "9".to_owned());
+        let after = settings(&pooler);
+        assert!(after != before && !after.need_restart(&before));
+        pooler.listen = "*:6433".parse().ok();
+        assert!(settings(&pooler).need_restart(&after));
+    }
+}

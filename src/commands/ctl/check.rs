@@ -1,0 +1,174 @@
+//! `check` (not in Patroni): lists what stands between the cluster and production. `crate::view::production` judges; this module asks and prints.
+
+use std::time::Duration;
+
+use clap::Args;
+use futures_util::future::join_all;
+use hyper::Method;
+use serde_json::{Value, json};
+
+use crate::cluster::Member;
+use crate::peers::Members;
+use crate::view::production::findings::{self, Finding};
+use crate::view::production::{Facts, hazards};
+
+use super::table::{self, Format, column};
+use super::{ClusterArgument, Done, Session, error};
+
+/// The timeout for a request. The leader may have to read the repository of backups.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(25);
+/// How long a switchover waits to hear what it would cost.
+const COST_TIMEOUT: Duration = Duration::from_secs(5);
+
+#[derive(Debug, Args)]
+pub(super) struct Check {
+    #[command(flatten)]
+    cluster: ClusterArgument,
+    /// Output format.
+    #[arg(short, long, value_enum, default_value_t)]
+    format: Format,
+}
+
+impl Session<'_> {
+    pub(super) async fn check(&mut self, arguments: Check) -> Done {
+        let target = self.open_default(&arguments.cluster).await?;
+        let view = target.load().await?;
+        let peers = target.peers(view.system_ids())?;
+        let members = || view.cluster.members.values();
+        let has_others = members().count() > 1;
+        let voters = async {
+            if target.store.store() != "raft" {
+                return Vec::new();
+            }
+            match target.store.voters().await {
+                Ok(nodes) => findings::of_voters(&nodes),
+                Err(why) => vec![findings::unchecked("the voters", &why)],
+            }
+        };
+        let (of_members, voters, backups) = tokio::join!(
+            join_all(members().map(|member| of_member(&peers, member, has_others))),
+            voters,
+            of_backups(&peers, view.cluster.leader_member())
+        );
+        // A finding that several members share is shown once, with their names.
+        let mut found: Vec<(Finding, Vec<&str>)> = Vec::new();
+        for (member, findings) in members().zip(of_members) {
+            let findings =
+                findings.unwrap_or_else(|why| vec![findings::unchecked("the member", &why)]);
+            let of_data = member.data_problem.as_deref().map(findings::of_data);
+            for finding in of_data.into_iter().chain(findings) {
+                match found.iter_mut().find(|(known, _)| *known == finding) {
+                    Some((_, names)) => names.push(member.name.as_str()),
+                    None => found.push((finding, vec![member.name.as_str()])),
+                }
+            }
+        }
+        let backups = backups.unwrap_or_else(|why| vec![findings::unchecked("the backups", &why)]);
+        let of_cluster = findings::of_members(members().count())
+            .into_iter()
+            .chain(voters)
+            .chain(findings::of_slots(&view.cluster))
+            .chain(backups);
+        found.extend(of_cluster.map(|finding| (finding, Vec::new())));
+        self.show_findings(&found, arguments.format)?;
+        match found.len() {
+            0 if arguments.format == Format::Pretty => self
+                .screen
+                .line(&format!("{} passes every check", target.name)),
+            0 => Ok(()),
+            1 => error(format!(
+                "1 finding stands between {} and production",
+                target.name
+            )),
+            count => error(format!(
+                "{count} findings stand between {} and production",
+                target.name
+            )),
+        }
+    }
+
+    fn show_findings(&mut self, found: &[(Finding, Vec<&str>)], format: Format) -> Done {
+        if format != Format::Pretty {
+            let columns = ["Check", "Members", "Problem", "Remedy"].map(column);
+            let row = |(it, names): &(Finding, Vec<&str>)| {
+                vec![
+                    json!(it.check),
+                    json!(names),
+                    json!(it.problem),
+                    json!(it.remedy),
+                ]
+            };
+            let rows: Vec<Vec<Value>> = found.iter().map(row).collect();
+            return self
+                .screen
+                .text(&table::render(&columns, &rows, format, "\t"));
+        }
+        for (finding, names) in found {
+            let place = match names.is_empty() {
+                true => String::new(),
+                false => format!(" ({})", names.join(", ")),
+            };
+            self.screen
+                .line(&format!("{}{place}: {}", finding.check, finding.problem))?;
+            self.screen.line(&format!("    {}", finding.remedy))?;
+        }
+        Ok(())
+    }
+}
+
+/// Returns the body of the answer, or `None` if the member has nothing at this endpoint.
+pub(super) async fn ask(
+    peers: &Members,
+    member: &Member,
+    method: Method,
+    endpoint: &str,
+) -> Result<Option<Value>, String> {
+    let api_url = member.api_url.as_deref().ok_or("it has no REST API")?;
+    let client = peers.member(&member.name);
+    let answer = client
+        .call(method, api_url, endpoint, None, REQUEST_TIMEOUT)
+        .await;
+    let answer = answer.map_err(|error| error.to_string())?;
+    match answer.status {
+        200 => serde_json::from_str(&answer.body).map_err(|error| error.to_string()),
+        404 | 501 => Ok(None),
+        401 | 403 => Err(format!(
+            "it refuses patronictl, which needs the REST API's credentials ({})",
+            answer.body
+        )),
+        _ => Err(answer.body),
+    }
+}
+
+async fn facts_of(peers: &Members, member: &Member) -> Result<Facts, String> {
+    let facts = ask(peers, member, Method::POST, "check").await?;
+    let facts = facts.ok_or("it runs Patroni or an older Howdah, which reports no facts")?;
+    serde_json::from_value(facts).map_err(|error| error.to_string())
+}
+
+async fn of_member(
+    peers: &Members,
+    member: &Member,
+    has_others: bool,
+) -> Result<Vec<Finding>, String> {
+    let facts = facts_of(peers, member).await?;
+    let mut found = findings::of_member(member.api_url.as_deref().unwrap_or_default(), &facts);
+    found.extend(hazards::of_leader_change(&facts).filter(|_| has_others));
+    Ok(found)
+}
+
+/// What a change of leader would cost. A leader that does not say so in time is no reason to delay its replacement.
+pub(super) async fn cost_of_leader_change(peers: &Members, leader: &Member) -> Option<Finding> {
+    // Only Howdah's members have an instance.
+    leader.instance.as_ref()?;
+    let facts = tokio::time::timeout(COST_TIMEOUT, facts_of(peers, leader)).await;
+    hazards::of_leader_change(&facts.ok()?.ok()?)
+}
+
+async fn of_backups(peers: &Members, leader: Option<&Member>) -> Result<Vec<Finding>, String> {
+    let leader = leader.ok_or("the cluster has no leader")?;
+    let report = ask(peers, leader, Method::GET, "backups").await?;
+    // Patroni answers an unknown path with its status.
+    let report = report.filter(|report| report.get("repository").is_some());
+    Ok(findings::of_backups(report.as_ref()))
+}

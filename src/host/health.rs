@@ -1,0 +1,158 @@
+//! Collects what shows whether the local server serves its clients, and whether its jobs advance or keep failing.
+
+use crate::clock;
+use crate::cluster::Failure;
+use crate::ha::decision::{Data, Job};
+use crate::ha::observation::{JobEnd, Malfunction, Process};
+use crate::postgres::ready::Readiness;
+use crate::postgres::wal::recovery::Recovery;
+use crate::timestamps;
+use crate::types::Moment;
+
+use super::instance::logins::{CheckedServer, LoginCheck};
+use super::instance::progress::{JobWatch, LOOK_INTERVAL, ReplayWatch};
+use super::{Agent, FILE_IO_TIMEOUT, Host};
+
+/// The most characters of a failure's message that are published. Every member reads them, and the log has the rest.
+const MAX_MESSAGE_CHARS: usize = 600;
+
+pub(super) struct Health {
+    pub(super) logins: LoginCheck,
+    replay: ReplayWatch,
+    job: Option<JobWatch>,
+    pub(super) last_failure: Option<Failure>,
+    pub(super) checksum_failures: super::damage::ChecksumFailures,
+}
+
+impl Health {
+    pub(super) fn start() -> Health {
+        Health {
+            logins: LoginCheck::start(),
+            replay: ReplayWatch::default(),
+            job: None,
+            last_failure: None,
+            checksum_failures: Default::default(),
+        }
+    }
+
+    /// Keeps a job's failure until the same step succeeds.
+    pub(super) fn note_job(&mut self, job: &Job, end: &JobEnd, is_running: bool) {
+        let step = job.name();
+        let before = self.last_failure.as_ref().filter(|it| it.step == step);
+        match end {
+            // Every running standby's comparison fails when the leader has just died, and a member serves without its copies of slots.
+            JobEnd::Failed(_)
+                if is_running
+                    && matches!(job, Job::CheckDivergence { .. } | Job::CopySlots { .. }) => {}
+            JobEnd::Failed(message) => {
+                self.last_failure = Some(Failure {
+                    step: step.to_owned(),
+                    message: shortened(&crate::support::causes::without_output(message)),
+                    count: before.map_or(0, |it| it.count) + 1,
+                    at: timestamps::iso_utc(clock::wall()),
+                });
+            }
+            JobEnd::Done | JobEnd::StoppedAt(_) if before.is_some() => self.last_failure = None,
+            JobEnd::Done | JobEnd::StoppedAt(_) | JobEnd::Cancelled => {}
+        }
+    }
+}
+
+/// The message on one line. A long one loses its middle, because tools print their error last.
+fn shortened(message: &str) -> String {
+    let line: Vec<char> = message
+        .split_whitespace()
+        .collect::<Vec<_>>()
+        .join(" ")
+        .chars()
+        .collect();
+    if line.len() <= MAX_MESSAGE_CHARS {
+        return line.into_iter().collect();
+    }
+    let (first, last) = (
+        &line[..MAX_MESSAGE_CHARS / 3],
+        &line[line.len() - MAX_MESSAGE_CHARS * 2 / 3..],
+    );
+    first.iter().chain(&[' ', '…', ' ']).chain(last).collect()
+}
+
+impl Host {
+    /// Returns what keeps the server from serving its clients, after `process` has been observed.
+    pub(super) fn observe_malfunction(
+        &mut self,
+        agent: &mut Agent,
+        process: Process,
+    ) -> Option<Malfunction> {
+        let instance = &self.instance;
+        let is_left_alone = matches!(
+            agent.job.running(),
+            None | Some(Job::CheckDivergence { .. })
+        );
+        let is_open = process == Process::Up
+            && instance.files.readiness == Some(Readiness::Accepting)
+            && is_left_alone;
+        let postmaster = (instance.postmaster.as_ref())
+            .filter(|it| is_open && !agent.monitors.members_lease.has_frozen(|| it.is_stopped()));
+        let logins = self
+            .health
+            .logins
+            .check(postmaster.map(|postmaster| CheckedServer {
+                postmaster: postmaster.clone(),
+                settings: instance.plan().effective.settings.clone(),
+                answer_timeout: agent.settings.primary_answer_timeout,
+            }));
+        let Some((postmaster, sample)) = postmaster.zip(instance.sample.as_ref()) else {
+            self.health.replay = ReplayWatch::default();
+            return logins;
+        };
+        // Another way has led to a working server.
+        if !sample.in_recovery || sample.replication_state().is_some() {
+            self.health.last_failure = None;
+        }
+        let replay = self.health.replay.look(sample, postmaster);
+        if self.health.replay.is_undecided() {
+            agent.wake_by(clock::now() + LOOK_INTERVAL);
+        }
+        logins.or(replay)
+    }
+
+    /// See [`crate::ha::observation::Local::wal_to_recover`].
+    pub(super) async fn wal_to_recover(&mut self, agent: &Agent, process: Process) -> Option<u64> {
+        let plan = self.instance.plan();
+        let awaits_standbys = plan.synchronous && agent.settings.synchronous_commit;
+        if process != (Process::Down { crashed: true }) || !agent.lead.is_held() || !awaits_standbys
+        {
+            return None;
+        }
+        let (control, version) = (self.instance.control.clone()?, self.instance.version());
+        let measuring =
+            move || Recovery::ahead(&plan.effective.settings, version, &control).bytes();
+        let limit = agent.budget(FILE_IO_TIMEOUT);
+        self.instance
+            .blocking_worker
+            .run(limit, measuring)
+            .await
+            .ok()
+    }
+
+    /// See [`crate::ha::Observation::job_stalled_since`].
+    pub(super) fn job_stalled_since(&mut self, agent: &mut Agent) -> Option<Moment> {
+        let mut watch = self.health.job.take().unwrap_or_default();
+        let since = match (agent.job.running()?, &self.instance.postmaster) {
+            (Job::Promote, Some(postmaster)) if agent.job.is_promoting() => {
+                watch.promotion(postmaster, agent.settings.start_time_limit())
+            }
+            (
+                Job::Restart {
+                    data: Data::Upgraded,
+                    ..
+                },
+                _,
+            ) => watch.upgrade(&self.instance.files.real_path),
+            _ => return None,
+        };
+        self.health.job = Some(watch);
+        agent.wake_by(clock::now() + LOOK_INTERVAL);
+        Some(since)
+    }
+}

@@ -1,0 +1,179 @@
+//! Reconnects a standby as soon as its upstream accepts connections.
+//!
+//! A standby that has lost its connection retries every `wal_retrieve_retry_interval`, 5 s by default, and commits that wait for it are delayed as
+//! long. A shorter interval would fill its log while the upstream is down. Instead, this module notices the WAL receiver's exit, pings the upstream,
+//! and wakes the startup process once the upstream accepts connections.
+
+use std::time::Duration;
+
+use tokio::sync::watch;
+
+use crate::clock;
+use crate::ha::observation::Upstream;
+use crate::peers::Client;
+use crate::postgres::Settings;
+use crate::postgres::process::Postmaster;
+use crate::postgres::promote::{receivers, wake_startup};
+use crate::postgres::ready::{Address, Ping, ping_for_replication};
+use crate::types::MemberName;
+
+use super::plan::address_of;
+use super::silent_connection::{ReceiverSide, SilentConnection};
+use crate::host::Host;
+
+/// The shortest pause between pings of the upstream.
+const MIN_PING_INTERVAL: Duration = Duration::from_millis(20);
+/// How long the upstream is pinged more often after the connection was lost.
+const FAST_PING_PERIOD: Duration = Duration::from_secs(1);
+/// The longest pause between pings of an upstream that does not respond. These pings reach no log.
+const MAX_PING_INTERVAL_SILENT: Duration = Duration::from_millis(500);
+/// The longest pause between pings of an upstream that responds. One that is starting logs each ping. PostgreSQL itself retries this often.
+const MAX_PING_INTERVAL_RESPONDING: Duration = Duration::from_secs(5);
+/// How long an upstream may take to answer.
+const PING_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A running standby and where it receives WAL from.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Standby {
+    postmaster: Postmaster,
+    upstream: Address,
+    /// A role that exists on the upstream, so that a ping with this name is not logged there.
+    user: String,
+    /// The upstream's name, if it is a member.
+    from: Option<MemberName>,
+    /// The standby's `application_name` on the upstream.
+    name: String,
+    settings: Settings,
+}
+
+impl Standby {
+    async fn replace_connection(&self, client: &Client, lost: Option<SilentConnection>) {
+        let Some(lost) = lost.filter(|lost| self.from.as_ref() == Some(&lost.leader.name)) else {
+            return;
+        };
+        let receiving = ReceiverSide {
+            settings: &self.settings,
+            postmaster: &self.postmaster,
+            name: &self.name,
+        };
+        receiving.replace(client, &lost).await;
+    }
+}
+
+/// The handle of the task that watches the WAL receiver. Dropping it ends the task.
+pub(in crate::host) struct ReceiverMonitor(watch::Sender<Option<Standby>>);
+
+impl ReceiverMonitor {
+    /// Needs a `LocalSet`.
+    pub(in crate::host) fn new(
+        client: Client,
+        forgotten: watch::Receiver<Option<SilentConnection>>,
+    ) -> Self {
+        let (standby, watched) = watch::channel(None);
+        tokio::task::spawn_local(monitor_receiver(watched, client, forgotten));
+        ReceiverMonitor(standby)
+    }
+
+    fn set_standby(&self, standby: Option<Standby>) {
+        self.0.send_if_modified(|attended| {
+            let changed = *attended != standby;
+            *attended = standby;
+            changed
+        });
+    }
+}
+
+impl Host {
+    /// Tells the reconnection task which running standby to watch, if any.
+    pub(in crate::host) fn watch_receiver(&self) {
+        self.reconnection.set_standby(self.receiving_standby());
+    }
+
+    fn receiving_standby(&self) -> Option<Standby> {
+        let instance = &self.instance;
+        let is_standby = instance.sample.as_ref()?.in_recovery && instance.cut().is_none();
+        let upstream = address_of(instance.follows.as_ref()?).filter(|_| is_standby)?;
+        let plan = instance.plan();
+        let replication = &plan.effective.settings.replication;
+        Some(Standby {
+            postmaster: instance.postmaster.clone()?,
+            upstream: Address::Tcp(
+                upstream.host,
+                // An upstream with several hosts has a list of ports, which does not parse. PostgreSQL chooses among those hosts itself.
+                match upstream.port.as_str() {
+                    "" => 5432,
+                    port => port.parse().ok()?,
+                },
+            ),
+            user: replication.username.clone().unwrap_or_default(),
+            from: match instance.follows.as_ref()? {
+                Upstream::Member { name, .. } => Some(name.clone()),
+                Upstream::Remote { .. } | Upstream::Nobody => None,
+            },
+            name: plan.me.application_name().into_owned(),
+            settings: plan.effective.settings.clone(),
+        })
+    }
+}
+
+async fn monitor_receiver(
+    mut watched: watch::Receiver<Option<Standby>>,
+    client: Client,
+    mut forgotten: watch::Receiver<Option<SilentConnection>>,
+) {
+    loop {
+        let standby = watched.borrow_and_update().clone();
+        let changed = match standby {
+            None => {
+                let changed = watched.changed().await;
+                forgotten.mark_unchanged();
+                changed
+            }
+            Some(standby) => tokio::select! {
+                () = keep_connected(&standby) => watched.changed().await,
+                changed = watched.changed() => changed,
+                Ok(()) = forgotten.changed() => {
+                    let lost = forgotten.borrow_and_update().clone();
+                    standby.replace_connection(&client, lost).await;
+                    continue;
+                }
+            },
+        };
+        if changed.is_err() {
+            return;
+        }
+    }
+}
+
+/// Wakes the standby whenever it has lost its connection and the upstream is ready. Returns when the standby's postmaster has exited.
+async fn keep_connected(standby: &Standby) {
+    let mut lost = clock::now();
+    while standby.postmaster.is_alive() {
+        if let Some(receiver) = receivers(&standby.postmaster).first() {
+            let found = clock::now();
+            receiver.exited().await;
+            // A receiver that exits at once was refused, so the pauses keep growing.
+            if clock::now().since(found) >= MAX_PING_INTERVAL_SILENT {
+                lost = clock::now();
+            }
+        }
+        let asking = ping_for_replication(&standby.upstream, &standby.user);
+        let answer = tokio::time::timeout(PING_TIMEOUT, asking).await;
+        let longest = match answer {
+            Ok(Ping::Accepting) => {
+                wake_startup(&standby.postmaster);
+                MAX_PING_INTERVAL_RESPONDING
+            }
+            Ok(Ping::Rejecting) => MAX_PING_INTERVAL_RESPONDING,
+            Ok(Ping::NoResponse) | Err(_) => MAX_PING_INTERVAL_SILENT,
+        };
+        let past = clock::now().since(lost);
+        // Ping more often at first: a server that has only crashed is back quickly, and commits wait for this standby.
+        let pause = if past < FAST_PING_PERIOD {
+            past / 8
+        } else {
+            past / 4
+        };
+        tokio::time::sleep(pause.clamp(MIN_PING_INTERVAL, longest)).await;
+    }
+}

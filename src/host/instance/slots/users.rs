@@ -1,0 +1,157 @@
+//! Handles slots that users create. If the cluster keeps them, the leader makes the logical ones permanent. Otherwise the log reports their removal,
+//! and which setting would keep them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::cluster::{Cluster, wire};
+use crate::config::user_slots;
+use crate::ha::observation::Outcome;
+use crate::slots::users::{self, OwnSlots};
+use crate::slots::{IgnoreSlot, LogicalSlot, PresentSlot, SlotAction};
+use crate::stores::{Document, Expect};
+use crate::types::MemberName;
+
+use super::{Agent, Host};
+
+/// What is known about users' slots.
+#[derive(Default)]
+pub(super) struct UserSlots {
+    own: OwnSlots,
+    /// The user slots that this leader has had, so that each is logged once.
+    had: BTreeSet<String>,
+    /// The user slots whose removal was announced.
+    announced: BTreeSet<String>,
+}
+
+impl UserSlots {
+    /// Warns once about each slot that is removed without the cluster ever having wanted it, and names the setting that would keep it.
+    pub(super) fn announce(&mut self, actions: &[SlotAction], is_leader: bool) {
+        let mut going = BTreeSet::new();
+        for action in actions {
+            let (SlotAction::Drop { name, .. } | SlotAction::Busy { name }) = action else {
+                continue;
+            };
+            if self.own.has(name) {
+                continue;
+            }
+            going.insert(name.clone());
+            if self.announced.contains(name) {
+                continue;
+            }
+            let when = match action {
+                SlotAction::Busy { .. } => "as soon as it is inactive",
+                _ => "now",
+            };
+            let remedy = match is_leader {
+                true => {
+                    "patronictl edit-config -s keep_user_slots=true keeps all user-created slots, and ignore_slots keeps individual ones"
+                }
+                false => "ignore_slots in the dynamic configuration keeps it",
+            };
+            tracing::warn!(
+                "the replication slot {name} belongs to no member and is not permanent, so it is removed {when}: {remedy}"
+            );
+        }
+        self.announced = going;
+    }
+}
+
+impl Host {
+    /// Whether slots that users create on the primary are kept.
+    fn keeps_user_slots(&self) -> bool {
+        let config = &self.loaded.config;
+        let by_default = config.bootstrap.official || config.production.is_some();
+        self.dynamic.keep_user_slots.unwrap_or(by_default)
+    }
+
+    /// Divides this server's slots into those that the cluster manages and those of users, which are left alone. `members` holds the slots that
+    /// members need.
+    pub(super) fn divide_slots(
+        &mut self,
+        agent: &Agent,
+        present: Vec<PresentSlot>,
+        members: &BTreeMap<String, crate::slots::DesiredSlot>,
+        logical: &mut BTreeMap<String, LogicalSlot>,
+        leader: Option<&MemberName>,
+    ) -> (Vec<PresentSlot>, Vec<PresentSlot>) {
+        let wanted = members.keys().chain(self.dynamic.slots.keys());
+        self.slots.users.own.note(wanted, &present);
+        // A restarting primary is a standby without an upstream until it leads again. That does not count as following.
+        let follows = !agent.lead.is_held() && leader.is_some_and(|leader| *leader != agent.me);
+        if follows || !self.keeps_user_slots() {
+            self.slots.users.had.clear();
+            return (present, Vec::new());
+        }
+        let of_users = (self.dynamic.slots.iter()).filter(|(_, slot)| slot.is_of_user);
+        for (name, _) in of_users {
+            self.slots.users.own.leave(name);
+            // Do not create the slot again, because its user may have dropped it.
+            logical.remove(name);
+        }
+        let own = &self.slots.users.own;
+        present
+            .into_iter()
+            .partition(|slot| members.contains_key(&slot.name) || own.has(&slot.name))
+    }
+
+    /// Records users' logical slots as permanent in the dynamic configuration, and removes those that are gone.
+    pub(super) async fn record_user_slots(
+        &mut self,
+        agent: &mut Agent,
+        cluster: &Cluster,
+        of_users: &[PresentSlot],
+        ignored: &[IgnoreSlot],
+    ) {
+        if !self.keeps_user_slots() {
+            return;
+        }
+        let had = &mut self.slots.users.had;
+        for slot in of_users.iter().filter(|slot| slot.physical) {
+            if had.insert(slot.name.clone()) {
+                tracing::info!(
+                    "the replication slot {} was created by a user and is kept on this server only; it retains WAL until it is dropped",
+                    slot.name
+                );
+            }
+        }
+        let lasting = users::to_make_permanent(of_users, ignored);
+        let key = Document::Config.key();
+        let is_readable = !cluster.unreadable.iter().any(|it| it.key == key);
+        let Some(revision) = cluster.config_revision.filter(|_| is_readable) else {
+            return;
+        };
+        let document = cluster.config.as_ref();
+        let Some(changed) = document.and_then(|it| user_slots::record(&it.data, &lasting)) else {
+            had.extend(lasting.into_keys());
+            return;
+        };
+        let text = wire::config_text(&changed);
+        let written = agent.put(Document::Config, &text, Expect::At(revision));
+        if written.await != Outcome::Done {
+            return;
+        }
+        let known = self.dynamic.slots.iter();
+        let known: BTreeSet<&String> = known
+            .filter(|(_, slot)| slot.is_of_user)
+            .map(|(name, _)| name)
+            .collect();
+        let had = &mut self.slots.users.had;
+        for name in lasting.keys().filter(|name| !known.contains(name)) {
+            tracing::info!(
+                "the logical replication slot {name} was created by a user and is now a permanent slot: it survives failovers until it is dropped on the primary"
+            );
+        }
+        for name in known {
+            match lasting.contains_key(name) {
+                true => {}
+                false if had.remove(name) => tracing::info!(
+                    "the logical replication slot {name} was dropped on the primary and is no longer permanent"
+                ),
+                false => tracing::warn!(
+                    "the user-created logical replication slot {name} is missing on this primary: its consumer has to start over"
+                ),
+            }
+        }
+        had.extend(lasting.into_keys());
+    }
+}

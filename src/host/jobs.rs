@@ -1,0 +1,247 @@
+//! The long jobs that work on the data directory and the postmaster, one module per kind. They run beside the loop, may block on the disk, and may be
+//! dropped at any await. They never write to the store.
+
+mod archiving;
+mod copy;
+mod create;
+mod import;
+mod launch;
+mod logical_slots;
+mod lost;
+mod meter;
+mod outdated;
+mod preparing;
+mod promoting;
+mod rejoin;
+mod restore;
+mod seed;
+mod source;
+mod stop;
+mod upgrade;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use howdah_member::agent::job::Clearance;
+
+use crate::config::Secret;
+use crate::ha::decision::{Job, ReplaceReason, StopPurpose};
+use crate::ha::observation::{JobEnd, Upstream};
+use crate::host::citus::event_queue::Phase;
+use crate::init::Guard;
+use crate::postgres::directory::lock::DirectoryLock;
+use crate::postgres::files::introspect;
+use crate::postgres::process::Postmaster;
+use crate::postgres::{Settings, files::render, files::write};
+use crate::slots::LogicalSlot;
+use crate::support::causes;
+use crate::types::{Lsn, MemberName, PgVersion, SystemId, Timeline};
+use crate::view::node::ViewSender;
+
+use super::blocking_worker::BlockingWorker;
+use super::instance::callbacks::CallbackRunner;
+use super::instance::plan::{Plan, StartAs};
+use super::instance::server::Server;
+use super::instance::wal::LastReplayed;
+use super::job::{Ended, Reporter};
+use super::tasks::citus::CoordinatorNotifier;
+
+/// How long a standby's start is waited for, unless `pg_ctl_timeout` is longer (spec/postgres-management.md §3.3).
+const STANDBY_START_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// How long the archive command may take for the WAL that a primary left behind.
+const ARCHIVE_COMMAND_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// How client sessions are ended when the server stops.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum SessionShutdown {
+    /// Sessions may finish their transactions first, for at most `drain_timeout`.
+    Drained,
+    /// Like `Drained`, and consumers of logical slots may catch up.
+    DrainedForUpgrade,
+    /// Sessions are ended at once, even within a transaction.
+    CutOff,
+}
+
+/// Everything a job may use.
+#[derive(Clone)]
+pub(super) struct JobContext {
+    pub(super) plan: Arc<Plan>,
+    /// The configuration and the initial dynamic one, for a bootstrap that may take another from a backup. `None` if the store has one.
+    pub(super) initial: Option<
+        Arc<(
+            crate::config::Config,
+            serde_json::Map<String, serde_json::Value>,
+        )>,
+    >,
+    /// Runs the callbacks for events that happen within a job.
+    pub(super) caller: CallbackRunner,
+    pub(super) server: Server,
+    pub(super) lock: DirectoryLock,
+    pub(super) version: PgVersion,
+    pub(super) clearance: Clearance,
+    /// The time limit of the `pre_promote` command.
+    pub(super) time_limit: Duration,
+    /// How long clients may take to finish their transactions before a planned stop.
+    pub(super) drain_timeout: Duration,
+    /// How long a shutdown may prepare its stop.
+    pub(super) shutdown_checkpoint_timeout: Duration,
+    /// Whether the agent has been told to shut down.
+    pub(super) is_stopping: tokio::sync::watch::Receiver<bool>,
+    /// The standbys whose caches are warmed before this primary stops.
+    pub(super) successors: Vec<super::tasks::prewarm::Successor>,
+    /// The view that the API answers from.
+    pub(super) view: ViewSender,
+    pub(super) guard: Guard,
+    /// The standby has replayed all that it received, and runs with the settings of `plan`.
+    pub(super) is_caught_up: bool,
+    /// The last start has failed, so the next one listens to the log for the reason.
+    pub(super) has_failed_to_start: bool,
+    /// The upstream in the configuration on disk, which a restart keeps.
+    pub(super) restart_upstream: Option<Upstream>,
+    /// The newest timeline that a standby started here may follow on its own, or `None` for any.
+    pub(super) newest_history: Option<Timeline>,
+    /// The timeline on which the server was a primary, if that is not known to be part of the cluster's history.
+    pub(super) was_primary_on: Option<Timeline>,
+    /// The position up to which the running standby has replayed.
+    pub(super) replayed: Option<Lsn>,
+    pub(super) last_replayed: LastReplayed,
+    /// The standby's timeline, and the number that the store has reserved for its promotion.
+    pub(super) reserved: Option<(Timeline, Timeline)>,
+    /// The position that a standby has reported on this stopped primary's timeline.
+    pub(super) sent_to_standbys: Option<Lsn>,
+    /// The leader's name, for the log.
+    pub(super) leader: Option<MemberName>,
+    /// The cluster's system identifier, according to the store.
+    pub(super) system_id: Option<SystemId>,
+    /// The permanent logical slots of the configuration.
+    pub(super) logical_slots: BTreeMap<String, LogicalSlot>,
+    /// Notifies the Citus coordinator of this job's phases, if this member leads a worker group.
+    pub(super) citus: Option<CoordinatorNotifier>,
+    /// The workers on which the loop kills a dead server's leftover processes.
+    pub(super) blocking_workers: [BlockingWorker; 2],
+    /// Those processes, until they have exited.
+    pub(super) exiting: Vec<crate::postgres::process::Process>,
+}
+
+impl JobContext {
+    /// Runs a job to its end.
+    pub(super) async fn run(mut self, job: Job, reporter: Reporter) -> Ended {
+        // A stop and a promotion act on a running server, which holds the directory's lock already.
+        if !matches!(job, Job::Stop { .. } | Job::Promote) {
+            // Wait for the loop's clean-up, which could mistake a new server for the last one's leftover processes.
+            for blocking_worker in &self.blocking_workers {
+                blocking_worker.settled().await;
+            }
+            // Killed processes may still be exiting, and PostgreSQL does not start until they have.
+            let last = self.server.last().filter(Postmaster::is_dead_or_killed);
+            for process in std::mem::take(&mut self.exiting).into_iter().chain(last) {
+                process.exited().await;
+            }
+            if let Err(error) = self.lock.take(self.settings()).await {
+                return JobEnd::Failed(error.to_string()).into();
+            }
+        }
+        if matches!(
+            job,
+            Job::Bootstrap
+                | Job::Clone { .. }
+                | Job::Replace { .. }
+                | Job::Rewind { .. }
+                | Job::StartStandby { .. }
+        ) {
+            *crate::mutex::lock(&self.last_replayed) = None;
+        }
+        let result = match job {
+            Job::Bootstrap => self.bootstrap().await,
+            Job::Clone { from } => self.copy_from(&from, None, &reporter).await,
+            Job::StartPrimary { timeout } => {
+                self.recovering(&reporter, self.start_primary(timeout))
+                    .await
+            }
+            Job::StartStandby { of } => self.recovering(&reporter, self.start_standby(&of)).await,
+            Job::RestartToFollow { of } => self.restart_to_follow(&of, &reporter).await,
+            Job::Promote => self.promote(&reporter).await,
+            Job::Stop {
+                mode,
+                bound,
+                checkpoint,
+                purpose,
+            } => {
+                let stopped = self.stop(mode, bound, checkpoint, purpose, &reporter).await;
+                if purpose == StopPurpose::DemoteCluster && stopped.is_ok() {
+                    self.archive_through_shutdown().await;
+                }
+                stopped
+            }
+            Job::Restart { timeout, data } => self.restart(timeout, data, &reporter).await,
+            Job::CopySlots { from, slots } => self.copy_slots(&from, &slots, &reporter).await,
+            Job::CheckDivergence { with } => self.check_divergence(&with).await,
+            Job::CrashRecovery => self.recovering(&reporter, self.crash_recovery()).await,
+            Job::Rewind { from } => self.rewind(&from, &reporter).await,
+            Job::Replace {
+                from,
+                because: ReplaceReason::Upgraded,
+            } => self.follow_upgrade(&from, &reporter).await,
+            Job::Replace { from, because } => self.replace(&from, because, &reporter).await,
+        };
+        result.unwrap_or_else(|error| JobEnd::Failed(causes::line(&error)).into())
+    }
+
+    pub(super) fn settings(&self) -> &Settings {
+        &self.plan.effective.settings
+    }
+
+    pub(super) fn postmaster(&self) -> Option<Postmaster> {
+        self.server.find(self.settings())
+    }
+
+    /// Notifies the Citus coordinator, if there is one to notify. The job continues whatever the outcome.
+    pub(super) async fn notify_citus(&self, phase: Phase) {
+        if let Some(notifier) = &self.citus {
+            notifier.notify(phase).await;
+        }
+    }
+
+    /// Returns the stopped server's value of a setting, or `None` if it is unset or empty. It asks PostgreSQL, because `custom_conf`, the original
+    /// configuration file and `ALTER SYSTEM` count as well as this node's configuration.
+    async fn setting_of_server(&self, name: &str) -> Option<String> {
+        let layout = self
+            .plan
+            .layout(self.version, &StartAs::RunningPrimary, None);
+        let asked = match write::write(self.settings(), &layout.wanted) {
+            Ok(_) => introspect::value_by_files(self.settings(), name)
+                .await
+                .map_err(anyhow::Error::from),
+            Err(error) => Err(error.into()),
+        };
+        let value = asked.unwrap_or_else(|error| {
+            tracing::warn!(
+                "cannot read {name} from the server's files, using the configured value: {error:#}"
+            );
+            let configured = layout.wanted.parameters.get(name);
+            configured.unwrap_or_default().to_owned()
+        });
+        (!value.is_empty()).then_some(value)
+    }
+}
+
+/// Lines of the password file for a connection.
+fn passwords(
+    address: &crate::postgres::files::conninfo::Upstream,
+    credentials: &crate::postgres::Credentials,
+) -> Option<Secret> {
+    let password = credentials
+        .password
+        .as_ref()
+        .map(Secret::expose)
+        .filter(|password| !password.is_empty())?;
+    let lines = render::pgpass(
+        &address.host,
+        &address.port,
+        credentials.username.as_deref().unwrap_or_default(),
+        password,
+    );
+    Some(lines.into())
+}

@@ -1,0 +1,389 @@
+//! Creates a new cluster with initdb or a custom method, and sets up its users and databases.
+
+use std::io::Write as _;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, anyhow, bail};
+use serde_json::Value;
+
+use super::restore::DataOrigin;
+use crate::ha::observation::JobEnd;
+use crate::host::instance::plan::{Restored, StartAs};
+use crate::host::instance::server_files::ServerFiles;
+use crate::host::job::Ended;
+use crate::host::tasks::backups::end_of_archive;
+use crate::postgres::copies;
+use crate::postgres::files::params::{Parameters, PendingRestart};
+use crate::postgres::operations;
+use crate::postgres::process;
+use crate::postgres::process::start::Output;
+use crate::postgres::provision;
+use crate::postgres::scripts;
+use crate::postgres::sql::Target;
+use crate::postgres::stop::{self, Mode};
+use crate::postgres::{self, LocalHost, Settings, bootstrap, files::write};
+
+use super::JobContext;
+
+impl JobContext {
+    pub(super) async fn bootstrap(&self) -> anyhow::Result<Ended> {
+        let stop = async {
+            if let Some(postmaster) = self.postmaster() {
+                let limit = Some(Duration::from_secs(10));
+                stop::stop(
+                    self.settings(),
+                    &postmaster,
+                    Mode::Immediate,
+                    limit,
+                    &mut (),
+                )
+                .await?;
+            }
+            Ok(())
+        };
+        operations::bootstrap(self.settings(), Box::pin(self.create_cluster()), stop).await
+    }
+
+    async fn create_cluster(&self) -> anyhow::Result<Ended> {
+        for warning in &self.plan.bootstrap.warnings {
+            tracing::warn!("{warning}");
+        }
+        if let Some(restore) = self.own_backups().await?.as_ref().or(self
+            .plan
+            .bootstrap
+            .restore
+            .as_ref())
+        {
+            return self.restore_cluster(restore).await;
+        }
+        Ok(Ended {
+            raised: Some(self.create_empty().await?),
+            ..JobEnd::Done.into()
+        })
+    }
+
+    async fn create_empty(&self) -> anyhow::Result<PendingRestart> {
+        let settings = self.settings();
+        match &self.plan.bootstrap.custom {
+            Some(section) => {
+                let plan = &self.plan;
+                bootstrap::custom(settings, &plan.bootstrap.method, section, &plan.scope).await?
+            }
+            None => {
+                bootstrap::initdb(
+                    settings,
+                    &Value::Array(self.plan.bootstrap.initdb.clone()),
+                    &self.plan.bootstrap.initdb_words,
+                )
+                .await?
+            }
+        }
+        write::copy_to_config_dir(settings)?;
+        if let Some(section) = &self.plan.bootstrap.custom {
+            return self.finish_custom(section, DataOrigin::Method).await;
+        }
+        let hba_is_ours = self.plan.effective.pg_hba.is_some()
+            || self.plan.effective.parameters.get("hba_file").is_some();
+        if !hba_is_ours {
+            let section = Value::Array(self.plan.bootstrap.initdb.clone());
+            let words = &self.plan.bootstrap.initdb_words;
+            let is_ours_to_say = self.plan.effective.pg_ident.is_none()
+                && settings.superuser.password.is_some()
+                && !bootstrap::names_authentication(&section, words);
+            let mut own = self.hba_of_new_cluster();
+            if is_ours_to_say && !self.plan.bootstrap.trusts_socket {
+                bootstrap::identify_local_users(settings, self.version, &mut own)?;
+            }
+            bootstrap::append_hba(settings, &own)?;
+        }
+        let scripts = match &self.plan.bootstrap.scripts {
+            Some(directory) => scripts::find(directory)?,
+            None => Vec::new(),
+        };
+        let limit = settings.pg_ctl_timeout.max(Duration::from_secs(60));
+        // Tools written for the `postgres` image wait for the server's second start.
+        let bootstrap = &self.plan.bootstrap;
+        let has_initial_contents =
+            bootstrap.official || bootstrap.import.is_some() || !scripts.is_empty();
+        if has_initial_contents {
+            self.initialize_contents(&scripts, limit).await?;
+        }
+        let raised = self
+            .with_server_files()?
+            .start(&StartAs::Primary, limit)
+            .await?;
+        if !has_initial_contents {
+            self.populate(settings, true).await?;
+        }
+        // This comes after the scripts, which may create the same extensions without IF NOT EXISTS.
+        if let Some(application) = &self.plan.bootstrap.application {
+            let names = &self.plan.effective.extensions.creatable;
+            provision::extensions(settings, application, names).await;
+        }
+        // Poolers log in as soon as there is a primary. After a failure here, the leader tries again and reports it.
+        if let Some(password) = &self.plan.pooler_password
+            && let Ok(true) = postgres::pooler::provide_role(settings, password).await
+        {
+            tracing::info!(
+                "poolers look users up as the role {}",
+                postgres::pooler::ROLE
+            );
+        }
+        if let Some(citus) = &self.plan.citus {
+            let coordinator = citus.coordinator.as_ref();
+            let coordinator = coordinator.map(|(host, port)| (host.as_str(), *port));
+            postgres::citus::set_up(settings, &citus.database, coordinator)
+                .await
+                .with_context(|| format!("set up Citus in database {:?}", citus.database))?;
+        }
+        Ok(raised)
+    }
+
+    /// A copy of this `JobContext` whose plan includes what scripts have written into the server's files.
+    fn with_server_files(&self) -> anyhow::Result<JobContext> {
+        let mut plan = (*self.plan).clone();
+        let custom = plan.effective.custom_conf.clone();
+        write::take_over(self.settings(), custom.as_deref())?;
+        let mut files = ServerFiles::read(self.settings(), custom.as_deref());
+        files.apply_overrides(&mut plan.effective, &plan.bootstrap);
+        let plan = Arc::new(plan);
+        Ok(JobContext {
+            plan,
+            ..self.clone()
+        })
+    }
+
+    /// The lines of pg_hba.conf after those of initdb.
+    pub(super) fn hba_of_new_cluster(&self) -> Vec<String> {
+        let Some(access) = &self.plan.bootstrap.access else {
+            return self.plan.bootstrap.pg_hba.clone();
+        };
+        let encryption = self.plan.effective.parameters.get("password_encryption");
+        let encryption = match encryption {
+            Some("scram-sha-256") => "scram-sha-256",
+            None if self.version.at_least(14) => "scram-sha-256",
+            // This method takes passwords of either form.
+            _ => "md5",
+        };
+        let user = self.settings().replication.username.as_deref();
+        access.lines(user.unwrap_or("all"), encryption)
+    }
+
+    /// Creates the initial contents on a temporary server that clients cannot reach, and then stops that server.
+    async fn initialize_contents(
+        &self,
+        scripts: &[PathBuf],
+        limit: Duration,
+    ) -> anyhow::Result<()> {
+        let closed = provision::PrivateServer::prepare(self.settings())?;
+        let mut layout = self.layout_for_this_data(&StartAs::Primary, None);
+        layout.arguments.extend(closed.arguments.iter().cloned());
+        layout.output = Output::StandardOutput;
+        self.launch(&layout, limit).await?;
+        let bootstrap = &self.plan.bootstrap;
+        // Import first, so that the configured users and databases override the imported ones.
+        if let Some(import) = &bootstrap.import {
+            self.import(import, &closed.settings).await?;
+        }
+        let official = bootstrap.official;
+        self.populate(&closed.settings, !official).await?;
+        let database = bootstrap.database.as_deref();
+        let database = database.unwrap_or(&closed.settings.database);
+        scripts::run(&closed.settings, database, scripts, official).await?;
+        if official {
+            self.add_replication_users(&closed.settings).await?;
+        }
+        if let Some(postmaster) = self.postmaster() {
+            stop::stop(self.settings(), &postmaster, Mode::Fast, None, &mut ()).await?;
+        }
+        // Tools wait for exactly this line on standard output.
+        let done = "\nPostgreSQL init process complete; ready for start up.\n";
+        if let Err(error) = writeln!(std::io::stdout(), "{done}") {
+            tracing::debug!(%error, "the standard output is not being read");
+        }
+        Ok(())
+    }
+
+    /// Creates the replication user after the scripts, which may themselves create a role of that name. A lone member needs no replication user, and
+    /// leaves such a role as it is.
+    async fn add_replication_users(&self, settings: &Settings) -> anyhow::Result<()> {
+        let session = provision::session(settings, &settings.database)
+            .await
+            .context("connect to the new cluster")?;
+        if self.plan.bootstrap.is_alone
+            && let Some(user) = &settings.replication.username
+        {
+            let there = "SELECT FROM pg_catalog.pg_roles WHERE rolname = $1::text";
+            if !session.query(there, &[user]).await?.is_empty() {
+                tracing::info!(
+                    "the role {user} was created by a script and is left unchanged; to add members, set its password in PATRONI_REPLICATION_PASSWORD"
+                );
+                return Ok(());
+            }
+        }
+        bootstrap::create_replication_users(session.client(), settings, self.version).await?;
+        Ok(())
+    }
+
+    /// Creates the users and their databases, and runs the `post_bootstrap` hook (spec/postgres-management.md §7.4). `settings` describes how to
+    /// reach the server at this stage. With `replicates`, the replication user is created too.
+    async fn populate(&self, settings: &Settings, replicates: bool) -> anyhow::Result<()> {
+        let session = Target::local(settings)
+            .named("Patroni")
+            .statement_limit(None)
+            .connect()
+            .await
+            .context("connect to the new cluster")?;
+        bootstrap::create_superuser(session.client(), settings).await?;
+        if let Some(database) = &self.plan.bootstrap.database {
+            provision::database(settings, database).await?;
+        }
+        if let Some(application) = &self.plan.bootstrap.application {
+            provision::application(settings, application).await?;
+        }
+        if let Some(command) = &self.plan.bootstrap.post_bootstrap {
+            bootstrap::post_bootstrap(settings, command, self.version).await?;
+        }
+        if replicates {
+            bootstrap::create_replication_users(session.client(), settings, self.version).await?;
+        }
+        Ok(())
+    }
+
+    /// Recovers the data that a custom method has supplied, with access from this machine only. Then configures the server like any other primary.
+    pub(super) async fn finish_custom(
+        &self,
+        section: &serde_json::Map<String, Value>,
+        origin: DataOrigin<'_>,
+    ) -> anyhow::Result<PendingRestart> {
+        let settings = self.settings();
+        let recovery_conf = section
+            .get("recovery_conf")
+            .and_then(Value::as_object)
+            .map(|map| {
+                map.iter()
+                    .filter(|(_, value)| !value.is_null())
+                    .map(|(name, value)| match value {
+                        Value::String(text) => (name.clone(), text.clone()),
+                        other => (name.clone(), other.to_string()),
+                    })
+                    .collect::<Parameters>()
+            });
+        let restored = Restored {
+            keep: section
+                .get("keep_existing_recovery_conf")
+                .is_some_and(|value| crate::config::value::parse_bool(value) == Some(true)),
+            recovery_conf: recovery_conf.filter(|settings| !settings.is_empty()),
+            local_addresses: local_addresses(settings).await,
+        };
+        write::remove_trigger_file(
+            settings,
+            restored
+                .recovery_conf
+                .as_ref()
+                .unwrap_or(&Parameters::new()),
+        )?;
+        let mut layout = self.layout_for_this_data(&StartAs::Restored(&restored), None);
+        // The data includes the original's subscriptions and scheduled jobs, which a copy must not run a second time.
+        let is_copy = matches!(origin, DataOrigin::Backup(it) if !it.restore.replaces);
+        // A timeline that reached the cluster's own archive from an incomplete recovery would pass for the newest state.
+        let is_own = matches!(origin, DataOrigin::Backup(it) if it.is_own);
+        if is_own {
+            layout.arguments.push("--archive_command=".to_owned());
+        }
+        if is_copy {
+            layout.arguments.extend(copies::quiet(self.version));
+        }
+        // Pass no parameters, because the recovery replaces pg_hba.conf even if `hba_file` is set.
+        let custom_conf = layout.wanted.custom_conf.is_some();
+        write::back_up(settings, &Parameters::new(), custom_conf)?;
+        // Wait without a time limit: the server may take long to accept a connection, because all WAL since the backup comes from the archive.
+        let recovered = async {
+            self.spawn_postmaster(&layout).await?;
+            self.end_of_recovery().await?;
+            match (origin, restore_command_without_target(section)) {
+                (DataOrigin::Backup(recovered), _) => self.check_recovery(recovered).await?,
+                (DataOrigin::Method, Some(command)) => {
+                    end_of_archive::probe(settings, command).await?
+                }
+                (DataOrigin::Method, None) => {}
+            }
+            // Disable subscriptions and scheduled jobs before the hook, which may enable them.
+            if is_copy {
+                copies::disable(settings).await?;
+            }
+            self.populate(settings, true).await
+        };
+        let recovered = recovered.await;
+        // Restore pg_hba.conf after a failure too: if `config_dir` is outside the data directory, the next attempt would find the file.
+        write::restore_hba(settings)?;
+        recovered?;
+
+        // A primary does not need `hot_standby`. Patroni restarts the server to turn it on, which disconnects clients, so that restart is done only
+        // for a custom method.
+        let is_for_method = matches!(origin, DataOrigin::Method);
+        let restart = (is_for_method && restored.without_hot_standby(self.version))
+            || is_copy
+            || is_own
+            || self.plan.effective.parameters.get("hba_file").is_some()
+            || !layout.raised.is_empty();
+        let postmaster = self
+            .postmaster()
+            .ok_or_else(|| anyhow!("PostgreSQL exited after recovery"))?;
+        let raised = if restart {
+            stop::stop(settings, &postmaster, Mode::Fast, None, &mut ()).await?;
+            let limit = settings.pg_ctl_timeout.max(Duration::from_secs(60));
+            self.start(&StartAs::Primary, limit).await?
+        } else {
+            let layout = self.layout_for_this_data(&StartAs::Primary, None);
+            write::write(settings, &layout.wanted)?;
+            process::reload(&postmaster)?;
+            layout.raised
+        };
+        Ok(raised)
+    }
+
+    /// Waits for the recovery to end, without a time limit.
+    async fn end_of_recovery(&self) -> anyhow::Result<()> {
+        tracing::info!("waiting for end of recovery after bootstrap");
+        loop {
+            if self.postmaster().is_none() {
+                bail!("PostgreSQL exited during recovery; see its log output above");
+            }
+            let target = Target::local(self.settings())
+                .named("Patroni")
+                .statement_limit(None);
+            if let Ok(session) = target.connect().await
+                && let Ok(false) = session.is_in_recovery().await
+            {
+                return Ok(());
+            }
+            tokio::time::sleep(Duration::from_millis(500)).await;
+        }
+    }
+}
+
+/// Returns the `restore_command` of a custom bootstrap, if it has no recovery target.
+fn restore_command_without_target(section: &serde_json::Map<String, Value>) -> Option<&str> {
+    let recovery = section.get("recovery_conf")?.as_object()?;
+    let is_target = |name: &str| {
+        name.starts_with("recovery_target")
+            && !["recovery_target_timeline", "recovery_target_action"].contains(&name)
+    };
+    let command = recovery.get("restore_command")?.as_str()?;
+    let is_endless = !recovery.keys().any(|name| is_target(name));
+    (is_endless && !command.trim().is_empty()).then_some(command)
+}
+
+/// The addresses that the local replication host resolves to. Empty if that host is a socket.
+async fn local_addresses(settings: &Settings) -> Vec<std::net::IpAddr> {
+    let LocalHost::Tcp(host) = settings.local_replication_host() else {
+        return Vec::new();
+    };
+    let found = tokio::net::lookup_host((host.as_str(), settings.port)).await;
+    found
+        .map(|addresses| addresses.map(|address| address.ip()).collect())
+        .unwrap_or_default()
+}

@@ -1,0 +1,351 @@
+//! Starts and restarts PostgreSQL, as a primary or as a standby.
+
+use std::os::fd::{AsFd, OwnedFd};
+use std::time::{Duration, UNIX_EPOCH};
+
+use anyhow::{Context as _, Error, bail};
+
+use crate::clock;
+use crate::config::secrets;
+use crate::ha::decision::Data;
+use crate::ha::observation::{JobEnd, Upstream};
+use crate::host::instance::callbacks::CallbackState;
+use crate::host::instance::extensions;
+use crate::host::instance::lineage::remote_timeline;
+use crate::host::instance::plan::{Layout, StartAs};
+use crate::host::job::{Ended, Reporter};
+use crate::mutex::lock;
+use crate::postgres::directory;
+use crate::postgres::files::conninfo;
+use crate::postgres::files::locales;
+use crate::postgres::files::params::PendingRestart;
+use crate::postgres::files::write::Recovery;
+use crate::postgres::operations;
+use crate::postgres::process::Postmaster;
+use crate::postgres::process::hooks::Event;
+use crate::postgres::process::start::{self, StartError};
+use crate::postgres::process::start_log::{self, Tap};
+use crate::postgres::ready::{self, Readiness};
+use crate::postgres::stop::{self, Mode};
+use crate::postgres::upgrade::marks;
+use crate::postgres::wal::{content::LocalWal, records, replayed::Replayed};
+use crate::postgres::{comparison, control, skipped_history};
+use crate::postgres::{directory::former_primary, files::write};
+use crate::types::Timeline;
+
+use super::preparing::PREPARATION_TIMEOUT;
+use super::{ARCHIVE_COMMAND_TIMEOUT, JobContext, STANDBY_START_TIMEOUT, SessionShutdown};
+
+/// How long the log of a server that has given up may take to end.
+const LAST_WORDS_TIMEOUT: Duration = Duration::from_secs(1);
+
+impl JobContext {
+    /// The plan's layout, with the libraries that the data's own files preload. This job may have brought those files after the plan was made.
+    pub(super) fn layout_for_this_data(
+        &self,
+        way: &StartAs<'_>,
+        limits: Option<control::Limits>,
+    ) -> Layout {
+        let mut plan = (*self.plan).clone();
+        let effective = &mut plan.effective;
+        effective.extensions.in_files =
+            extensions::read_files(self.settings(), effective.custom_conf.as_deref());
+        plan.layout(self.version, way, limits)
+    }
+
+    /// Writes the files and starts the server; returns when it accepts connections.
+    pub(super) async fn start(
+        &self,
+        way: &StartAs<'_>,
+        limit: Duration,
+    ) -> anyhow::Result<PendingRestart> {
+        let settings = self.settings();
+        let limits = control::read(settings)
+            .await
+            .ok()
+            .map(|control| control.limits);
+        let layout = self.layout_for_this_data(way, limits);
+        self.launch(&layout, limit).await?;
+        Ok(layout.raised)
+    }
+
+    /// Starts the postmaster. A primary accepts writes as soon as it is up, so nothing slow may come between the lease check and the start. Returns
+    /// the outer `Err` if the lease is lost or the job was cancelled.
+    fn begin(
+        &self,
+        layout: &Layout,
+        tap: Option<&OwnedFd>,
+    ) -> anyhow::Result<Result<Postmaster, StartError>> {
+        let standby = directory::is_standby(&self.settings().data_dir);
+        self.clearance.check_start(standby).map_err(Error::msg)?;
+        Ok(start::start_logging_to(
+            self.settings(),
+            &layout.arguments,
+            layout.output,
+            tap.map(AsFd::as_fd),
+        ))
+    }
+
+    pub(super) async fn launch(&self, layout: &Layout, limit: Duration) -> anyhow::Result<()> {
+        let settings = self.settings();
+        let began = UNIX_EPOCH + Duration::from_millis(clock::wall().0.unsigned_abs());
+        let (mut tap, log) = match self.has_failed_to_start {
+            true => Tap::open(layout.output).await.ok().unzip(),
+            false => (None, None),
+        };
+        let postmaster = self.spawn_logging_to(layout, log).await?;
+        let listening = async {
+            if let Some(tap) = &mut tap {
+                tap.follow().await;
+            }
+            std::future::pending().await
+        };
+        let readiness = tokio::select! {
+            readiness = tokio::time::timeout(limit, ready::wait(settings, &postmaster)) => readiness,
+            never = listening => never,
+        };
+        match readiness {
+            Ok(Readiness::Accepting | Readiness::Standby) => Ok(self.back_up(layout)?),
+            Ok(Readiness::Stopping | Readiness::Exited) => {
+                if let Some((setting, locale)) = locales::missing(settings).await {
+                    bail!(
+                        "PostgreSQL ended while starting: this system has no locale {locale:?}, which the data directory names ({setting}). \
+                         Add it to the image, or set {setting} to one that `locale -a` lists"
+                    );
+                }
+                if let Some(tap) = &mut tap {
+                    let _ = tokio::time::timeout(LAST_WORDS_TIMEOUT, tap.follow()).await;
+                }
+                match start_log::reason(tap.as_ref(), &settings.data_dir, began) {
+                    Some(reason) => bail!("PostgreSQL ended while starting: {reason}"),
+                    None => bail!(
+                        "PostgreSQL ended while starting; its reason is in its log output above"
+                    ),
+                }
+            }
+            Err(_) => bail!(
+                "PostgreSQL is not ready after {} s; it is still starting",
+                limit.as_secs()
+            ),
+        }
+    }
+
+    /// Backs up the configuration files, which are known to be good once the server has started.
+    fn back_up(&self, layout: &Layout) -> Result<(), write::FileError> {
+        let custom = layout.wanted.custom_conf.is_some();
+        write::back_up(self.settings(), &layout.wanted.parameters, custom)
+    }
+
+    /// Writes the files and starts the postmaster.
+    pub(super) async fn spawn_postmaster(&self, layout: &Layout) -> anyhow::Result<Postmaster> {
+        self.spawn_logging_to(layout, None).await
+    }
+
+    async fn spawn_logging_to(
+        &self,
+        layout: &Layout,
+        tap: Option<OwnedFd>,
+    ) -> anyhow::Result<Postmaster> {
+        let settings = self.settings();
+        // Take the lock again, because a tool may have recreated the directory.
+        let lock = self.lock.take(settings);
+        operations::prepare_start(&settings.data_dir, self.version, lock).await?;
+        for problem in &layout.problems {
+            tracing::warn!("{problem}");
+        }
+        directory::ensure_support(
+            settings,
+            layout.wanted.parameters.get("stats_temp_directory"),
+        )?;
+        write::restore(
+            settings,
+            &layout.wanted.parameters,
+            layout.wanted.custom_conf.is_some(),
+        )?;
+        if let Some(file) = write::supply_hba(settings, &layout.wanted)? {
+            let file = file.display();
+            tracing::warn!(
+                "there was no {file}: wrote one that allows password logins from anywhere"
+            );
+        }
+        write::write(settings, &layout.wanted)?;
+        let takes_histories = match &layout.wanted.recovery {
+            Recovery::Set(recovery) => recovery.parameters.get("restore_command").is_some(),
+            Recovery::Untouched => true,
+            Recovery::Removed | Recovery::Promoted(_) => false,
+        };
+        let newest = match takes_histories {
+            true => self.newest_history().await,
+            false => None,
+        };
+        write::limit_histories(settings, newest)?;
+        skipped_history::remove_unused(settings, self.version)
+            .context("remove an unused history file")?;
+        // Copy the generated passwords into the data directory: a rewind removes that copy, and the volume may be all that survives this container.
+        if let Err(error) = secrets::keep_with_data(&settings.data_dir) {
+            tracing::warn!("cannot store the generated passwords with the data: {error}");
+        }
+        marks::mark_started(&settings.data_dir)?;
+        let postmaster = match self.begin(layout, tap.as_ref())? {
+            Err(StartError::Survivors(_)) => {
+                stop::kill_leftovers(settings).await;
+                self.begin(layout, tap.as_ref())??
+            }
+            started => started?,
+        };
+        self.server.started(&postmaster);
+        if let Err(error) = self.guard.watch(postmaster.pid()) {
+            tracing::warn!("{error}");
+        }
+        Ok(postmaster)
+    }
+
+    /// The newest timeline that the server may follow on its own. The server chooses a timeline when it starts, so a remote server whose timeline is
+    /// still unknown is asked first.
+    async fn newest_history(&self) -> Option<Timeline> {
+        let standby = self.plan.standby_cluster.as_ref();
+        match (self.newest_history, standby.and_then(|it| it.host.clone())) {
+            (None, Some(host)) => {
+                let remote = conninfo::Upstream {
+                    host,
+                    port: standby.and_then(|it| it.port.clone()).unwrap_or_default(),
+                    dbname: None,
+                };
+                remote_timeline(self.settings(), &remote).await
+            }
+            (known, _) => known,
+        }
+    }
+
+    /// Refuses data that lacks WAL which this server has sent to a standby, as a disk does that has come back from a snapshot.
+    async fn check_has_what_it_sent(&self) -> anyhow::Result<()> {
+        let Some(sent) = self
+            .sent_to_standbys
+            .filter(|_| self.version >= records::READABLE_SINCE)
+        else {
+            return Ok(());
+        };
+        let control = control::read(self.settings()).await?;
+        let wal = LocalWal::of(
+            self.settings(),
+            self.version,
+            &control,
+            control.latest_timeline(),
+        );
+        let has = |end: records::End| end.reach >= sent;
+        if sent <= control.checkpoint || records::end_near(&wal, sent).is_some_and(has) {
+            return Ok(());
+        }
+        // The search near that position finds nothing within a record that is longer than a segment.
+        if !records::end_from(&wal, control.checkpoint).is_some_and(has) {
+            bail!(
+                "a standby has WAL up to {sent} that this data directory lacks, so it may be from a snapshot; not starting PostgreSQL as a primary. \
+                 If no member takes over, choose one with `patronictl failover`"
+            );
+        }
+        Ok(())
+    }
+
+    pub(super) async fn start_primary(&self, limit: Duration) -> anyhow::Result<Ended> {
+        self.check_has_what_it_sent().await?;
+        self.check_archive_ends_here().await?;
+        let raised = self.start(&StartAs::Primary, limit).await?;
+        Ok(Ended {
+            raised: Some(raised),
+            ..JobEnd::Done.into()
+        })
+    }
+
+    pub(super) async fn start_standby(&self, of: &Upstream) -> anyhow::Result<Ended> {
+        let data_dir = &self.settings().data_dir;
+        match (of, self.was_primary_on) {
+            (Upstream::Nobody, Some(timeline)) => {
+                former_primary::write(data_dir, &self.plan.me, timeline)?;
+            }
+            (Upstream::Nobody, None) => {}
+            (Upstream::Member { .. } | Upstream::Remote { .. }, _) => {
+                // A standby does not archive what a crash has left.
+                if !directory::is_standby(data_dir) {
+                    self.archive_waiting(ARCHIVE_COMMAND_TIMEOUT).await;
+                }
+                former_primary::remove(data_dir)?;
+                self.remember_end_of_wal().await;
+            }
+        }
+        let limit = self.settings().pg_ctl_timeout.max(STANDBY_START_TIMEOUT);
+        let raised = self.start(&StartAs::Standby(of), limit).await?;
+        Ok(Ended {
+            raised: Some(raised),
+            follows: Some(of.clone()),
+            ..JobEnd::Done.into()
+        })
+    }
+
+    /// Remembers the WAL that the stopped server is going to replay, before an upstream can overwrite it.
+    async fn remember_end_of_wal(&self) {
+        let control = control::read(self.settings()).await.ok();
+        let control = control.filter(|_| !self.settings().data_dir.join("backup_label").exists());
+        let end = control.and_then(|it| comparison::end_of_wal(self.settings(), self.version, &it));
+        let replayed = end.and_then(|(wal, end)| Replayed::up_to(wal, end.last.next, true));
+        *lock(&self.last_replayed) = replayed;
+    }
+
+    pub(super) async fn restart_to_follow(
+        &self,
+        of: &Upstream,
+        reporter: &Reporter,
+    ) -> anyhow::Result<Ended> {
+        if let Some(postmaster) = self.postmaster() {
+            self.prepare_stop(PREPARATION_TIMEOUT, reporter).await;
+            let sessions = SessionShutdown::Drained;
+            self.stop_server(&postmaster, Mode::Fast, None, sessions, &mut ())
+                .await?;
+        }
+        self.caller.known().starting(Event::OnRestart);
+        self.start_standby(of).await
+    }
+
+    pub(super) async fn restart(
+        &self,
+        limit: Duration,
+        data: Data,
+        reporter: &Reporter,
+    ) -> anyhow::Result<Ended> {
+        let standby = directory::is_standby(&self.settings().data_dir);
+        if let Some(postmaster) = self.postmaster() {
+            self.prepare_stop(PREPARATION_TIMEOUT, reporter).await;
+            let sessions = match data {
+                Data::Upgraded => SessionShutdown::DrainedForUpgrade,
+                Data::Present | Data::Restored => SessionShutdown::Drained,
+            };
+            self.stop_server(&postmaster, Mode::Fast, None, sessions, &mut ())
+                .await?;
+        }
+        reporter.send_if_modified(|report| !std::mem::replace(&mut report.is_prepared, true));
+        let exchanged = match data {
+            Data::Present => Ok(()),
+            Data::Restored => self.take_restored_files(),
+            // The loop starts the upgraded server, once the cluster knows which data it succeeds.
+            Data::Upgraded => match self.upgrade().await {
+                Ok(()) => {
+                    self.caller.run_callback(&self.plan, CallbackState::stopped);
+                    return Ok(JobEnd::Done.into());
+                }
+                failed => failed,
+            },
+        };
+        let way = match (&self.restart_upstream, standby) {
+            (_, false) => StartAs::Primary,
+            (Some(upstream), true) => StartAs::Standby(upstream),
+            (None, true) => StartAs::AnyStandby,
+        };
+        self.caller.known().starting(Event::OnRestart);
+        // If the exchange failed, start with the old data and report the error afterwards.
+        let raised = self.start(&way, limit).await?;
+        exchanged?;
+        Ok(Ended {
+            raised: Some(raised),
+            ..JobEnd::Done.into()
+        })
+    }
+}

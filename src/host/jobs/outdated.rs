@@ -1,0 +1,72 @@
+//! Keeps a copy of a stopped primary from rewriting WAL that the original has archived since. If the store came back with the copy, only the archive
+//! shows that the data is outdated.
+
+use std::time::Duration;
+
+use anyhow::bail;
+
+use crate::ha::observation::{ControlState, Upstream};
+use crate::host::instance::plan::StartAs;
+use crate::postgres::control::{self, wal_file};
+use crate::postgres::directory::former_primary;
+use crate::postgres::files::write;
+use crate::postgres::upgrade::marks;
+use crate::postgres::wal::{self, archive};
+
+use super::JobContext;
+
+/// An archive that is away must not keep the primary down.
+const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(3);
+
+impl JobContext {
+    /// Turns a primary that was shut down cleanly into a standby, and fails, if the archive continues its WAL. As a standby it replays that WAL, and
+    /// is promoted to a new timeline.
+    pub(super) async fn check_archive_ends_here(&self) -> anyhow::Result<()> {
+        let settings = self.settings();
+        let major = self.version.first_of_major();
+        let (recovery, _) = self.plan.recovery(major, &Upstream::Nobody);
+        let Some(command) = recovery.parameters.get("restore_command") else {
+            return Ok(());
+        };
+        let control = control::read(settings).await?;
+        // Upgraded data counts its timelines anew, so the archive's are not its own.
+        if control.state != ControlState::ShutDown || marks::is_unused(&settings.data_dir) {
+            return Ok(());
+        }
+        // A server that archives switches to a new segment before it writes its shutdown checkpoint.
+        let timeline = control.latest_timeline();
+        let segment = wal_file(timeline, control.checkpoint, control.wal_segment_size);
+        let history = format!("{:08X}.history", timeline.0 + 1);
+        let (of_segment, of_history) = tokio::join!(
+            self.is_archived(command, &segment),
+            self.is_archived(command, &history)
+        );
+        let later = match (of_segment, of_history) {
+            (true, _) => segment,
+            (false, true) => history,
+            (false, false) => return Ok(()),
+        };
+        former_primary::remove(&settings.data_dir)?;
+        let way = StartAs::Standby(&Upstream::Nobody);
+        let layout = self.layout_for_this_data(&way, Some(control.limits));
+        write::write(settings, &layout.wanted)?;
+        bail!(
+            "the archive has {later}, which is newer than this data directory; starting PostgreSQL as a standby first, to replay the archive"
+        )
+    }
+
+    async fn is_archived(&self, command: &str, name: &str) -> bool {
+        // PostgreSQL removes files with this prefix after a crash.
+        let place = wal::directory_of(&self.settings().data_dir).join(format!("xlogtemp.{name}"));
+        let _ = std::fs::remove_file(&place);
+        let timeout = tokio::time::sleep(ARCHIVE_TIMEOUT);
+        let fetched = archive::fetch(self.settings(), command, name, &place, timeout).await;
+        let _ = std::fs::remove_file(&place);
+        fetched.unwrap_or_else(|error| {
+            tracing::warn!(
+                "cannot ask the archive for {name}, so this data counts as the newest: {error}"
+            );
+            false
+        })
+    }
+}

@@ -1,0 +1,226 @@
+//! Prepares a data directory to follow a leader: crash recovery, the comparison of histories, and pg_rewind.
+
+use anyhow::{anyhow, bail};
+
+use crate::ha::observation::{Divergence, JobEnd, Source, Upstream};
+use crate::host::instance::callbacks::CallbackState;
+use crate::host::instance::plan::{StartAs, address_of};
+use crate::host::job::{Ended, Reporter};
+use crate::postgres::comparison::{self, Server, Verdict};
+use crate::postgres::files::conninfo::Conninfo;
+use crate::postgres::rewind::{self, RewindError, RewindRequest};
+use crate::postgres::stop::{self, Mode};
+use crate::postgres::wal::history;
+use crate::postgres::wal::missing_wal::{self, MissingWal};
+use crate::postgres::{clone, directory, operations};
+use crate::postgres::{files::write, process::single_user};
+
+use super::meter::metered;
+use super::{ARCHIVE_COMMAND_TIMEOUT, JobContext, SessionShutdown, passwords};
+
+impl JobContext {
+    pub(super) async fn crash_recovery(&self) -> anyhow::Result<Ended> {
+        directory::check_startable(&self.settings().data_dir)?;
+        stop::kill_leftovers(self.settings()).await;
+        self.archive_waiting(ARCHIVE_COMMAND_TIMEOUT).await;
+        single_user::recover(self.settings(), self.version, std::future::pending::<()>()).await?;
+        Ok(JobEnd::Done.into())
+    }
+
+    /// Compares histories (spec/ha.md §15, spec/postgres-management.md §10.3).
+    pub(super) async fn check_divergence(&self, with: &Upstream) -> anyhow::Result<Ended> {
+        let name = self.source_of(with)?;
+        let address = address_of(with)
+            .ok_or_else(|| anyhow!("{name} has no address to compare histories with"))?;
+        let running = self.postmaster().is_some();
+        let server = match running {
+            true => Server::Running {
+                replayed: self.replayed,
+            },
+            false => Server::Stopped {
+                delays_replay: self.delays_replay(with),
+            },
+        };
+        let compared = comparison::check(self.settings(), self.version, &address, server).await;
+        let divergence = match compared.verdict {
+            Verdict::Same { reason } => {
+                tracing::info!(leader = %name, "histories agree: {reason}");
+                Divergence::Prefix { of: name }
+            }
+            Verdict::Diverged {
+                reason,
+                is_rewindable,
+            } => {
+                tracing::warn!(leader = %name, "histories have diverged: {reason}");
+                Divergence::Diverged {
+                    from: name,
+                    detail: reason,
+                    is_rewindable,
+                }
+            }
+            Verdict::Undecided { reason } => {
+                bail!("cannot compare histories with {name} yet: {reason}")
+            }
+        };
+        let agrees = matches!(divergence, Divergence::Prefix { .. });
+        if agrees {
+            directory::left_behind::unmark(&self.settings().data_dir)?;
+        }
+        if agrees && !running {
+            // The server would take the newest of them for its target.
+            for timeline in &compared.abandoned {
+                std::fs::remove_file(history::history_file(
+                    self.settings(),
+                    self.version,
+                    *timeline,
+                ))?;
+            }
+        }
+        let missing_wal = match running && agrees && compared.is_segments_behind {
+            true => self.missing_wal(with).await,
+            false => None,
+        };
+        let (settings, abandoned) = (self.settings(), &compared.abandoned);
+        Ok(Ended {
+            divergence: Some(divergence),
+            missing_wal,
+            is_astray: running
+                && agrees
+                && history::awaits_abandoned(settings, self.version, abandoned),
+            ..JobEnd::Done.into()
+        })
+    }
+
+    fn delays_replay(&self, of: &Upstream) -> bool {
+        let (recovery, _) = self.plan.recovery(self.version.first_of_major(), of);
+        let delay = recovery.parameters.get("recovery_min_apply_delay");
+        delay.is_some_and(|delay| delay.contains(|digit| matches!(digit, '1'..='9')))
+    }
+
+    /// Checks whether the upstream has removed the WAL that this standby needs next. Histories are compared while a standby does not stream, and
+    /// PostgreSQL reports this permanent cause only in its log.
+    async fn missing_wal(&self, leader: &Upstream) -> Option<MissingWal> {
+        let source = self.restart_upstream.as_ref().unwrap_or(leader);
+        let address = address_of(source)?;
+        match missing_wal::look(self.settings(), self.version, &address).await {
+            Ok(missing) => missing,
+            Err(error) => {
+                tracing::debug!("cannot check whether the next required WAL is available: {error}");
+                None
+            }
+        }
+    }
+
+    /// Returns the `restore_command` for a rewind. From version 13, pg_rewind runs it itself and reads it from the target's files. A former primary's
+    /// files lack a standby's recovery settings, so the command is written there.
+    async fn restore_command_for_rewind(&self, from: &Upstream) -> anyhow::Result<Option<String>> {
+        let (recovery, _) = self.plan.recovery(self.version.first_of_major(), from);
+        let command = recovery.parameters.get("restore_command");
+        let Some(command) = command.filter(|command| !command.is_empty()) else {
+            // Before version 12, `restore_command` is not a server setting.
+            return Ok(match self.version.at_least(12) {
+                true => self.setting_of_server("restore_command").await,
+                false => None,
+            });
+        };
+        if self.version.at_least(13) {
+            let mut layout = self
+                .plan
+                .layout(self.version, &StartAs::RunningPrimary, None);
+            let parameters = &mut layout.wanted.parameters;
+            parameters.set("restore_command", command);
+            write::write(self.settings(), &layout.wanted)?;
+        }
+        Ok(Some(command.to_owned()))
+    }
+
+    pub(super) async fn rewind(
+        &self,
+        from: &Upstream,
+        reporter: &Reporter,
+    ) -> anyhow::Result<Ended> {
+        let settings = self.settings();
+        let address = address_of(from).ok_or_else(|| anyhow!("no address to rewind from"))?;
+        let credentials = settings.rewind_credentials(self.version);
+        match rewind::source_is_ready(settings, self.version, &address).await {
+            Ok(true) => {}
+            Ok(false) => {
+                bail!(
+                    "{} has not written a checkpoint of its timeline yet",
+                    self.source_of(from)?
+                )
+            }
+            Err(error) => bail!(
+                "{} cannot be a rewind source now: {error}",
+                self.source_of(from)?
+            ),
+        }
+        if let Some(postmaster) = self.postmaster() {
+            self.stop_server(
+                &postmaster,
+                Mode::Fast,
+                None,
+                SessionShutdown::CutOff,
+                &mut (),
+            )
+            .await?;
+            self.caller.run_callback(&self.plan, CallbackState::stopped);
+        }
+        self.archive_waiting(ARCHIVE_COMMAND_TIMEOUT).await;
+        let source = Conninfo::new(&address, credentials, &settings.database, self.version);
+        let lines = passwords(&address, credentials);
+        let (options, problems) = rewind::options(&self.plan.effective.rewind);
+        for problem in problems {
+            tracing::warn!("{problem}");
+        }
+        let restore_command = self.restore_command_for_rewind(from).await?;
+        let request = RewindRequest {
+            settings,
+            version: self.version,
+            source: &source,
+            passwords: lines.as_ref(),
+            options: &options,
+            restore_command: restore_command.as_deref(),
+        };
+        tracing::info!(from = %self.source_of(from)?, "running pg_rewind");
+        let progress = clone::Progress::default();
+        let rewinding = operations::rewind(&request, &progress);
+        let look = async || Some(progress.bytes());
+        match metered("rewinding", reporter, look, rewinding).await? {
+            Ok(()) => {
+                let of = self.source_of(from)?;
+                Ok(Ended {
+                    divergence: Some(Divergence::Prefix { of }),
+                    ..JobEnd::Done.into()
+                })
+            }
+            // pg_rewind did not run, so these errors do not show whether the directory can be rewound.
+            Err(
+                error @ (RewindError::NoRoom { .. }
+                | RewindError::OtherSystem { .. }
+                | RewindError::NotRun(_)
+                | RewindError::File(_)),
+            ) => Err(error.into()),
+            Err(error @ (RewindError::Failed { .. } | RewindError::NothingFound { .. })) => {
+                let is_permanent = !matches!(
+                    error,
+                    RewindError::Failed {
+                        is_permanent: false,
+                        ..
+                    }
+                );
+                let from = self.source_of(from)?;
+                Ok(Ended {
+                    divergence: Some(Divergence::RewindFailed { from, is_permanent }),
+                    ..JobEnd::Failed(error.to_string()).into()
+                })
+            }
+        }
+    }
+
+    fn source_of(&self, upstream: &Upstream) -> anyhow::Result<Source> {
+        upstream
+            .source()
+            .ok_or_else(|| anyhow!("there is no server to compare histories with"))
+    }
+}

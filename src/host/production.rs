@@ -1,0 +1,30 @@
+//! Gathers this member's facts for `patronictl check`.
+
+use crate::config::dynamic::SynchronousMode;
+use crate::postgres;
+use crate::view::production::Facts;
+
+use super::Host;
+
+impl Host {
+    /// Returns a future that can run beside the loop.
+    pub(super) fn production_facts(&self) -> impl Future<Output = Facts> + use<> {
+        let config = self.loaded.config.clone();
+        let settings = self.task_settings.postgres.borrow().clone();
+        let is_synchronous = self.dynamic.synchronous_mode != SynchronousMode::Off
+            || self.dynamic.standby_cluster.is_some();
+        async move {
+            let server = postgres::production::facts(&settings).await;
+            let server = server.map_err(|error| format!("{error:#}"));
+            // This file system is in memory, so the call cannot hang. One without a limit reports no blocks.
+            let mount = rustix::fs::statvfs("/dev/shm").ok();
+            let size = mount.map(|it| it.f_blocks.saturating_mul(it.f_frsize));
+            Facts::of(
+                &config,
+                is_synchronous,
+                size.filter(|size| *size > 0),
+                server,
+            )
+        }
+    }
+}

@@ -1,0 +1,212 @@
+//! This member's part in the roll call: it reads what its disk holds, publishes that, and acts on the disk when it has to give way.
+
+use std::cell::Cell;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use futures_util::future::join_all;
+use howdah_member::roll_call::{ANSWER_TIMEOUT, ListedMembers, Roll};
+use howdah_member::server::LeftServer as _;
+use tokio::runtime::Handle;
+use tokio::sync::Notify;
+use tokio::task::{spawn_blocking, spawn_local};
+
+use super::instance::files::inspect_directory;
+use crate::api::StoreSlot;
+use crate::config::Config;
+use crate::holdings::opening::Hindrance;
+use crate::holdings::{Data, Database, Holdings, WalEnd};
+use crate::peers::Client;
+use crate::peers::roll_call::{self, Caller};
+use crate::postgres::directory::{self, left_behind};
+use crate::postgres::upgrade::marks;
+use crate::postgres::wal::records;
+use crate::postgres::{Settings, comparison, control};
+use crate::stores::StoreDisk;
+use crate::types::Lsn;
+use crate::view::node::ViewSender;
+
+struct Members {
+    caller: Caller,
+    view: ViewSender,
+    store: StoreSlot,
+    /// This member's node of the embedded store, if it has one.
+    disk: Option<StoreDisk>,
+    settings: Settings,
+    is_disk_read: Cell<bool>,
+}
+
+/// Publishes what this member holds, and waits until it may open its store. Returns `None` if there is no list of other members.
+///
+/// # Errors
+/// Fails if an outdated copy of the store cannot be set aside.
+pub(super) async fn begin(
+    config: &Config,
+    settings: &Settings,
+    client: &Client,
+    view: &ViewSender,
+    store: &StoreSlot,
+) -> anyhow::Result<Option<Rc<Roll>>> {
+    let Some(caller) = Caller::of(config, client.clone()) else {
+        return Ok(None);
+    };
+    let members = Members {
+        caller: caller.clone(),
+        view: view.clone(),
+        store: Arc::clone(store),
+        disk: StoreDisk::of(config),
+        settings: settings.clone(),
+        is_disk_read: Cell::new(false),
+    };
+    // The store comes first, because the answer counts as complete once it tells of the data.
+    members.read_store().await;
+    let (runtime, of_data) = (Handle::current(), settings.clone());
+    let may_lead = !config.tags.never_leads();
+    let (data, runs) = spawn_blocking(move || {
+        let (directory, _) = runtime.block_on(inspect_directory(&of_data));
+        let database = Database {
+            succeeds: marks::predecessor(&of_data.data_dir),
+            may_lead: may_lead && !left_behind::is_marked(&of_data.data_dir),
+            ..Database::default()
+        };
+        (directory.holding(database), (&of_data).runs())
+    })
+    .await?;
+    publish(view, |it| it.data = data);
+    let has_others = !caller.others.is_empty();
+    if has_others {
+        spawn_local(read_wal(settings.clone(), view.clone()));
+    }
+    let has_node = members.disk.is_some();
+    let roll = Roll::new(Box::new(members), caller.host, caller.others);
+    // A disk under a running server has not gone back in time, and that server may have to be stopped soon.
+    if has_node && !runs {
+        roll.await_opening().await.map_err(anyhow::Error::msg)?;
+    }
+    Ok(has_others.then(|| Rc::new(roll)))
+}
+
+/// Resolves when the listed members show that this running member must stop, and tells the loop through `stop`. The next start deals with it.
+pub(super) async fn watch(roll: Option<Rc<Roll>>, stop: Rc<Notify>) -> Hindrance {
+    let Some(roll) = roll else {
+        return std::future::pending().await;
+    };
+    let hindrance = roll.contradicted().await;
+    tracing::error!("stopping, and must be started again: {hindrance}");
+    stop.notify_one();
+    hindrance
+}
+
+fn publish(view: &ViewSender, change: impl FnOnce(&mut Holdings)) {
+    view.send_modify(|view| change(&mut Arc::make_mut(view).holdings));
+}
+
+/// Publishes where the WAL ends. That can take a while, so the start does not wait for it.
+async fn read_wal(settings: Settings, view: ViewSender) {
+    let runtime = Handle::current();
+    let reading = spawn_blocking(move || -> Option<(WalEnd, Option<Lsn>)> {
+        let control = runtime.block_on(control::read(&settings)).ok()?;
+        let version = directory::major_version(&settings.data_dir)?;
+        let (wal, end) = comparison::end_of_wal(&settings, version, &control)?;
+        let restarted_at = records::restart_in(&wal, control.checkpoint);
+        Some((WalEnd::At(end.last.timeline, end.last.next), restarted_at))
+    });
+    let found = reading.await.ok().flatten();
+    publish(&view, |it| {
+        if let Data::Present(database) = &mut it.data
+            && database.end == WalEnd::Pending
+        {
+            (database.end, database.restarted_at) = found.unwrap_or((WalEnd::Unknown, None));
+        }
+    });
+}
+
+impl Members {
+    /// Reads the stopped node's directory, unless it cannot have changed. One that cannot be read counts as empty, and the node reports why.
+    async fn read_store(&self) {
+        let Some(disk) = self.disk.clone().filter(|_| self.store.get().is_none()) else {
+            return;
+        };
+        let is_read = self.is_disk_read.replace(true);
+        let reading = move || (!is_read || disk.is_alone_requested()).then(|| disk.inspect());
+        if let Ok(Some(read)) = spawn_blocking(reading).await {
+            let read = read.inspect_err(|error| tracing::warn!("{error:#}"));
+            publish(&self.view, |it| it.store = read.ok().flatten());
+        }
+    }
+}
+
+/// The addresses that `host:port` stands for.
+async fn resolve(address: &str) -> Vec<std::net::SocketAddr> {
+    let found = tokio::time::timeout(ANSWER_TIMEOUT, tokio::net::lookup_host(address)).await;
+    let found = found.ok().and_then(Result::ok);
+    found.map(Iterator::collect).unwrap_or_default()
+}
+
+#[async_trait(?Send)]
+impl ListedMembers for Members {
+    async fn own(&self) -> Holdings {
+        self.read_store().await;
+        let view = self.view.borrow().clone();
+        roll_call::own(&view, self.store.get())
+    }
+
+    async fn ask(&self, host: &str, limit: Duration) -> Option<Holdings> {
+        self.caller.ask(host, limit).await
+    }
+
+    async fn nodes(&self) -> Vec<String> {
+        let mut nodes = self.disk.as_ref().map(StoreDisk::nodes).unwrap_or_default();
+        let mut others = self.own().await.store.unwrap_or_default().voters;
+        others.retain(|it| !nodes.contains(it));
+        // A list that was changed from addresses to names still means the same hosts. A single server's address shows nothing of the kind.
+        if others.len() > 1 {
+            let listed = join_all(nodes.iter().map(|it| resolve(it))).await.concat();
+            let resolved = join_all(others.iter().map(|it| resolve(it))).await;
+            let same = others.into_iter().zip(resolved);
+            let same = same.filter(|(_, all)| all.iter().any(|it| listed.contains(it)));
+            nodes.extend(same.map(|(voter, _)| voter));
+        }
+        nodes
+    }
+
+    async fn give_way(&self) -> Result<(), String> {
+        let (disk, data_dir) = (self.disk.clone(), self.settings.data_dir.clone());
+        let has_data = self.view.borrow().holdings.database().is_some();
+        let giving = spawn_blocking(move || {
+            if has_data {
+                left_behind::mark(&data_dir)?;
+            }
+            disk.as_ref().map(StoreDisk::set_aside).transpose()
+        });
+        let moved = giving.await.map_err(|it| it.to_string())?;
+        if let Some(place) = moved.map_err(|it| format!("{it:#}"))? {
+            tracing::info!("the outdated copy of the store is in {}", place.display());
+        }
+        publish(&self.view, |it| {
+            it.store = None;
+            if let Data::Present(database) = &mut it.data {
+                database.may_lead = false;
+            }
+        });
+        Ok(())
+    }
+
+    fn show(&self, hindrance: &Hindrance) {
+        match hindrance {
+            Hindrance::Unheard(_) | Hindrance::NewerStore(_) => tracing::info!("{hindrance}"),
+            Hindrance::LeftBehind(_) => tracing::warn!("{hindrance}"),
+            Hindrance::OtherCluster(_) | Hindrance::OtherVoters(_) => {
+                tracing::error!("{hindrance}");
+            }
+        }
+        self.view.send_modify(|view| {
+            let view = Arc::make_mut(view);
+            view.reason = hindrance.to_string();
+            view.explanation.sentence = format!("{} is not the leader: {hindrance}", view.name);
+            view.explanation.waits_for = hindrance.is_contradiction().then(|| "an operator".into());
+        });
+    }
+}

@@ -1,0 +1,53 @@
+//! Tasks that run beside the loop for as long as the agent does. The core does not know about them, and they never decide who leads.
+
+pub(super) mod backups;
+pub(super) mod certificates;
+pub(super) mod citus;
+pub(super) mod inherited;
+pub(super) mod live;
+pub(super) mod pooler;
+pub(super) mod prewarm;
+pub(super) mod readings;
+pub(super) mod replication_role;
+pub(super) mod silent_clients;
+pub(super) mod statistics;
+pub(super) mod upgrade;
+
+use std::sync::Arc;
+
+use tokio::sync::watch;
+
+use crate::peers::Client;
+use crate::postgres::Settings;
+use crate::view::node::{CommandSender, ViewReceiver};
+
+/// A task's connection to the rest of the agent.
+#[derive(Clone)]
+pub(super) struct Context {
+    /// The view that the loop published last.
+    pub(super) view: ViewReceiver,
+    pub(super) settings: watch::Receiver<Settings>,
+    /// Requests to the loop, which alone stops and starts the server.
+    pub(super) commands: CommandSender,
+    /// The client for other members' REST APIs.
+    pub(super) client: Client,
+}
+
+impl Context {
+    /// The settings in force for reaching the local server.
+    fn settings(&self) -> Settings {
+        self.settings.borrow().clone()
+    }
+}
+
+/// Changes the report that a task publishes for the API. Readers are woken only if it differs afterwards.
+fn update_report<R: Clone + PartialEq>(
+    report: &watch::Sender<Arc<R>>,
+    change: impl FnOnce(&mut R),
+) {
+    report.send_if_modified(|report| {
+        let before = Arc::clone(report);
+        change(Arc::make_mut(report));
+        *report != before
+    });
+}

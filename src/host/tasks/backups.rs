@@ -1,0 +1,884 @@
+//! The backup task, which runs beside the loop. The leader makes the backups, and every member reads which ones exist. `crate::backup` decides when a
+//! backup is due and of which kind.
+//!
+//! Nothing here can delay a change of leader: pgBackRest runs at low priority, and a backup is cancelled as soon as this member stops leading.
+
+mod archived;
+mod archiving;
+mod delegate;
+pub(in crate::host) mod end_of_archive;
+mod error;
+mod extract;
+pub(in crate::host) mod followed;
+mod gaps;
+pub(in crate::host) mod half_dropped;
+mod histories;
+mod in_place;
+pub(in crate::host) mod program;
+mod recovery;
+mod removals;
+mod role;
+mod scratch;
+pub(in crate::host) mod source;
+mod standby;
+mod storage_check;
+mod tls_identity;
+mod trial;
+mod unmounted;
+mod upkeep;
+mod waiting;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use chrono::{Local, TimeZone as _};
+use tokio::sync::{mpsc, oneshot, watch};
+
+use crate::backup::inventory::{
+    BackupInfo, Inventory, Kind, Part, Repository, TRIAL_FAILED_ANNOTATION, TRIAL_PASSED_ANNOTATION,
+};
+use crate::backup::options::{self, Address};
+use crate::backup::planning;
+use crate::backup::report::{self, BackupRequest, Backups, Report, RequestOutcome};
+use crate::backup::restoring::RestoreSpec;
+use crate::config::backup::Source;
+use crate::config::{Backup, Config};
+
+use crate::clock;
+use crate::postgres::Settings;
+use crate::postgres::upgrade::marks;
+use crate::postgres::wal::beside;
+use crate::support::causes;
+use crate::types::{SystemId, WallTime};
+
+use super::{Context, update_report};
+use crate::host::log_dedup::LogDedup;
+use delegate::Delegate;
+use error::BackupError;
+use histories::Histories;
+use program::{ProgramError, StanzaChange};
+use role::{is_responsible, is_tester, leadership_changed, responsibility_ended};
+use unmounted::MissingRepositories;
+
+/// How often the repository's contents are read again. Other members or programs may change the repository too.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(600);
+/// How often the leader checks the state of WAL archiving.
+const ARCHIVE_CHECK_INTERVAL: Duration = Duration::from_secs(15);
+/// The first and the longest delay before a retry after a failure.
+const RETRY_DELAYS: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(1800));
+
+/// Writes pgBackRest's configuration, which must exist before a server that archives starts. If backups are not configured, removes the configuration
+/// instead, so that their secrets do not stay on disk.
+pub(in crate::host) fn configure(config: &Config) {
+    let data_dir = &config.postgresql.data_dir;
+    let written = match &config.backup {
+        Some(backup) => program::configure(backup, data_dir, options::Archive::Kept),
+        None => program::forget(data_dir),
+    };
+    let makes_none = |backup: &Backup| backup.from == Source::Leader;
+    if config.backup.as_ref().is_none_or(makes_none)
+        && let Err(error) = tls_identity::forget(data_dir)
+    {
+        tracing::warn!("cannot remove the key for backups by replicas: {error}");
+    }
+    if let Err(error) = written {
+        let path = options::WorkDirectory::of(data_dir).configuration();
+        tracing::error!(
+            "cannot write {}, so nothing is archived or backed up: {error}",
+            path.display()
+        );
+    }
+}
+
+/// Prepares a new cluster that is to follow another cluster's archive. Adds `standby_cluster` to its initial dynamic configuration, and writes
+/// pgBackRest's configuration for that archive.
+pub(in crate::host) fn follow_archive(config: &mut Config) {
+    let data_dir = &config.postgresql.data_dir;
+    let restore = config.bootstrap.restore.as_ref();
+    let Some(restore) = restore.filter(|restore| restore.follow) else {
+        return;
+    };
+    if let Err(error) = program::configure_source(restore, data_dir) {
+        let path = options::WorkDirectory::of(data_dir).source();
+        tracing::error!(
+            "cannot write {}, so no archive is followed: {error}",
+            path.display()
+        );
+    }
+    let source = Address::of_source(restore, data_dir);
+    let section = serde_json::json!({
+        "restore_command": source.restore_command_of_follower(),
+        "create_replica_methods": [REPLICA_METHOD],
+    });
+    let dcs = &mut config.bootstrap.dcs;
+    dcs.entry("standby_cluster").or_insert(section);
+}
+
+/// The name of the replica creation method that restores a backup.
+pub(in crate::host) const REPLICA_METHOD: &str = "backup";
+
+/// Starts the task, which ends with the agent. `backup_config` follows reloads of the configuration.
+pub(in crate::host) fn start(
+    context: Context,
+    backup_config: watch::Receiver<Option<Arc<Backup>>>,
+) -> Backups {
+    let (report, reports) = watch::channel(Arc::default());
+    let watching = storage_check::watch(backup_config.clone(), context.clone(), report.clone());
+    tokio::task::spawn_local(watching);
+    let (keeper, tls_identity) = watch::channel(None);
+    tokio::task::spawn_local(tls_identity::keep(
+        backup_config.clone(),
+        context.view.clone(),
+        keeper,
+    ));
+    let (tasks, replica_requests) = mpsc::channel(4);
+    let replica_worker = standby::ReplicaBackupWorker {
+        backup_config: backup_config.clone(),
+        context: context.clone(),
+        tls_identity: tls_identity.clone(),
+    };
+    tokio::task::spawn_local(replica_worker.run(replica_requests));
+    let delegate = Delegate {
+        context: context.clone(),
+        tls_identity: tls_identity.clone(),
+    };
+    let (extractions, requests) = mpsc::channel(4);
+    tokio::task::spawn_local(extract::serve(
+        requests,
+        backup_config.clone(),
+        context.clone(),
+        report.clone(),
+    ));
+    let (sender, requests) = mpsc::channel(16);
+    let worker = BackupWorker {
+        backup_config,
+        context,
+        delegate,
+        report,
+        requests,
+        asked: None,
+        failed: 0,
+        tried: None,
+        away: MissingRepositories::default(),
+        histories: Histories::default(),
+        logged: LogDedup::default(),
+        waits: LogDedup::default(),
+        gaps: LogDedup::default(),
+        unsaved: LogDedup::default(),
+        saved: None,
+        last_commits: upkeep::LastCommits::default(),
+    };
+    tokio::task::spawn_local(worker.run());
+    Backups {
+        report: reports,
+        requests: sender,
+        extractions,
+        tasks,
+        tls_identity,
+    }
+}
+
+struct BackupWorker {
+    backup_config: watch::Receiver<Option<Arc<Backup>>>,
+    context: Context,
+    delegate: Delegate,
+    report: watch::Sender<Arc<Report>>,
+    requests: mpsc::Receiver<BackupRequest>,
+    /// A pending request, and the channel on which its caller waits to learn whether it has begun.
+    asked: Option<(LeaderRequest, oneshot::Sender<RequestOutcome>)>,
+    /// How many attempts in a row have failed.
+    failed: u32,
+    /// The last trial restore on this member. It is kept here because pgBackRest before 2.41 cannot record it in the repository.
+    tried: Option<TrialResult>,
+    away: MissingRepositories,
+    histories: Histories,
+    logged: LogDedup,
+    /// Suppresses repeats of the log line about WAL that waits for the archive.
+    waits: LogDedup,
+    gaps: LogDedup,
+    unsaved: LogDedup,
+    /// The dynamic configuration that the last round tried to record.
+    saved: Option<Arc<serde_json::Map<String, serde_json::Value>>>,
+    last_commits: upkeep::LastCommits,
+}
+
+/// A request that only the leader can serve.
+#[derive(Debug)]
+enum LeaderRequest {
+    /// A backup of this kind, or of the kind that is due if `None`.
+    Backup(Option<Kind>),
+    /// A restore in place to an earlier moment.
+    Restore(RestoreSpec),
+    /// Whether the backup with this label is exempt from expiry.
+    Keep(String, bool),
+}
+
+/// The result of a trial restore.
+#[derive(Debug)]
+struct TrialResult {
+    repository: u32,
+    label: String,
+    at: WallTime,
+    /// What is wrong with the backup, or `None` if the trial succeeded.
+    reason: Option<String>,
+}
+
+impl TrialResult {
+    fn is_of(&self, made: &BackupInfo) -> bool {
+        (self.repository, &self.label) == (made.repository, &made.label)
+    }
+}
+
+impl BackupWorker {
+    async fn run(mut self) {
+        // Clean up after an agent that was killed during a restore.
+        let settings = self.context.settings();
+        in_place::clear(&settings).await;
+        loop {
+            let backup_config = self.backup_config.borrow_and_update().clone();
+            let Some(backup) = backup_config else {
+                self.report.send_replace(Arc::default());
+                if self.backup_config.changed().await.is_err() {
+                    return;
+                }
+                continue;
+            };
+            let settings = self.context.settings.borrow_and_update().clone();
+            let done = self.round(&backup, &settings).await;
+            let pause = self.judge(&backup, done);
+            if !self.rest(pause).await {
+                return;
+            }
+        }
+    }
+
+    /// Reports the result of a round, logs an error unless it is a repeat, and returns how long to wait before the next round. `done` is `Ok(true)`
+    /// if this member is responsible for the backups.
+    fn judge(&mut self, backup: &Backup, done: Result<bool, BackupError>) -> Duration {
+        let on_duty = matches!(done, Ok(true));
+        let trouble = done.err().map(|trouble| causes::line(&trouble.into()));
+        if let Some((_, reply)) = self.asked.take() {
+            let taken = match &trouble {
+                Some(trouble) => RequestOutcome::Trouble(trouble.clone()),
+                None => RequestOutcome::NotLeader,
+            };
+            let _gone = reply.send(taken).is_err();
+        }
+        update_report(&self.report, |report| report.trouble.clone_from(&trouble));
+        let Some(trouble) = trouble else {
+            self.failed = 0;
+            self.logged.forget();
+            let next = self.report.borrow().next.filter(|_| on_duty);
+            // A trial restore that was due but could not be run waits for the next round.
+            let trial = self.next_trial(backup).filter(|at| *at > clock::wall());
+            let next = next.into_iter().chain(trial).min();
+            let left = next.map(|next| next.0.saturating_sub(clock::wall().0));
+            let left = left.map(|left| u64::try_from(left).unwrap_or_default());
+            return left.map_or(REFRESH_INTERVAL, |left| {
+                REFRESH_INTERVAL.min(Duration::from_millis(left))
+            });
+        };
+        if self.logged.is_new_line(&trouble) {
+            tracing::error!("backups: {trouble}");
+        }
+        self.failed = self.failed.saturating_add(1);
+        let (first, most) = RETRY_DELAYS;
+        (first * 2_u32.saturating_pow(self.failed - 1)).min(most)
+    }
+
+    /// Waits until `pause` has passed, a backup or restore is requested, the configuration changes, or this member starts or stops leading. Returns
+    /// `false` if the agent has ended.
+    async fn rest(&mut self, pause: Duration) -> bool {
+        let mut over = std::pin::pin!(tokio::time::sleep(pause));
+        let was_on_duty = is_responsible(&self.context.view.borrow_and_update(), clock::now());
+        let mut check_archive = clock::beat(Duration::ZERO);
+        loop {
+            tokio::select! {
+                request = self.requests.recv() => {
+                    self.asked = Some(match request {
+                        Some(BackupRequest::Look(reply)) => {
+                            self.look(reply).await;
+                            // That reading may have found a gap.
+                            if was_on_duty && self.failed == 0 && self.report.borrow().next.is_some_and(|at| at <= clock::wall()) {
+                                return true;
+                            }
+                            continue;
+                        }
+                        Some(BackupRequest::Keep(label, is_kept, reply)) => (LeaderRequest::Keep(label, is_kept), reply),
+                        Some(BackupRequest::Make(kind, reply)) => (LeaderRequest::Backup(kind), reply),
+                        Some(BackupRequest::Restore(restore_spec, reply)) => (LeaderRequest::Restore(restore_spec), reply),
+                        None => return false,
+                    });
+                    return true;
+                }
+                changed = self.backup_config.changed() => return changed.is_ok(),
+                changed = self.context.view.changed() => {
+                    if changed.is_err() {
+                        return false;
+                    }
+                    let view = self.context.view.borrow_and_update();
+                    let is_unsaved = was_on_duty && self.failed == 0 && view.configuration != self.saved;
+                    if is_unsaved || is_responsible(&view, clock::now()) != was_on_duty {
+                        return true;
+                    }
+                }
+                () = tokio::time::sleep_until(check_archive), if was_on_duty => {
+                    let settings = self.context.settings();
+                    let was_behind = self.is_behind();
+                    self.check_archive(&settings).await;
+                    // A backlog can also end because WAL has been dropped.
+                    if was_behind && self.report.borrow().archive.as_ref().is_some_and(|it| it.waiting == 0) {
+                        return true;
+                    }
+                    check_archive = clock::beat(ARCHIVE_CHECK_INTERVAL);
+                }
+                () = &mut over => return true,
+            }
+        }
+    }
+
+    /// Whether WAL has been waiting for more than a moment, or the archive lacks some that is still to come.
+    fn is_behind(&self) -> bool {
+        let report = self.report.borrow();
+        let parts = report.inventory.iter().flat_map(Inventory::present);
+        let mut gaps = parts
+            .flat_map(|part| &part.epochs)
+            .flat_map(|epoch| &epoch.gaps);
+        report.archive.as_ref().is_some_and(|it| it.waiting > 1)
+            || gaps.any(|gap| gap.cause == crate::backup::timelines::Cause::Pending)
+    }
+
+    /// Publishes the state of WAL archiving, and logs an error if the archive is behind.
+    async fn check_archive(&mut self, settings: &Settings) {
+        let archive = archiving::state(settings).await.ok();
+        let now = clock::wall();
+        let is_behind = |archive: &report::Archive| archive.behind(now).is_some();
+        match &archive {
+            Some(archive) if is_behind(archive) => {
+                let full = archive.full_at(now);
+                let line = match full {
+                    Some(_) => {
+                        "WAL is waiting to be archived, and at this rate the disk will be full within two days"
+                    }
+                    None => "WAL is waiting to be archived",
+                };
+                if self.waits.is_new_line(line) {
+                    let (segments, free) = (archive.waiting, archive.free >> 20);
+                    tracing::error!(segments, "{line}; {free} MB are free there");
+                }
+            }
+            Some(_) => self.waits.forget(),
+            None => {}
+        }
+        update_report(&self.report, |report| report.archive = archive);
+    }
+
+    /// Serves a request for the list of backups: reads the repository unless the report is fresh, and then replies.
+    async fn look(&mut self, reply: oneshot::Sender<()>) {
+        let backup_config = self.backup_config.borrow().clone();
+        // The repository may have been read while this request was queued.
+        let is_fresh = self.report.borrow().is_fresh(clock::wall());
+        if let (Some(backup), false) = (backup_config, is_fresh) {
+            let settings = self.context.settings();
+            if let Err(error) = self.read(&backup, &settings).await {
+                tracing::debug!("cannot refresh the backup status: {error}");
+            }
+        }
+        let _gone = reply.send(()).is_err();
+    }
+
+    async fn read(
+        &mut self,
+        backup: &Backup,
+        settings: &Settings,
+    ) -> Result<Inventory, ProgramError> {
+        let address = Address::of(backup, &settings.data_dir);
+        let view = self.context.view.borrow().clone();
+        let unarchived = view
+            .current_cluster(clock::now())
+            .and_then(|it| it.status.unarchived.as_ref());
+        let mut inventory = program::survey(
+            &address,
+            &mut self.histories,
+            view.system_id.as_ref().zip(unarchived),
+        )
+        .await?;
+        self.last_commits
+            .fill_in(&address, settings, &mut inventory)
+            .await;
+        if let Some(tried) = &self.tried
+            && let parts = inventory
+                .repositories
+                .iter_mut()
+                .flat_map(|it| &mut it.parts)
+            && let Some(made) = (parts.flat_map(|it| &mut it.backups)).find(|it| tried.is_of(it))
+        {
+            match &tried.reason {
+                None => made.trial_succeeded_at = made.trial_succeeded_at.max(Some(tried.at)),
+                Some(reason) => made.trial_failure = Some((tried.at, reason.clone())),
+            }
+        }
+        let now = clock::wall();
+        // Users must not take another cluster's backups for this one's.
+        let mut own = inventory.clone();
+        let known = [
+            view.system_id.clone(),
+            marks::predecessor(&settings.data_dir),
+        ];
+        let may_be_ours = |part: &Part| part.owner.is_none() || known.contains(&part.owner);
+        for there in &mut own.repositories {
+            if view.system_id.is_some() && !there.parts.iter().any(may_be_ours) {
+                there.parts.clear();
+            }
+        }
+        let next = (own.repositories.iter())
+            .filter_map(|it| planning::next(backup, it, &local(now)))
+            .min_by_key(|next| next.at);
+        update_report(&self.report, |report| {
+            report.repository = backup.repository.place.to_string();
+            report.stanza = backup.stanza.as_str().to_owned();
+            report.inventory = Some(own);
+            report.read_at = Some(now);
+            report.next = next.map(|next| WallTime(next.at.timestamp_millis()));
+        });
+        let open = self
+            .report
+            .borrow()
+            .gaps()
+            .into_iter()
+            .find(|(is_open, _)| *is_open);
+        if let Some((_, text)) = open.filter(|(_, text)| self.gaps.is_new_line(text)) {
+            tracing::error!("backups: {text}");
+        }
+        // Every reading counts, so that a directory is remembered as soon as its stanza has been created or upgraded.
+        let ours = self.context.view.borrow().system_id.clone();
+        if let Some(ours) = ours {
+            let data_dir = &settings.data_dir;
+            self.away
+                .look(backup, data_dir, &mut inventory, &ours)
+                .await;
+        }
+        Ok(inventory)
+    }
+
+    /// Reads the repositories and runs a trial restore if one is due. On the leader, also makes the backup or restore that is due or requested.
+    /// Returns whether this member is responsible for the backups.
+    async fn round(&mut self, backup: &Backup, settings: &Settings) -> Result<bool, BackupError> {
+        update_report(&self.report, |report| {
+            report.repository = backup.repository.place.to_string();
+            report.stanza = backup.stanza.as_str().to_owned();
+        });
+        self.saved
+            .clone_from(&self.context.view.borrow().configuration);
+        let inventory = self.read(backup, settings).await?;
+        self.consider_trial(backup, settings, &inventory).await;
+        let system_id = {
+            let view = self.context.view.borrow();
+            let on_duty = is_responsible(&view, clock::now());
+            view.system_id.clone().filter(|_| on_duty)
+        };
+        let Some(system_id) = system_id else {
+            update_report(&self.report, |report| report.archive = None);
+            return Ok(false);
+        };
+        let duty = responsibility_ended(self.context.view.clone());
+        let leading = self.lead(backup, settings, inventory, system_id);
+        let done = tokio::select! {
+            done = leading => done.map(|restored| (true, restored)),
+            () = duty => {
+                tracing::info!("backups: this member is no longer the leader; the next leader takes over");
+                Ok((false, None))
+            }
+        };
+        update_report(&self.report, |report| report.running = None);
+        let (on_duty, restored) = done?;
+        match restored {
+            // This is outside the `select!` above because it stops the server, which makes `responsibility_ended` complete.
+            Some(restored) => {
+                self.swap_in_restored_files(backup, settings, restored)
+                    .await
+            }
+            None => self.no_restore("this member is no longer the leader"),
+        }
+        Ok(on_duty)
+    }
+
+    /// Runs a trial restore if one is due on this member. The trial is cancelled when this member becomes or stops being the leader, so that it does
+    /// not delay more important work.
+    async fn consider_trial(&mut self, backup: &Backup, settings: &Settings, there: &Inventory) {
+        let next = self.next_trial(backup);
+        let is_due = next.is_some_and(|next| next <= clock::wall());
+        let (true, Some(last)) = (is_due, planning::backup_for_trial(there)) else {
+            return;
+        };
+        tracing::info!(backup = last.label, "backups: trying a restore");
+        let mut changed = std::pin::pin!(leadership_changed(self.context.view.clone()));
+        let busy = "a trial restore is running on this member; try again when it has finished";
+        let busy = RequestOutcome::Trouble(busy.to_owned());
+        let address = Address::of(backup, &settings.data_dir);
+        let trying = self.run_while_answering(trial::run(&address, settings, last), &busy);
+        let done = tokio::select! {
+            done = trying => done,
+            () = &mut changed => {
+                tracing::info!("backups: the trial restore is cancelled because this member's role changed");
+                return;
+            }
+        };
+        self.record(&address, last, &done).await;
+        match done {
+            Ok(()) => {
+                tracing::info!(
+                    backup = last.label,
+                    "backups: the trial restore succeeded, and all data could be read"
+                );
+            }
+            Err(error) => tracing::error!(
+                backup = last.label,
+                "backups: the trial restore failed: {error}"
+            ),
+        }
+        if let Err(error) = self.read(backup, settings).await {
+            tracing::debug!("cannot refresh the backup status: {error}");
+        }
+    }
+
+    /// Records the result of a trial restore in the repository, unless the trial failed for a reason unrelated to the backup.
+    async fn record(
+        &mut self,
+        address: &Address,
+        made: &BackupInfo,
+        done: &Result<(), trial::TrialError>,
+    ) {
+        let reason = match done {
+            Ok(()) => None,
+            Err(error) if error.is_about_backup() => {
+                Some(error.to_string().replace(char::is_control, " "))
+            }
+            Err(_) => return,
+        };
+        let at = WallTime(clock::wall().0 / 1000 * 1000);
+        let now = crate::timestamps::iso_utc(at);
+        let (name, text) = match &reason {
+            None => (TRIAL_PASSED_ANNOTATION, now),
+            Some(reason) => (TRIAL_FAILED_ANNOTATION, format!("{now} {reason}")),
+        };
+        if let Err(error) = program::annotate(address, made, name, &text).await {
+            tracing::warn!(
+                "backups: cannot share the result of the trial restore with the other members: {error}"
+            );
+        }
+        self.tried = Some(TrialResult {
+            repository: made.repository,
+            label: made.label.clone(),
+            at,
+            reason,
+        });
+    }
+
+    /// When this member's next trial restore is due, or `None` if it has none to run.
+    fn next_trial(&self, backup: &Backup) -> Option<WallTime> {
+        if !is_tester(&self.context.view.borrow(), clock::now()) {
+            return None;
+        }
+        let report = self.report.borrow();
+        let made = report.inventory.as_ref()?.backups();
+        let next = planning::next_trial(backup, &made, &local(clock::wall()))?;
+        Some(WallTime(next.timestamp_millis()))
+    }
+
+    async fn lead(
+        &mut self,
+        backup: &Backup,
+        settings: &Settings,
+        inventory: Inventory,
+        ours: SystemId,
+    ) -> Result<Option<in_place::Restored>, BackupError> {
+        let address = Address::of(backup, &settings.data_dir);
+        // If no repository is usable, nothing can be done. Report that here, because the check of the archiver would give a less useful reason.
+        if let Some((number, reason)) = inventory.failure() {
+            return Err(BackupError::Repository { number, reason });
+        }
+        let inventory = self.admit(backup, settings, inventory, &ours).await?;
+        keep_wal(backup, settings, options::Archive::Kept).await;
+        let archiving = archiving::check(&address, settings).await;
+        // The backups of a cluster that does not archive may be an earlier cluster's.
+        if !matches!(archiving, Err(BackupError::NotArchiving)) {
+            self.save_configuration(&address, &inventory).await;
+        }
+        let mut trouble = match archiving {
+            Ok(()) => None,
+            // A repository that refuses WAL does not stop backups to the others. A restore is refused meanwhile, because that repository would never
+            // get the WAL that is still waiting.
+            Err(refused @ BackupError::Program(_))
+                if inventory.repositories.len() > 1
+                    && !matches!(self.asked, Some((LeaderRequest::Restore(_), _))) =>
+            {
+                Some(refused)
+            }
+            Err(trouble) => return Err(trouble),
+        };
+        let is_alone = inventory.repositories.len() == 1;
+        let wanted = match self.asked.take() {
+            Some((LeaderRequest::Restore(restore_spec), reply)) => {
+                return Ok(self.restore(backup, settings, &restore_spec, reply).await);
+            }
+            Some((LeaderRequest::Keep(label, is_kept), reply)) => {
+                let kept = upkeep::keep(&address, &inventory, &label, is_kept).await;
+                self.read(backup, settings).await?;
+                let outcome = kept.map_or_else(
+                    |error| RequestOutcome::Trouble(causes::line(&error)),
+                    |()| RequestOutcome::Done,
+                );
+                let _gone = reply.send(outcome).is_err();
+                None
+            }
+            Some((LeaderRequest::Backup(wanted), reply)) => Some((wanted, reply)),
+            None => None,
+        };
+        let now = clock::wall();
+        let is_asked = wanted.is_some();
+        let (wanted, mut reply) = wanted.unzip();
+        for there in &inventory.repositories {
+            if let Some(reason) = &there.trouble {
+                trouble = Some(BackupError::Repository {
+                    number: there.number,
+                    reason: reason.clone(),
+                });
+                continue;
+            }
+            let Some(kind) = kind(backup, there, wanted.flatten(), is_asked, now) else {
+                continue;
+            };
+            if let Some(reply) = reply.take() {
+                let _gone = reply.send(RequestOutcome::Begun(kind)).is_err();
+            }
+            match self.make(backup, settings, there, kind, is_alone).await {
+                Ok(None) => {}
+                Ok(Some((restore_spec, reply))) => {
+                    update_report(&self.report, |report| report.running = None);
+                    return Ok(self.restore(backup, settings, &restore_spec, reply).await);
+                }
+                Err(error) if is_alone => return Err(error),
+                Err(error) => {
+                    trouble = Some(BackupError::Repository {
+                        number: there.number,
+                        reason: causes::line(&error.into()),
+                    });
+                }
+            }
+            let inventory = self.read(backup, settings).await?;
+            self.save_configuration(&address, &inventory).await;
+        }
+        trouble.map_or(Ok(None), Err)
+    }
+
+    /// A failure is no reason to make no backup, because each backup has the configuration of its own time.
+    async fn save_configuration(&mut self, address: &Address, inventory: &Inventory) {
+        let Some(document) = self.saved.clone() else {
+            return;
+        };
+        if let Err(error) = upkeep::save_configuration(address, inventory, &document).await
+            && self.unsaved.is_new_line(&error.to_string())
+        {
+            tracing::warn!(
+                "backups: changes of the dynamic configuration reach the repository only with the next backup: {error}"
+            );
+        }
+    }
+
+    /// Creates or upgrades this cluster's stanza in each repository where needed. Fails if the stanza belongs to another cluster.
+    async fn admit(
+        &mut self,
+        backup: &Backup,
+        settings: &Settings,
+        inventory: Inventory,
+        ours: &SystemId,
+    ) -> Result<Inventory, BackupError> {
+        let address = Address::of(backup, &settings.data_dir);
+        let predecessor = marks::predecessor(&settings.data_dir);
+        let (mut is_new, mut is_older) = (false, false);
+        let is_ours = |part: &Part| part.owner.as_ref() == Some(ours);
+        for there in inventory.usable() {
+            match there.present().and_then(|part| part.owner.as_ref()) {
+                Some(theirs) if theirs == ours => {}
+                Some(theirs) if predecessor.as_ref() == Some(theirs) => is_older = true,
+                // The cluster has returned to its data from before an upgrade.
+                Some(_) if there.parts.iter().any(is_ours) => is_older = true,
+                Some(theirs) => {
+                    // Drop the WAL. Otherwise PostgreSQL would keep it for an archive that never accepts it, until the disk is full.
+                    keep_wal(backup, settings, options::Archive::Dropped).await;
+                    return Err(BackupError::Foreign {
+                        stanza: backup.stanza.as_str().to_owned(),
+                        repository: named(backup, there.number),
+                        theirs: theirs.clone(),
+                        ours: ours.clone(),
+                    });
+                }
+                None => is_new = true,
+            }
+        }
+        // `stanza-upgrade` and `stanza-create` act on all repositories at once, and change nothing in those that do not need it.
+        if is_older {
+            program::change_stanza(&address, settings, StanzaChange::Upgrade).await?;
+            tracing::info!(
+                "backups: {} continues with another major version",
+                backup.stanza.as_str()
+            );
+        }
+        // While a repository's directory is missing, `stanza-create` would make a new stanza in its place too.
+        let is_new = is_new && !self.away.is_any();
+        if is_new {
+            program::change_stanza(&address, settings, StanzaChange::Create).await?;
+            tracing::info!(
+                "backups: {} has a place in {}",
+                backup.stanza.as_str(),
+                backup.repository.place
+            );
+        }
+        match is_new || is_older {
+            true => Ok(self.read(backup, settings).await?),
+            false => Ok(inventory),
+        }
+    }
+
+    /// Runs `work` while answering requests. Requests for a backup or a restore get the answer `busy`.
+    async fn run_while_answering<T>(
+        &mut self,
+        work: impl Future<Output = T>,
+        busy: &RequestOutcome,
+    ) -> T {
+        let mut work = std::pin::pin!(work);
+        loop {
+            tokio::select! {
+                done = &mut work => return done,
+                Some(request) = self.requests.recv() => match request {
+                    BackupRequest::Look(reply) => self.look(reply).await,
+                    BackupRequest::Make(_, reply) | BackupRequest::Restore(_, reply) | BackupRequest::Keep(_, _, reply) => {
+                        let _gone = reply.send(busy.clone()).is_err();
+                    }
+                },
+            }
+        }
+    }
+
+    /// Makes a backup in the repository `there`. `is_alone` means that there is no other repository whose failure could hold up this one's WAL.
+    ///
+    /// Returns `Some` with a restore request if the backup was cancelled for it. That restore may be meant to undo the previous one, and would
+    /// otherwise wait for hours.
+    async fn make(
+        &mut self,
+        backup: &Backup,
+        settings: &Settings,
+        there: &Repository,
+        kind: Kind,
+        is_alone: bool,
+    ) -> Result<Option<(RestoreSpec, oneshot::Sender<RequestOutcome>)>, BackupError> {
+        let began = clock::now();
+        update_report(&self.report, |report| {
+            report.running = Some((kind, clock::wall()));
+            report.trouble = None;
+        });
+        tracing::info!("backups: making one, {}", kind.word());
+        let address = Address::of(backup, &settings.data_dir);
+        let retained = planning::kept(backup, there, kind, clock::wall());
+        let expires_singly = upkeep::expires_singly(there);
+        let kept = if expires_singly {
+            program::KEEP_ALL
+        } else {
+            retained
+        };
+        let spec = delegate::BackupSpec {
+            backup,
+            settings,
+            there,
+            kind,
+            kept,
+        };
+        let delegate = self.delegate.clone();
+        let making = async {
+            let making = async {
+                if !delegate.make(spec).await {
+                    program::make(&address, settings, there.number, kind, kept, None).await?;
+                }
+                match expires_singly {
+                    true => upkeep::expire(&address, there.number, retained).await,
+                    false => Ok(()),
+                }
+            };
+            match is_alone {
+                true => making.await,
+                false => tokio::select! {
+                    made = making => made,
+                    never = waiting::push(&address, settings) => match never {},
+                },
+            }
+        };
+        let mut making = std::pin::pin!(making);
+        let mut check_archive = clock::beat(ARCHIVE_CHECK_INTERVAL);
+        let made = loop {
+            tokio::select! {
+                made = &mut making => break made,
+                Some(request) = self.requests.recv() => match request {
+                    BackupRequest::Look(reply) => self.look(reply).await,
+                    BackupRequest::Make(_, reply) | BackupRequest::Keep(_, _, reply) => { let _gone = reply.send(RequestOutcome::Busy(kind)).is_err();
+                    }
+                    BackupRequest::Restore(restore_spec, reply) => {
+                        tracing::warn!("backups: the {} backup is cancelled for a restore", kind.word());
+                        return Ok(Some((restore_spec, reply)));
+                    }
+                },
+                () = tokio::time::sleep_until(check_archive) => {
+                    self.check_archive(settings).await;
+                    check_archive = clock::beat(ARCHIVE_CHECK_INTERVAL);
+                }
+            }
+        };
+        if let Err(error) = made {
+            update_report(&self.report, |report| report.failures += 1);
+            return Err(error.into());
+        }
+        let took = clock::now().since(began).as_secs();
+        tracing::info!("backups: made one, {}, in {took} s", kind.word());
+        Ok(None)
+    }
+}
+
+/// The kind of backup to make in this repository now, or `None` if none is due or requested. `wanted` is the kind that was requested.
+fn kind(
+    backup: &Backup,
+    there: &Repository,
+    wanted: Option<Kind>,
+    is_asked: bool,
+    now: WallTime,
+) -> Option<Kind> {
+    let made = there.backups();
+    if !is_asked {
+        let due = planning::next(backup, there, &local(now))?;
+        return (due.at.timestamp_millis() <= now.0).then_some(due.kind);
+    }
+    let full = backup.full_schedule.as_ref();
+    let kind = wanted.unwrap_or_else(|| planning::kind(full, made, &local(now)));
+    // The first backup must be a full one, because it has no earlier backup to build on.
+    Some(if made.is_empty() { Kind::Full } else { kind })
+}
+
+/// A repository's name for messages. Only the first repository is configured through Howdah, so the others are named by number.
+fn named(backup: &Backup, number: u32) -> String {
+    match number {
+        1 => backup.repository.place.to_string(),
+        _ => format!("repository {number}"),
+    }
+}
+
+fn local(at: WallTime) -> chrono::DateTime<Local> {
+    let time = Local.timestamp_millis_opt(at.0).single();
+    time.unwrap_or_default()
+}
+
+/// Rewrites pgBackRest's configuration so that WAL that is not yet archived is kept or dropped, according to `archive`.
+async fn keep_wal(backup: &Backup, settings: &Settings, archive: options::Archive) {
+    let data_dir = settings.data_dir.clone();
+    if let Err(error) = beside(backup, move |it| program::configure(it, &data_dir, archive)).await {
+        tracing::error!("cannot write pgBackRest's configuration: {error}");
+    }
+}

@@ -1,0 +1,74 @@
+//! Checks that a recovery reached the end of the archive. PostgreSQL treats missing or damaged WAL as the end, and reports success.
+
+use anyhow::{Context as _, bail};
+
+use crate::backup::timelines::NewestSegment;
+use crate::postgres::comparison::HistoryEntry;
+use crate::postgres::control::wal_file;
+use crate::postgres::wal::archive;
+use crate::postgres::{Settings, control, directory};
+use crate::types::Lsn;
+
+/// Fails if the last recovery of this data directory ended before the WAL segment `newest`.
+pub(in crate::host) async fn check(
+    settings: &Settings,
+    newest: &NewestSegment,
+) -> anyhow::Result<()> {
+    let (left, segment_size) = end(settings).await?;
+    let last = wal_file(left.timeline, left.switch_point, segment_size);
+    // Skip the timeline part of the names, because the newest WAL may be on an earlier timeline.
+    if last.get(8..) < newest.segment.get(8..) {
+        bail!(
+            "the archive continues to {}, but recovery ended at {} on timeline {}: the next WAL in the archive is missing or damaged; restore to an earlier time to do without it",
+            newest.segment,
+            left.switch_point,
+            left.timeline
+        );
+    }
+    Ok(())
+}
+
+/// Like [`check`], for an archive that cannot be listed: asks the `restore_command` in `command` for the next two segments. The source cluster may
+/// still be writing, so only a gap is a failure.
+pub(in crate::host) async fn probe(settings: &Settings, command: &str) -> anyhow::Result<()> {
+    // A bootstrap method may supply data that needs no recovery.
+    let Ok((left, segment_size)) = end(settings).await else {
+        return Ok(());
+    };
+    let place = settings.data_dir.join("howdah.probe");
+    let fetch = async |segments: u64| {
+        let next = Lsn(left.switch_point.0 + segments * u64::from(segment_size));
+        let name = wal_file(left.timeline, next, segment_size);
+        let never = std::future::pending::<()>();
+        let is_there = archive::fetch(settings, command, &name, &place, never).await;
+        // The file usually does not exist.
+        let _ = std::fs::remove_file(&place);
+        anyhow::Ok(is_there?.then_some(name))
+    };
+    let (second, first) = (fetch(2).await?, fetch(1).await?);
+    let (end, timeline) = (left.switch_point, left.timeline);
+    match (first, second) {
+        (None, Some(later)) => bail!(
+            "the archive has {later}, and the recovery has ended at {end} on timeline {timeline}: the WAL between them cannot be fetched; set a \
+             recovery target to do without it"
+        ),
+        (Some(next), _) => tracing::warn!(
+            "the recovery has ended at {end} on timeline {timeline}, and the archive has {next}: unless that came just now, the WAL before it is \
+             damaged"
+        ),
+        (None, None) => {}
+    }
+    Ok(())
+}
+
+/// Where the recovery left the last timeline, and the size of a segment.
+async fn end(settings: &Settings) -> anyhow::Result<(HistoryEntry, u32)> {
+    let segment_size = control::read(settings).await?.wal_segment_size;
+    let version = directory::major_version(&settings.data_dir);
+    let version = version.context("the data directory has no version")?;
+    let history =
+        crate::postgres::wal::history::newest_history(settings, version).unwrap_or_default();
+    let left = history.into_iter().next_back();
+    let left = left.context("recovery did not start a new timeline")?;
+    Ok((left, segment_size))
+}

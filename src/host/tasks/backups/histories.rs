@@ -1,0 +1,117 @@
+//! A cache of the timeline history files in a repository. Reading one costs a call of pgBackRest and a request to the bucket, and the files never
+//! change. The list of a large archive's segments is cached too.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use crate::types::history::HistoryEntry;
+use crate::types::{Moment, Timeline, WallTime};
+
+/// After this time a file is read again: it may have become unreadable.
+const CACHE_TTL: Duration = Duration::from_secs(600);
+
+/// Identifies a history file by repository number, archive directory and timeline.
+pub(in crate::host) type File<'a> = (u32, &'a str, Timeline);
+
+/// The cached contents of history files.
+#[derive(Debug, Default)]
+pub(in crate::host) struct Histories {
+    files: BTreeMap<(u32, String, Timeline), CacheEntry>,
+    /// By repository and archive directory, each with the end of its validity.
+    listings: BTreeMap<(u32, String), (Listing, Moment)>,
+}
+
+/// The segments of an archive.
+#[derive(Debug, Clone)]
+pub(super) struct Listing {
+    pub(super) segments: std::sync::Arc<super::gaps::Segments>,
+    /// What the primary had published before they were listed.
+    pub(super) unarchived: Option<crate::cluster::Unarchived>,
+}
+
+/// A listing that is quicker than this is never cached.
+const QUICK_LISTING: Duration = Duration::from_secs(5);
+
+#[derive(Debug)]
+struct CacheEntry {
+    /// When the file was written to the repository. A new file of the same name has a different time.
+    came: Option<WallTime>,
+    read: Moment,
+    ancestors: Vec<HistoryEntry>,
+}
+
+impl Histories {
+    /// The cached contents of this file, or `None` if it has to be read.
+    pub(super) fn get(
+        &self,
+        (repository, archive, timeline): File,
+        came: Option<WallTime>,
+        now: Moment,
+    ) -> Option<Vec<HistoryEntry>> {
+        let file = (repository, archive.to_owned(), timeline);
+        let known = self.files.get(&file)?;
+        let is_valid = known.came == came && now.since(known.read) < CACHE_TTL;
+        is_valid.then(|| known.ancestors.clone())
+    }
+
+    pub(super) fn listing(
+        &self,
+        (repository, archive): (u32, &str),
+        now: Moment,
+    ) -> Option<Listing> {
+        let (listing, until) = self.listings.get(&(repository, archive.to_owned()))?;
+        (now < *until).then(|| listing.clone())
+    }
+
+    /// Caches a slow listing, so that at most a tenth of the time goes into listing.
+    pub(super) fn put_listing(
+        &mut self,
+        (repository, archive): (u32, &str),
+        listing: &Listing,
+        made: std::ops::Range<Moment>,
+    ) {
+        let took = made.end.since(made.start);
+        if took > QUICK_LISTING {
+            self.listings.insert(
+                (repository, archive.to_owned()),
+                (listing.clone(), made.end + took * 9),
+            );
+        }
+    }
+
+    /// Caches the contents of a file that was just read.
+    pub(super) fn put(
+        &mut self,
+        (repository, archive, timeline): File,
+        came: Option<WallTime>,
+        now: Moment,
+        ancestors: &[HistoryEntry],
+    ) {
+        let known = CacheEntry {
+            came,
+            read: now,
+            ancestors: ancestors.to_vec(),
+        };
+        self.files
+            .insert((repository, archive.to_owned(), timeline), known);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::clock;
+
+    #[test]
+    fn a_history_is_read_again_when_another_one_came_or_time_has_passed() {
+        let mut known = Histories::default();
+        let (file, came) = ((1, "15-1", Timeline(2)), Some(WallTime(20_000)));
+        let now = clock::now();
+        assert_eq!(known.get(file, came, now), None);
+        known.put(file, came, now, &[]);
+        assert_eq!(known.get(file, came, now), Some(Vec::new()));
+        assert_eq!(known.get((2, "15-1", Timeline(2)), came, now), None);
+        assert_eq!(known.get(file, Some(WallTime(21_000)), now), None);
+        assert_eq!(known.get(file, came, now + CACHE_TTL), None);
+    }
+}

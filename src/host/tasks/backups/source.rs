@@ -1,0 +1,233 @@
+//! Chooses the backup for a restore, from any repository that has one from which the target can be reached.
+
+use crate::backup::inventory::{BackupInfo, Inventory, Part, Repository};
+use crate::backup::options::Address;
+use crate::backup::restoring::{self, Unreachable};
+use crate::backup::timelines::NewestSegment;
+use crate::config::restore::{CURRENT, Restore, Target};
+use crate::types::{PgVersion, SystemId, Timeline};
+
+use super::histories::Histories;
+use super::program::{self, ProgramError, WalArchive};
+
+/// The backup with which a restore begins.
+#[derive(Debug)]
+pub(in crate::host) struct Found {
+    pub(in crate::host) backup: BackupInfo,
+    /// The backup's major version.
+    pub(in crate::host) major: Option<PgVersion>,
+    /// The restore, with its target and timeline as they must be passed to PostgreSQL.
+    pub(in crate::host) restore: Restore,
+    /// The newest WAL on the way to the target.
+    pub(in crate::host) newest: Option<NewestSegment>,
+    /// The range that can be restored, as text for users.
+    pub(in crate::host) range: String,
+    /// The dynamic configuration that is recorded for the target.
+    pub(in crate::host) configuration: Option<String>,
+    /// In what way the restored data may be less than was asked for.
+    pub(in crate::host) warnings: Vec<String>,
+}
+
+/// Why no suitable backup was found.
+#[derive(Debug, thiserror::Error)]
+pub(in crate::host) enum SourceError {
+    #[error(transparent)]
+    Program(#[from] ProgramError),
+    #[error(transparent)]
+    Unreachable(#[from] Unreachable),
+}
+
+/// Finds the backup that suits the target, among those of the cluster's current major version.
+///
+/// # Errors
+/// Fails if the repositories cannot be read, or the target cannot be reached from any such backup.
+pub(in crate::host) async fn find(
+    restore: &Restore,
+    address: &Address,
+) -> Result<Found, SourceError> {
+    let inventory = program::survey(address, &mut Histories::default(), None).await?;
+    let present = generations(&inventory)
+        .into_iter()
+        .next()
+        .unwrap_or_default();
+    find_of(restore, address, &inventory, &present).await
+}
+
+/// Like [`find`], but falls back to backups of earlier major versions.
+///
+/// # Errors
+/// Fails if the repositories cannot be read, or the target cannot be reached from any backup.
+pub(in crate::host) async fn find_of_any_major(
+    restore: &Restore,
+    address: &Address,
+) -> Result<Found, SourceError> {
+    let inventory = program::survey(address, &mut Histories::default(), None).await?;
+    let mut generations = generations(&inventory).into_iter();
+    let latest = generations.next().unwrap_or_default();
+    let refused = match find_of(restore, address, &inventory, &latest).await {
+        Err(SourceError::Unreachable(refused)) => refused,
+        found => return found,
+    };
+    let major = latest.major.map(PgVersion::major).unwrap_or_default();
+    let is_to_end = restore.target == Target::End;
+    for generation in generations {
+        match find_of(restore, address, &inventory, &generation).await {
+            Err(SourceError::Unreachable(_)) => {}
+            // The end of an earlier version is not the end of the archive.
+            Ok(found) if is_to_end && restore.backup.is_none() => {
+                return Err(match refused {
+                    Unreachable::Nothing { .. } => Unreachable::Upgraded {
+                        major,
+                        label: found.backup.label,
+                    },
+                    other => other,
+                }
+                .into());
+            }
+            Ok(mut found) if is_to_end => {
+                found.warnings.push(format!("the restore ends at the upgrade to PostgreSQL {major}, and lacks what was written since"));
+                return Ok(found);
+            }
+            found => return found,
+        }
+    }
+    Err(refused.into())
+}
+
+/// The time between two upgrades, by which its parts are recognised in all repositories.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+struct Generation {
+    owner: Option<SystemId>,
+    major: Option<PgVersion>,
+    /// How often the cluster has returned to this data later, by undoing an upgrade.
+    returns: usize,
+}
+
+/// The parts of a repository with their generations, the latest one first.
+fn parts(repository: &Repository) -> impl Iterator<Item = (Generation, &Part)> {
+    repository.parts.iter().enumerate().rev().map(|(at, part)| {
+        let returns = repository.parts[at + 1..]
+            .iter()
+            .filter(|it| it.owner == part.owner)
+            .count();
+        (
+            Generation {
+                owner: part.owner.clone(),
+                major: part.major,
+                returns,
+            },
+            part,
+        )
+    })
+}
+
+/// The generations that the cluster has had, the latest one first.
+fn generations(inventory: &Inventory) -> Vec<Generation> {
+    let mut all: Vec<Generation> = Vec::new();
+    for repository in &inventory.repositories {
+        // A repository may have been added late, or have missed an upgrade.
+        let mut place = 0;
+        for (generation, _) in parts(repository) {
+            match all.iter().position(|known| *known == generation) {
+                Some(at) => place = at,
+                None => all.insert(place, generation),
+            }
+            place += 1;
+        }
+    }
+    all
+}
+
+async fn find_of(
+    restore: &Restore,
+    address: &Address,
+    inventory: &Inventory,
+    generation: &Generation,
+) -> Result<Found, SourceError> {
+    let mut found: Option<Found> = None;
+    let mut failure: Option<SourceError> = None;
+    for repository in inventory.usable() {
+        let part = parts(repository).find(|(its, _)| its == generation);
+        let part = part.map(|(_, part)| part.clone()).unwrap_or_default();
+        match find_in(restore, address, repository.number, &part).await {
+            Ok(next) => {
+                let is_better = found
+                    .as_ref()
+                    .is_none_or(|best| is_nearer(restore, &next.backup, &best.backup));
+                found = if is_better { Some(next) } else { found };
+            }
+            // Prefer the error of a repository that has backups to that of an empty one.
+            Err(error) => match &failure {
+                Some(SourceError::Unreachable(Unreachable::Nothing { .. })) | None => {
+                    failure = Some(error);
+                }
+                Some(_) => {}
+            },
+        }
+    }
+    let nothing = || restoring::nothing(restore).into();
+    found.ok_or_else(|| failure.unwrap_or_else(nothing))
+}
+
+/// Whether `one` is a better start than `other`. The later backup leaves less WAL to replay. If the target's position is unknown, the earlier backup
+/// is the safe choice.
+fn is_nearer(restore: &Restore, one: &BackupInfo, other: &BackupInfo) -> bool {
+    match restore.target {
+        Target::Name(_) | Target::Transaction(_) => one.ended < other.ended,
+        Target::End | Target::Time(_) | Target::Position(_) | Target::Backup(_) => {
+            (one.flaw().is_none(), one.ended) > (other.flaw().is_none(), other.ended)
+        }
+    }
+}
+
+async fn find_in(
+    restore: &Restore,
+    address: &Address,
+    repository: u32,
+    part: &Part,
+) -> Result<Found, SourceError> {
+    let archive = (part.archive.as_ref()).map(|id| WalArchive::new(address, repository, id));
+    let epoch = match (restore.timeline.parse(), &archive) {
+        (Ok(number), Some(archive)) => {
+            let mut epoch = archive.history(Timeline(number)).await?;
+            epoch.gaps = super::gaps::find(part, &epoch, &part.segments, None);
+            Some(epoch)
+        }
+        _ if restore.timeline == CURRENT => None,
+        _ if restore.timeline == restoring::ABANDONED_TIMELINE => {
+            let left = part.epochs.iter().rev().nth(1);
+            Some(left.ok_or(Unreachable::NotRestored)?.clone())
+        }
+        _ => restoring::epoch(restore, part).cloned(),
+    };
+    let newest = match (&archive, epoch.as_ref().or(part.epochs.last())) {
+        (Some(archive), Some(epoch)) => archive.newest(epoch).await?,
+        _ => None,
+    };
+    // The start of the epoch is the fallback if nothing was archived since the restore that began it.
+    let since = epoch.as_ref().and_then(|epoch| epoch.since);
+    let latest = newest.as_ref().map(|newest| newest.at).or(since);
+    let backup = restoring::choose(restore, part, epoch.as_ref(), latest)?;
+    let is_to_end = |_: &&BackupInfo| restore.target == Target::End;
+    let flaw = backup.flaw().map(|flaw| {
+        format!(
+            "the restore starts from the backup {}, which {flaw}",
+            backup.label
+        )
+    });
+    Ok(Found {
+        configuration: part
+            .backups
+            .last()
+            .filter(is_to_end)
+            .unwrap_or(backup)
+            .configuration
+            .clone(),
+        warnings: flaw.into_iter().collect(),
+        restore: restoring::with_pinned_timeline(restore, backup, epoch.as_ref()),
+        backup: backup.clone(),
+        major: part.major,
+        range: restoring::range(part, latest),
+        newest,
+    })
+}

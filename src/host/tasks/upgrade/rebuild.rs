@@ -1,0 +1,57 @@
+//! Rebuilds the indexes that were built with other collation versions than the leader has, while clients are still served.
+
+use tokio::sync::oneshot;
+
+use crate::clock;
+use crate::host::tasks::update_report;
+use crate::postgres::Settings;
+use crate::postgres::collations::{self, RebuildError, StaleObjects};
+
+use super::UpgradeWorker;
+
+impl UpgradeWorker {
+    pub(super) async fn rebuild(&mut self, reply: oneshot::Sender<Result<Vec<String>, String>>) {
+        let settings = self.context.settings();
+        let is_leader = self.context.view.borrow().takes_writes(clock::now());
+        let found = match is_leader {
+            true => collations::survey(&settings)
+                .await
+                .map_err(|it| it.to_string()),
+            false => Err(
+                "only the leader can rebuild indexes, and only while its PostgreSQL accepts writes"
+                    .into(),
+            ),
+        };
+        let remedies = found.map(|found| found.iter().flat_map(StaleObjects::remedies).collect());
+        let begins = (remedies.as_ref()).is_ok_and(|remedies: &Vec<String>| !remedies.is_empty());
+        for remedy in remedies.iter().flatten() {
+            tracing::warn!("{remedy}");
+        }
+        let _gone = reply.send(remedies).is_err();
+        if !begins {
+            return;
+        }
+        update_report(&self.report, |report| report.rebuilt = Some(None));
+        let rebuilding = rebuild_indexes(&settings);
+        let end = self
+            .run_while_answering(rebuilding, "indexes are being rebuilt")
+            .await;
+        let end = end.map_err(|error| error.to_string());
+        match &end {
+            Ok(()) => tracing::info!("all indexes match this system's collation versions"),
+            Err(reason) => tracing::error!("not all indexes are rebuilt: {reason}"),
+        }
+        update_report(&self.report, |report| {
+            if end.is_ok() {
+                report.collations.clear();
+            }
+            report.rebuilt = Some(Some(end));
+        });
+    }
+}
+
+/// Rebuilds all indexes with stale collations, if there are any.
+pub(super) async fn rebuild_indexes(settings: &Settings) -> Result<(), RebuildError> {
+    let found = collations::survey(settings).await?;
+    collations::rebuild(settings, &found).await
+}

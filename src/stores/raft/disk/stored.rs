@@ -1,0 +1,129 @@
+//! Reads and rewrites the directory of a node whose Raft is not running. All calls block.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+
+use anyhow::Context as _;
+use openraft::{BasicNode, LogId, SnapshotMeta, StoredMembership};
+
+use super::super::state::REPLACED_PREFIX;
+use super::machine::{AppliedState, SnapshotFile, read_snapshot};
+use super::{DIRECTORY_NAME, Directory, LogMemory, NodeFile, frame, parse_log, replace};
+use crate::holdings::StoreCopy;
+
+/// The file with which an operator asks the node to become the store's only voter.
+const ALONE_REQUEST: &str = "continue-alone";
+
+/// How far beyond the old log a store begins that continues alone. No entry that was still being written can reach that far.
+const INDEX_GAP: u64 = 1000;
+
+fn request_file(data_dir: &Path) -> PathBuf {
+    data_dir.join(DIRECTORY_NAME).join(ALONE_REQUEST)
+}
+
+/// Asks the node in `data_dir` to become the only voter of a new store with the same settings. A node that is not running does so when it starts.
+///
+/// # Errors
+/// The node's directory cannot be written.
+pub(in crate::stores) fn request_alone(data_dir: &Path) -> io::Result<()> {
+    replace(&data_dir.join(DIRECTORY_NAME), ALONE_REQUEST, b"")
+}
+
+/// Whether the node has yet to carry out [`request_alone`].
+#[must_use]
+pub(in crate::stores) fn is_alone_requested(data_dir: &Path) -> bool {
+    request_file(data_dir).exists()
+}
+
+/// Carries out a pending [`request_alone`] for the node at `address`, and returns what its directory holds. The node must not be running.
+///
+/// # Errors
+/// The directory is in use, damaged or cannot be written.
+pub(in crate::stores) fn inspect(
+    data_dir: &Path,
+    address: &str,
+) -> anyhow::Result<Option<StoreCopy>> {
+    let directory = Directory::open(data_dir)?;
+    directory.continue_alone_if_requested(address)?;
+    let (mut applied, log) = directory.load()?;
+    // The rest of the log may hold the identity and the latest voters, but only committed entries are history.
+    let entries = |is_committed: bool| {
+        let all = log.entries.values();
+        let committed = log.committed;
+        all.filter(move |it| (Some(it.log_id) <= committed) == is_committed)
+    };
+    applied.apply_new(entries(true));
+    let history = applied.history();
+    applied.apply_new(entries(false));
+    Ok(applied.copy().map(|copy| StoreCopy { history, ..copy }))
+}
+
+/// Renames the node's directory, so that the node joins its store as a new one. Returns the new name. The node must not be running.
+///
+/// # Errors
+/// The directory is in use or cannot be renamed.
+pub(in crate::stores) fn set_aside(data_dir: &Path) -> anyhow::Result<PathBuf> {
+    let directory = Directory::open(data_dir)?;
+    let mut names = (1..u32::MAX).map(|it| data_dir.join(format!("{DIRECTORY_NAME}.old{it}")));
+    let name = names.find(|it| !it.exists()).context("no name is free")?;
+    crate::support::durable::rename(&directory.path, &name)
+        .with_context(|| format!("cannot rename {}", directory.path.display()))?;
+    Ok(name)
+}
+
+impl Directory {
+    /// The state of the snapshot, and the log.
+    fn load(&self) -> io::Result<(AppliedState, LogMemory)> {
+        let snapshot = read_snapshot(&self.path)?.map(|(snapshot, _)| snapshot);
+        let path = self.path.join("log");
+        let log = match fs::read(&path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => LogMemory::default(),
+            bytes => parse_log(&bytes?, &path)?,
+        };
+        Ok((AppliedState::of(snapshot), log))
+    }
+
+    /// Carries out [`request_alone`], if it is pending. One new snapshot supersedes the whole log, so a crash leaves the old store or the new one.
+    pub(crate) fn continue_alone_if_requested(&self, address: &str) -> anyhow::Result<()> {
+        let request = self.path.join(ALONE_REQUEST);
+        if !request.exists() {
+            return Ok(());
+        }
+        let node = self.read_node()?.unwrap_or_else(|| NodeFile {
+            id: rand::random::<u64>().max(1),
+            address: address.to_owned(),
+            founder: false,
+        });
+        self.write_node(&node)?;
+        let (mut applied, log) = self.load()?;
+        applied.apply_new(log.entries.values());
+        let last = applied.last.unwrap_or_default();
+        let last = LogId::new(last.leader_id, last.index + INDEX_GAP);
+        let mut state = applied.state;
+        state.records.retain(|key, _| outlasts_the_others(key));
+        state.replace_identity(format!("{:032x}", rand::random::<u128>()), last.index);
+        let nodes = BTreeMap::from([(node.id, BasicNode::new(address))]);
+        let voters = openraft::Membership::new(vec![BTreeSet::from([node.id])], nodes);
+        let meta = SnapshotMeta {
+            last_log_id: Some(last),
+            last_membership: StoredMembership::new(Some(last), voters),
+            snapshot_id: last.to_string(),
+        };
+        let mut bytes = Vec::new();
+        frame(&SnapshotFile { meta, state }, &mut bytes)?;
+        replace(&self.path, "snapshot", &bytes)?;
+        fs::remove_file(request)?;
+        File::open(&self.path)?.sync_all()?;
+        tracing::warn!("raft: this node continues as the only voter of the store, on request");
+        Ok(())
+    }
+}
+
+/// Whether a key still holds once the other members are given up. The others name those members, or WAL that only they may have.
+fn outlasts_the_others(key: &str) -> bool {
+    let kept = ["/config", "/initialize", "/history", "/primaries"];
+    let is_kept = kept.iter().any(|name| key.ends_with(name)) && !key.contains("/members/");
+    is_kept || key.starts_with(REPLACED_PREFIX)
+}

@@ -1,0 +1,34 @@
+//! Takes the host and the port out of a URL.
+
+/// Splits `host:port`, `[v6]:port`, a bare IPv6 address included.
+pub(crate) fn split_authority(authority: &str) -> Option<(String, Option<u16>)> {
+    if let Some(rest) = authority.strip_prefix('[') {
+        let (host, rest) = rest.split_once(']')?;
+        let port = match rest.strip_prefix(':') {
+            Some(port) => Some(port.parse().ok()?),
+            None => None,
+        };
+        return Some((host.to_owned(), port));
+    }
+    match authority.rsplit_once(':') {
+        Some((host, port)) if !host.contains(':') => {
+            Some((host.to_owned(), Some(port.parse().ok()?)))
+        }
+        _ if authority.is_empty() => None,
+        _ => Some((authority.to_owned(), None)),
+    }
+}
+
+/// The host part of a URL, without brackets.
+#[must_use]
+pub fn host_of(url: &str) -> Option<String> {
+    address_of(url).map(|(host, _)| host)
+}
+
+/// Host, without brackets, and port of a URL.
+#[must_use]
+pub fn address_of(url: &str) -> Option<(String, Option<u16>)> {
+    let rest = url.split_once("://").map_or(url, |(_, rest)| rest);
+    let authority = rest.split(['/', '?', '#']).next()?.rsplit('@').next()?;
+    split_authority(authority)
+}

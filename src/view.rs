@@ -1,0 +1,9 @@
+//! What a member publishes about itself, and the forms in which users see it. The host fills it in, and the API and the commands read it.
+
+pub mod node;
+pub(crate) mod page;
+pub mod production;
+pub mod readings;
+pub mod restart;
+pub mod topology;
+pub mod upgrade;

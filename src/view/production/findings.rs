@@ -1,0 +1,401 @@
+//! Turns facts into findings, each with its remedy.
+
+use std::collections::BTreeSet;
+
+use serde_json::Value;
+
+use super::clients::{PoolerState, Ports};
+use super::{Facts, Server};
+use crate::cluster::Cluster;
+use crate::stores::voters::StoreNode;
+
+const MEGABYTE: u64 = 1 << 20;
+/// The smallest `/dev/shm` that passes. Docker's default is 64 MB, which parallel queries exhaust.
+const MIN_SHARED_MEMORY: u64 = 256 * MEGABYTE;
+const WHERE_RULES_ARE_SET: &str = "PATRONI_POSTGRESQL_PG_HBA replaces the rules";
+
+/// One thing that stands between the cluster and production.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Finding {
+    /// A word that stays the same between versions, for scripts.
+    pub check: &'static str,
+    pub problem: String,
+    pub remedy: String,
+}
+
+pub(super) fn finding(
+    check: &'static str,
+    problem: impl Into<String>,
+    remedy: impl Into<String>,
+) -> Finding {
+    Finding {
+        check,
+        problem: problem.into(),
+        remedy: remedy.into(),
+    }
+}
+
+/// The finding about something that could not be checked. It must not pass for being in order.
+#[must_use]
+pub fn unchecked(what: &str, why: &str) -> Finding {
+    finding(
+        "unchecked",
+        format!("{what} could not be checked: {why}"),
+        "Put that right, and run the check again.",
+    )
+}
+
+/// The findings about one member.
+#[must_use]
+pub fn of_member(api_url: &str, facts: &Facts) -> Vec<Finding> {
+    let mut found = Vec::new();
+    if let Some(ports) = &facts.open_ports {
+        found.push(finding(
+            "open-port",
+            ports,
+            "Set PATRONI_RESTAPI_USERNAME and PATRONI_RESTAPI_PASSWORD for the REST API, and PATRONI_RAFT_PASSWORD for the embedded store.",
+        ));
+    }
+    if facts.store_is_open {
+        found.push(finding(
+            "open-store",
+            "the store asks for no credential, so every host that reaches it can choose the leader",
+            "Turn on the store's authentication, and give the members its password, token or client certificate.",
+        ));
+    }
+    if facts.store_is_plain {
+        found.push(finding(
+            "store-tls",
+            "the store is reached without TLS",
+            "Turn on TLS in the store and in the members' settings for it.",
+        ));
+    }
+    if !api_url.starts_with("https://") {
+        found.push(finding(
+            "api-tls",
+            "the REST API has no TLS",
+            "Set PATRONI_RESTAPI_CERTFILE and PATRONI_RESTAPI_KEYFILE.",
+        ));
+    }
+    if !facts.is_synchronous {
+        found.push(finding(
+            "asynchronous",
+            "commits are asynchronous, so a failover can lose the last ones",
+            "Run `patronictl edit-config -s synchronous_mode=quorum`.",
+        ));
+    }
+    match &facts.server {
+        Ok(server) => {
+            found.extend(of_server(server));
+            found.extend(server.hazards.findings(facts.is_synchronous));
+        }
+        Err(why) => found.push(unchecked("PostgreSQL", why)),
+    }
+    found.extend(of_ports(facts));
+    let index_build = facts.server.as_ref().map_or(0, |it| it.index_build_memory);
+    if let Some(size) = facts
+        .shared_memory
+        .filter(|size| *size < MIN_SHARED_MEMORY || *size <= index_build)
+    {
+        let enough = (index_build * 2).max(1024 * MEGABYTE) / MEGABYTE;
+        found.push(finding(
+            "shared-memory",
+            format!("/dev/shm has only {} MB, so parallel queries and index builds can fail", size / MEGABYTE),
+            format!("Start the container with --shm-size={enough}m (in Compose, shm_size), or enlarge the mount."),
+        ));
+    }
+    found
+}
+
+/// The findings about the router and the pooler.
+fn of_ports(facts: &Facts) -> Vec<Finding> {
+    let Ports { has_router, pooler } = facts.ports;
+    let mut found = Vec::new();
+    match pooler {
+        Some(PoolerState::LacksProgram) => found.push(finding(
+            "pooler",
+            "the pooler cannot run, because there is no PgBouncer 1.21 or later",
+            "Install one, as the images for PostgreSQL 17 and later have, or turn the pooler off (in the production mode, PATRONI_POOLER_LISTEN=off).",
+        )),
+        Some(PoolerState::Down) => found.push(finding(
+            "pooler",
+            "the pooler is not running",
+            "Unless the member has only just started, look for the reason in its log.",
+        )),
+        Some(PoolerState::LeaksSessions) => found.push(finding(
+            "pooler-reset",
+            "the pooler does not reset server connections between clients, so one can run another's unnamed statement (lib/pq, pg8000) and get its settings",
+            "Move such applications to the router's port, and set PATRONI_POOLER_PARAMETERS='{server_reset_query_always: 1}', which turns this into errors.",
+        )),
+        Some(PoolerState::Sound) | None => {}
+    }
+    let lines = facts.server.iter().flat_map(|it| &it.access.by_address);
+    let lines: Vec<String> = lines.map(u32::to_string).collect();
+    if (has_router || pooler.is_some()) && !lines.is_empty() {
+        let noun = if lines.len() == 1 { "line" } else { "lines" };
+        found.push(finding(
+            "client-addresses",
+            format!(
+                "pg_hba.conf's rules about addresses do not hold for clients of the router and the pooler, which arrive from a member's address ({noun} {})",
+                lines.join(", ")
+            ),
+            "Restrict those ports with a firewall, and let pg_hba.conf decide by role, password or client certificate.",
+        ));
+    }
+    found
+}
+
+fn of_server(server: &Server) -> Vec<Finding> {
+    let mut found = Vec::new();
+    if !server.ssl {
+        found.push(finding("postgres-tls", "PostgreSQL has no TLS", "Set the parameters ssl, ssl_cert_file and ssl_key_file, and use hostssl in pg_hba.conf."));
+    }
+    let mut about = |check, lines: &BTreeSet<u32>, what: &str, remedy: &str| {
+        let lines: Vec<String> = lines.iter().map(u32::to_string).collect();
+        if !lines.is_empty() {
+            let noun = if lines.len() == 1 { "line" } else { "lines" };
+            let problem = format!("pg_hba.conf lets {what} ({noun} {})", lines.join(", "));
+            found.push(finding(
+                check,
+                problem,
+                format!("{remedy}; {WHERE_RULES_ARE_SET}."),
+            ));
+        }
+    };
+    let access = &server.access;
+    if server.ssl {
+        about(
+            "plain-logins",
+            &access.plain,
+            "other hosts log in without TLS",
+            "Use hostssl instead of host",
+        );
+    }
+    about(
+        "trust",
+        &access.trust,
+        "other hosts log in without a password",
+        "Use scram-sha-256 instead of trust",
+    );
+    about(
+        "superuser",
+        &access.superuser,
+        "a superuser log in from anywhere",
+        "Admit superusers from the members' addresses, and reject them in the next line",
+    );
+    if !server.commits_wait {
+        found.push(finding(
+            "synchronous-commit",
+            "synchronous_commit does not wait for a standby, so a failover can lose the last commits",
+            "Run `patronictl edit-config -p synchronous_commit=on`, and remove any other setting of it.",
+        ));
+    }
+    found
+}
+
+/// The finding about a member's data, which its document in the store describes.
+#[must_use]
+pub fn of_data(problem: &str) -> Finding {
+    finding(
+        "data",
+        problem,
+        "Take what you need from a kept copy, and move it away. Replace damaged pages with `patronictl reinit`, after a switchover if the member leads.",
+    )
+}
+
+/// The findings about the logical slots whose consumers cannot continue.
+#[must_use]
+pub fn of_slots(cluster: &Cluster) -> Vec<Finding> {
+    // Patroni publishes the same position for a slot that reserves no WAL yet.
+    let is_ours = cluster
+        .leader_member()
+        .is_some_and(|it| it.instance.is_some());
+    let lost = crate::slots::lost::names(&cluster.status.slots).filter(|_| is_ours);
+    let of_slot = |name: &String| {
+        finding(
+            "slot-lost",
+            format!(
+                "the logical slot {name} is invalidated or missing on the primary, so its consumer has lost changes"
+            ),
+            "Drop the slot if it exists, create it again on the primary, and let the consumer take a new snapshot.",
+        )
+    };
+    lost.map(of_slot).collect()
+}
+
+/// The finding about the number of members.
+#[must_use]
+pub fn of_members(count: usize) -> Option<Finding> {
+    let problem = match count {
+        0 => "the cluster has no running member",
+        1 => "the cluster has a single member, so nothing can take over from it",
+        _ => return None,
+    };
+    Some(finding(
+        "members",
+        problem,
+        "Run three members, on different hosts.",
+    ))
+}
+
+/// The findings about the nodes of the embedded store.
+#[must_use]
+pub fn of_voters(nodes: &[StoreNode]) -> Vec<Finding> {
+    let voters = || nodes.iter().filter(|node| node.votes);
+    let add = "Start another member or a `howdah raft-controller`";
+    let mut found = Vec::new();
+    match voters().count() {
+        1 => found.push(finding("voters", "the store has a single voter, and stops with it", format!("{add}, until there are three voters."))),
+        count if count % 2 == 0 => found.push(finding(
+            "voters",
+            format!("the store has {count} voters, an even number, which survives no more failures than {} would", count - 1),
+            format!("{add}, or run `patronictl voters remove ADDRESS`."),
+        )),
+        _ => {}
+    }
+    for StoreNode { address, .. } in voters().filter(|node| !node.answers) {
+        found.push(finding(
+            "voter-down",
+            format!("the voter {address} does not answer"),
+            format!(
+                "Start it, or run `patronictl voters remove {address}` if it is gone for good."
+            ),
+        ));
+    }
+    found
+}
+
+/// The findings about the leader's answer to `GET /backups`, which is `None` if backups are not configured.
+#[must_use]
+pub fn of_backups(report: Option<&Value>) -> Vec<Finding> {
+    let Some(report) = report else {
+        return vec![finding(
+            "backup",
+            "Howdah takes no backups of this cluster",
+            "Set PATRONI_BACKUP_REPOSITORY on every member.",
+        )];
+    };
+    let mut found = Vec::new();
+    if let Some(trouble) = report["trouble"].as_str() {
+        found.push(finding(
+            "backup",
+            format!("backups fail: {trouble}"),
+            "Put that right, and run `patronictl backup now`.",
+        ));
+    } else if report["backups"].as_array().is_none_or(Vec::is_empty) {
+        found.push(finding(
+            "backup",
+            "there is no backup yet",
+            "Run `patronictl backup now`.",
+        ));
+    }
+    let trial = &report["trial"];
+    if trial.is_null() {
+        found.push(finding(
+            "restore",
+            "no restore has been tried",
+            "Set PATRONI_BACKUP_TRIAL_SCHEDULE, and wait for its first trial.",
+        ));
+    } else if let Some(why) = trial["failed"].as_str() {
+        found.push(finding(
+            "restore",
+            format!("the last trial restore failed: {why}"),
+            "Put that right, run `patronictl backup now`, and wait for the next trial.",
+        ));
+    }
+    found
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::super::access::Exposure;
+    use super::*;
+
+    fn checks(found: Vec<Finding>) -> String {
+        let checks: Vec<&str> = found.iter().map(|it| it.check).collect();
+        checks.join(" ")
+    }
+
+    #[test]
+    fn each_fact_of_a_member_has_its_finding() {
+        let judged = |change: fn(&mut Facts, &mut Server)| {
+            let mut server = Server {
+                ssl: true,
+                access: Exposure::default(),
+                commits_wait: true,
+                index_build_memory: 64 * MEGABYTE,
+                hazards: Default::default(),
+                unlogged: None,
+            };
+            let mut facts = Facts {
+                open_ports: None,
+                store_is_open: false,
+                store_is_plain: false,
+                is_synchronous: true,
+                shared_memory: Some(1024 * MEGABYTE),
+                ports: Ports::default(),
+                server: Ok(server.clone()),
+            };
+            change(&mut facts, &mut server);
+            facts.server = facts.server.and(Ok(server));
+            checks(of_member("https://a/patroni", &facts))
+        };
+        assert_eq!(judged(|_, _| {}), "");
+        assert_eq!(
+            judged(|it, _| it.open_ports = Some(String::new())),
+            "open-port"
+        );
+        assert_eq!(judged(|it, _| it.store_is_open = true), "open-store");
+        assert_eq!(judged(|it, _| it.store_is_plain = true), "store-tls");
+        assert_eq!(judged(|it, _| it.is_synchronous = false), "asynchronous");
+        assert_eq!(judged(|it, _| it.server = Err(String::new())), "unchecked");
+        assert_eq!(
+            judged(|it, _| it.shared_memory = Some(128 * MEGABYTE)),
+            "shared-memory"
+        );
+        assert_eq!(
+            judged(|_, it| it.index_build_memory = 1024 * MEGABYTE),
+            "shared-memory"
+        );
+        assert_eq!(judged(|_, it| it.ssl = false), "postgres-tls");
+        assert_eq!(judged(|_, it| it.access.plain = [1].into()), "plain-logins");
+        assert_eq!(
+            judged(|_, it| it.commits_wait = false),
+            "synchronous-commit"
+        );
+    }
+
+    #[test]
+    fn voters_must_be_odd_in_number_and_answer() {
+        let judged = |nodes: &[(bool, bool)]| {
+            let node = |&(votes, answers): &(bool, bool)| StoreNode {
+                address: String::new(),
+                votes,
+                leads: false,
+                answers,
+            };
+            checks(of_voters(&nodes.iter().map(node).collect::<Vec<_>>()))
+        };
+        let up = (true, true);
+        assert_eq!(judged(&[up, up, up, (false, false)]), "");
+        assert_eq!(judged(&[up, up]), "voters");
+        assert_eq!(judged(&[up, up, up, (true, false)]), "voters voter-down");
+    }
+
+    #[test]
+    fn a_backup_counts_once_it_has_been_restored() {
+        let judged = |report: Value| checks(of_backups(Some(&report)));
+        assert_eq!(judged(json!({"backups": []})), "backup restore");
+        assert_eq!(judged(json!({"backups": [{}]})), "restore");
+        assert_eq!(
+            judged(json!({"backups": [{}], "trial": {"failed": "x"}})),
+            "restore"
+        );
+        assert_eq!(
+            judged(json!({"backups": [{}], "trial": {"failed": null}})),
+            ""
+        );
+    }
+}

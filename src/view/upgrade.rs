@@ -1,0 +1,78 @@
+//! The state of a major upgrade that users see, and their requests. This module has only the types. `host/tasks/upgrade.rs` fills them in, and `api`
+//! defines their wire format.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::{mpsc, oneshot, watch};
+
+use crate::types::{PgVersion, WallTime};
+
+/// One member's view of major upgrades.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Report {
+    /// The major versions whose binaries this member has, each as its first release.
+    pub majors: Vec<PgVersion>,
+    /// The system identifier that this member's data had before its upgrade.
+    pub succeeds: Option<crate::types::SystemId>,
+    /// The last upgrade that this member was asked to make.
+    pub last: Option<Upgrade>,
+    /// One sentence for each database that sorts text by other collation rules than this member's, with what to do about it.
+    pub collations: Vec<String>,
+    /// The result of the last index rebuild for changed collations. It is `None` if there has been none, and `Some(None)` while one is running.
+    pub rebuilt: Option<Option<Result<(), String>>>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Upgrade {
+    /// The target major version.
+    pub to: PgVersion,
+    pub since: WallTime,
+    /// How long writes were unavailable, or why the upgrade failed and left the cluster unchanged. `None` while the upgrade is running.
+    pub end: Option<Result<Duration, String>>,
+    /// What the user has to know about the result, such as extensions that could not be updated.
+    pub notes: Vec<String>,
+}
+
+/// A result of the checks before an upgrade.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Finding {
+    /// What was found, and what to do about it.
+    pub text: String,
+    /// Whether the finding prevents the upgrade until it is resolved.
+    pub blocks: bool,
+}
+
+#[derive(Debug)]
+pub enum UpgradeRequest {
+    /// Rebuild the indexes that sort text by other collation rules than the server's. The answer has a sentence for each part of the work, or the
+    /// reason why it cannot be done.
+    Rebuild(oneshot::Sender<Result<Vec<String>, String>>),
+    /// Check again which major versions are installed.
+    Look(oneshot::Sender<()>),
+    /// Check whether an upgrade is possible, and start it unless `check` is set.
+    Upgrade {
+        /// The target major version.
+        to: PgVersion,
+        /// Runs the checks without upgrading.
+        check: bool,
+        /// Makes a backup first, if the cluster has a repository.
+        backup: bool,
+        /// Receives the findings. The upgrade has started unless one of them blocks it or `check` is set.
+        reply: oneshot::Sender<Vec<Finding>>,
+    },
+}
+
+/// A handle to the upgrade worker.
+#[derive(Debug, Clone)]
+pub struct Upgrades {
+    pub report: watch::Receiver<Arc<Report>>,
+    pub requests: mpsc::Sender<UpgradeRequest>,
+}
+
+impl PartialEq for Upgrades {
+    /// Two handles are equal if they lead to the same worker.
+    fn eq(&self, other: &Self) -> bool {
+        self.requests.same_channel(&other.requests)
+    }
+}

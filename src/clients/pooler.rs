@@ -27,6 +27,7 @@ use anyhow::{Context as _, bail};
 use rustix::process::Signal;
 use tokio::sync::watch;
 
+use crate::backoff::Backoff;
 use crate::clock;
 use crate::config::Loaded;
 use crate::support::causes;
@@ -44,7 +45,7 @@ use upkeep::Upkeep;
 pub(crate) use upkeep::validate;
 
 /// The first and the longest delay before PgBouncer is restarted.
-const RESTART_BACKOFF: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(30));
+const RESTART_BACKOFF: Backoff = Backoff::millis(500, 30_000);
 /// After PgBouncer has run for this long, the restart delay is reset.
 const BACKOFF_RESET_UPTIME: Duration = Duration::from_secs(60);
 /// How often PgBouncer's figures are read, and its files are checked for changes.
@@ -93,7 +94,7 @@ impl Pooler {
 
     /// Keeps PgBouncer running. Never returns.
     pub(crate) async fn run(&mut self) {
-        let (mut wait, mut is_first) = (RESTART_BACKOFF.0, true);
+        let (mut wait, mut is_first) = (RESTART_BACKOFF, true);
         loop {
             let started = clock::now();
             let served = self.serve().await;
@@ -103,9 +104,9 @@ impl Pooler {
                 Ok(()) => continue,
                 Err(error) => {
                     if clock::now().since(started) >= BACKOFF_RESET_UPTIME {
-                        wait = RESTART_BACKOFF.0;
+                        wait.reset();
                     }
-                    let (error, seconds) = (causes::line(&error), wait.as_secs_f32());
+                    let (error, seconds) = (causes::line(&error), wait.pause().as_secs_f32());
                     // The first failure may be temporary, because a predecessor may still hold the port.
                     if std::mem::take(&mut is_first) {
                         tracing::info!("no pooler yet: {error}");
@@ -117,8 +118,8 @@ impl Pooler {
                 }
             }
             tokio::select! {
-                () = tokio::time::sleep(wait) => wait = (wait * 2).min(RESTART_BACKOFF.1),
-                () = self.upkeep.reloaded() => wait = RESTART_BACKOFF.0,
+                () = tokio::time::sleep(wait.step()) => {},
+                () = self.upkeep.reloaded() => wait.reset(),
             }
         }
     }

@@ -7,46 +7,13 @@ use crate::types::Malformed;
 /// # Errors
 /// Fails on an unclosed quote, or a backslash at the end.
 pub fn shell_split(command: &str) -> Result<Vec<String>, Malformed> {
-    let err = || Malformed {
+    // Patroni knows no comments in a command, so `#` passes the splitter as a character that no argument can hold.
+    let words = shlex::split(&command.trim_end_matches('\r').replace('#', "\0"));
+    let words = words.ok_or_else(|| Malformed {
         kind: "command",
         text: command.to_owned(),
-    };
-    let mut words = Vec::new();
-    let mut word: Option<String> = None;
-    let mut chars = command.chars();
-    while let Some(c) = chars.next() {
-        match c {
-            c if c.is_whitespace() => words.extend(word.take()),
-            '\\' => word
-                .get_or_insert_default()
-                .push(chars.next().ok_or_else(err)?),
-            '\'' => {
-                let word = word.get_or_insert_default();
-                loop {
-                    match chars.next().ok_or_else(err)? {
-                        '\'' => break,
-                        c => word.push(c),
-                    }
-                }
-            }
-            '"' => {
-                let word = word.get_or_insert_default();
-                loop {
-                    match chars.next().ok_or_else(err)? {
-                        '"' => break,
-                        '\\' => match chars.next().ok_or_else(err)? {
-                            c @ ('"' | '\\' | '$' | '`') => word.push(c),
-                            c => word.extend(['\\', c]),
-                        },
-                        c => word.push(c),
-                    }
-                }
-            }
-            c => word.get_or_insert_default().push(c),
-        }
-    }
-    words.extend(word);
-    Ok(words)
+    })?;
+    Ok(words.iter().map(|it| it.replace('\0', "#")).collect())
 }
 
 #[cfg(test)]
@@ -62,6 +29,7 @@ mod tests {
             words(&["/a", "b", "c d", "e\" \\n", "f g", ""])
         );
         assert_eq!(split("a'b'\"c\""), words(&["abc"]));
+        assert_eq!(split("notify #ops"), words(&["notify", "#ops"]));
         assert_eq!(split("a 'b"), None);
         assert_eq!(split("a \\"), None);
         assert_eq!(split(""), words(&[]));

@@ -421,62 +421,61 @@ fn float(text: &str) -> Option<Value> {
     Number::from_f64(if negative { -number } else { number }).map(Value::Number)
 }
 
-/// Block-style text of a value, ready to be parsed again; lists start at their key's column, as PyYAML writes them.
+/// Block-style text of a value, ready to be parsed again.
 #[must_use]
 pub fn emit(value: &Value) -> String {
-    let mut text = String::new();
-    match value {
-        Value::Object(map) if !map.is_empty() => emit_map(map, 0, &mut text),
-        Value::Array(items) if !items.is_empty() => emit_list(items, 0, &mut text),
-        scalar => {
-            text.push_str(&emit_scalar(scalar));
-            text.push('\n');
-        }
-    }
-    text
+    let writer = Writer {
+        sorts_keys: false,
+        key: emit_text,
+        scalar: |value, _| emit_scalar(value),
+    };
+    writer.document(value)
 }
 
-fn emit_map(map: &Map<String, Value>, indent: usize, text: &mut String) {
-    for (position, (key, value)) in map.iter().enumerate() {
-        if position > 0 || indent == 0 {
-            text.push_str(&" ".repeat(indent));
-        }
-        text.push_str(&emit_text(key));
-        text.push(':');
-        match value {
-            Value::Object(inner) if !inner.is_empty() => {
-                text.push('\n');
-                text.push_str(&" ".repeat(indent + 2));
-                emit_map(inner, indent + 2, text);
-            }
-            Value::Array(items) if !items.is_empty() => {
-                text.push('\n');
-                text.push_str(&" ".repeat(indent));
-                emit_list(items, indent, text);
-            }
-            scalar => {
-                text.push(' ');
-                text.push_str(&emit_scalar(scalar));
-                text.push('\n');
-            }
-        }
-    }
+/// Writes block style. Lists start at their key's column, as PyYAML writes them.
+pub(crate) struct Writer {
+    pub(crate) sorts_keys: bool,
+    pub(crate) key: fn(&str) -> String,
+    /// Writes a scalar or an empty collection, within a block of this indentation.
+    pub(crate) scalar: fn(&Value, usize) -> String,
 }
 
-fn emit_list(items: &[Value], indent: usize, text: &mut String) {
-    for (position, item) in items.iter().enumerate() {
-        if position > 0 {
-            text.push_str(&" ".repeat(indent));
-        }
-        text.push_str("- ");
-        match item {
-            Value::Object(inner) if !inner.is_empty() => emit_map(inner, indent + 2, text),
-            Value::Array(inner) if !inner.is_empty() => emit_list(inner, indent + 2, text),
-            scalar => {
-                text.push_str(&emit_scalar(scalar));
-                text.push('\n');
+impl Writer {
+    /// A whole document, with a final newline.
+    pub(crate) fn document(&self, value: &Value) -> String {
+        self.block(value, 0)
+            .unwrap_or_else(|| (self.scalar)(value, 0) + "\n")
+    }
+
+    /// The lines of a collection that is not empty. The caller indents the first one.
+    fn block(&self, value: &Value, indent: usize) -> Option<String> {
+        let scalar = |value| (self.scalar)(value, indent) + "\n";
+        let entries: Vec<String> = match value {
+            Value::Object(map) => {
+                let mut pairs: Vec<_> = map.iter().collect();
+                if self.sorts_keys {
+                    pairs.sort_by_key(|(key, _)| *key);
+                }
+                let entries = pairs.into_iter().map(|(key, value)| {
+                    let inner = if value.is_object() {
+                        indent + 2
+                    } else {
+                        indent
+                    };
+                    match self.block(value, inner) {
+                        Some(block) => format!("{}:\n{:inner$}{block}", (self.key)(key), ""),
+                        None => format!("{}: {}", (self.key)(key), scalar(value)),
+                    }
+                });
+                entries.collect()
             }
-        }
+            Value::Array(items) => (items.iter())
+                .map(|it| self.block(it, indent + 2).unwrap_or_else(|| scalar(it)))
+                .map(|item| format!("- {item}"))
+                .collect(),
+            _ => return None,
+        };
+        (!entries.is_empty()).then(|| entries.join(&" ".repeat(indent)))
     }
 }
 

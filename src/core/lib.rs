@@ -2,6 +2,7 @@
 
 pub mod types;
 
+pub mod backoff;
 pub mod cluster;
 pub mod ha;
 pub mod holdings;

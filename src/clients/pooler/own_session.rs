@@ -12,6 +12,7 @@ use rustix::process::Signal;
 use tokio::sync::watch;
 use tokio_postgres::{Client, NoTls, SimpleQueryMessage};
 
+use crate::backoff::Backoff;
 use crate::config::Secret;
 use crate::config::pooler::{password_file, password_in_use};
 use crate::config::superusers::is_password;
@@ -23,8 +24,8 @@ use super::files::place;
 use super::instance::Instance;
 
 /// The first and the longest delay before the session is reopened.
-const RECONNECT_BACKOFF: (Duration, Duration) =
-    (Duration::from_millis(250), Duration::from_secs(30));
+const RECONNECT_BACKOFF: Backoff =
+    Backoff::new(Duration::from_millis(250), Duration::from_secs(30));
 /// How often the role is checked for a password that it is expected to get.
 const PASSWORD_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How often the file with the password is checked, because a rewind or a clone removes it.
@@ -69,7 +70,7 @@ pub(super) async fn keep(
     mut primary: watch::Receiver<Primary>,
     survey: &Cell<Survey>,
 ) {
-    let mut wait = RECONNECT_BACKOFF.0;
+    let mut wait = RECONNECT_BACKOFF;
     loop {
         let attending = async {
             let (client, connection) = login(instance, &passwords.in_use).connect(NoTls).await?;
@@ -94,11 +95,10 @@ pub(super) async fn keep(
                 return;
             }
         }
-        tokio::time::sleep(wait).await;
+        tokio::time::sleep(wait.step()).await;
         if found.is_err() && passwords.in_use != passwords.configured {
             return;
         }
-        wait = (wait * 2).min(RECONNECT_BACKOFF.1);
     }
 }
 
@@ -117,7 +117,7 @@ async fn watch_server(
     told_version: Option<String>,
     passwords: &Passwords,
     primary: &mut watch::Receiver<Primary>,
-    backoff: &mut Duration,
+    backoff: &mut Backoff,
     survey: &Cell<Survey>,
 ) -> anyhow::Result<Finding> {
     let is_rotating = passwords.in_use != passwords.configured;
@@ -140,11 +140,11 @@ async fn watch_server(
             let stored = row.try_get(1)?.filter(|_| is_rotating);
             if stored.and_then(|it| is_password(it, passwords.configured.expose())) == Some(true) {
                 // The delay limits the trials if the login fails for another reason.
-                tokio::time::sleep(RECONNECT_BACKOFF.0).await;
+                tokio::time::sleep(RECONNECT_BACKOFF.pause()).await;
                 return Ok(Finding::ConfiguredPassword);
             }
         }
-        *backoff = RECONNECT_BACKOFF.0;
+        backoff.reset();
         tokio::select! {
             _ = primary.changed() => {}
             () = tokio::time::sleep(PASSWORD_POLL_INTERVAL), if is_rotating => {}

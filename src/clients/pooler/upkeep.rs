@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 
+use crate::backoff::Backoff;
 use crate::clock;
 use crate::config::pooler::password_in_use;
 use crate::config::{Config, Loaded, Secret, secrets};
@@ -28,7 +29,7 @@ use super::{CHECK_INTERVAL, Primary, Surroundings};
 const RULES_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The first and the longest delay before a pooler that has yet to start tries its login again.
-const LOGIN_BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(5));
+const LOGIN_BACKOFF: Backoff = Backoff::millis(100, 5000);
 /// From this version on, PostgreSQL reports changes of `search_path`. Before, PgBouncer would accept the parameter and ignore it.
 const REPORTS_SEARCH_PATH: u32 = 18;
 
@@ -181,7 +182,7 @@ impl Upkeep {
         program: &Program,
         previous: Option<Secret>,
     ) -> anyhow::Result<(Survey, Secret)> {
-        let mut wait = LOGIN_BACKOFF.0;
+        let mut wait = LOGIN_BACKOFF;
         loop {
             let wanted = self.wanted().await?.settings;
             let failure = match self.survey(program, &wanted).await? {
@@ -199,14 +200,14 @@ impl Upkeep {
                 return Ok((survey, previous.clone()));
             }
             // The first attempts may come before the leader has made the role.
-            if wait < LOGIN_BACKOFF.1 && wait * 2 >= LOGIN_BACKOFF.1 {
+            if wait.is_about_to_level_off() {
                 let failure = causes::line(&failure);
                 tracing::warn!(
                     "the pooler stays closed until it can log in as {ROLE}; check pg_hba.conf and PATRONI_POOLER_PASSWORD: {failure}"
                 );
             }
             tokio::select! {
-                () = tokio::time::sleep(wait) => wait = (wait * 2).min(LOGIN_BACKOFF.1),
+                () = tokio::time::sleep(wait.step()) => {},
                 () = self.reloaded() => {}
             }
         }

@@ -634,28 +634,9 @@ fn set_path(data: &mut Map<String, Value>, keys: &[&str], new: Value) {
     }
 }
 
-/// Splits text into words like a shell, honouring quotes and backslashes.
+/// The words of `PAGER` or `EDITOR`. A text with an unclosed quote is the name of a program.
 fn split_words(text: &str) -> Vec<String> {
-    let mut words = Vec::new();
-    let mut word: Option<String> = None;
-    let mut quote = None;
-    let mut chars = text.chars();
-    while let Some(c) = chars.next() {
-        match (quote, c) {
-            (Some(open), c) if c == open => quote = None,
-            (Some('\''), c) => word.get_or_insert_default().push(c),
-            (_, '\\') => word.get_or_insert_default().extend(chars.next()),
-            (Some(_), c) => word.get_or_insert_default().push(c),
-            (None, '\'' | '"') => {
-                quote = Some(c);
-                word.get_or_insert_default();
-            }
-            (None, c) if c.is_whitespace() => words.extend(word.take()),
-            (None, c) => word.get_or_insert_default().push(c),
-        }
-    }
-    words.extend(word);
-    words
+    crate::config::words::shell_split(text).unwrap_or_else(|_| vec![text.to_owned()])
 }
 
 /// Colours a diff: removed lines red, added lines green, and hunk headers cyan.
@@ -671,65 +652,8 @@ fn coloured(diff: &str) -> String {
 
 /// Returns a unified diff with three lines of context and no file names in its header.
 fn unified_diff(old: &str, new: &str) -> String {
-    let (old, new): (Vec<&str>, Vec<&str>) = (old.lines().collect(), new.lines().collect());
-    // Longest common subsequence, from the end.
-    let mut common = vec![vec![0_usize; new.len() + 1]; old.len() + 1];
-    for i in (0..old.len()).rev() {
-        for j in (0..new.len()).rev() {
-            common[i][j] = if old[i] == new[j] {
-                common[i + 1][j + 1] + 1
-            } else {
-                common[i + 1][j].max(common[i][j + 1])
-            };
-        }
-    }
-    // (mark, text, old line, new line)
-    let mut lines: Vec<(char, &str, usize, usize)> = Vec::new();
-    let (mut i, mut j) = (0, 0);
-    while i < old.len() || j < new.len() {
-        if i < old.len() && j < new.len() && old[i] == new[j] {
-            lines.push((' ', old[i], i, j));
-            (i, j) = (i + 1, j + 1);
-        } else if i < old.len() && (j == new.len() || common[i + 1][j] >= common[i][j + 1]) {
-            lines.push(('-', old[i], i, j));
-            i += 1;
-        } else {
-            lines.push(('+', new[j], i, j));
-            j += 1;
-        }
-    }
-    let changed: Vec<usize> = lines
-        .iter()
-        .enumerate()
-        .filter(|(_, line)| line.0 != ' ')
-        .map(|(number, _)| number)
-        .collect();
-    let mut out = String::from("--- \n+++ \n");
-    let mut at = 0;
-    while at < changed.len() {
-        let first = changed[at].saturating_sub(3);
-        let mut last = changed[at];
-        while at < changed.len() && changed[at] <= last + 6 {
-            last = changed[at];
-            at += 1;
-        }
-        let hunk = &lines[first..(last + 4).min(lines.len())];
-        let count = |mark: char| hunk.iter().filter(|line| line.0 != mark).count();
-        let range = |start: usize, length: usize| match length {
-            0 => format!("{start},0"),
-            1 => format!("{}", start + 1),
-            _ => format!("{},{length}", start + 1),
-        };
-        out.push_str(&format!(
-            "@@ -{} +{} @@\n",
-            range(hunk[0].2, count('+')),
-            range(hunk[0].3, count('-'))
-        ));
-        for (mark, text, _, _) in hunk {
-            out.push_str(&format!("{mark}{text}\n"));
-        }
-    }
-    out
+    let diff = similar::TextDiff::from_lines(old, new);
+    format!("--- \n+++ \n{}", diff.unified_diff())
 }
 
 #[cfg(test)]

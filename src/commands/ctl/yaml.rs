@@ -2,18 +2,16 @@
 
 use serde_json::{Map, Value};
 
+use crate::config::yaml::Writer;
+
 /// A whole document, with a final newline.
 pub(super) fn document(value: &Value) -> String {
-    let mut out = String::new();
-    match value {
-        Value::Object(map) if !map.is_empty() => mapping(&mut out, map, 0),
-        Value::Array(items) if !items.is_empty() => sequence(&mut out, items, 0),
-        scalar => {
-            out.push_str(&flow(scalar));
-            out.push('\n');
-        }
-    }
-    out
+    let writer = Writer {
+        sorts_keys: true,
+        key: |key| text(key, false),
+        scalar: block_scalar,
+    };
+    writer.document(value)
 }
 
 /// One line: `{a: 1, b: x}`.
@@ -38,48 +36,6 @@ fn sorted(map: &Map<String, Value>) -> Vec<(&String, &Value)> {
     let mut pairs: Vec<_> = map.iter().collect();
     pairs.sort_by_key(|(key, _)| *key);
     pairs
-}
-
-fn mapping(out: &mut String, map: &Map<String, Value>, indent: usize) {
-    for (number, (key, value)) in sorted(map).into_iter().enumerate() {
-        if number > 0 || !out.ends_with("- ") {
-            out.push_str(&" ".repeat(indent));
-        }
-        out.push_str(&text(key, false));
-        out.push(':');
-        match value {
-            Value::Object(inner) if !inner.is_empty() => {
-                out.push('\n');
-                mapping(out, inner, indent + 2);
-            }
-            Value::Array(items) if !items.is_empty() => {
-                out.push('\n');
-                sequence(out, items, indent);
-            }
-            other => {
-                out.push(' ');
-                out.push_str(&block_scalar(other, indent));
-                out.push('\n');
-            }
-        }
-    }
-}
-
-fn sequence(out: &mut String, items: &[Value], indent: usize) {
-    for (number, item) in items.iter().enumerate() {
-        if number > 0 || !out.ends_with("- ") {
-            out.push_str(&" ".repeat(indent));
-        }
-        out.push_str("- ");
-        match item {
-            Value::Object(inner) if !inner.is_empty() => mapping(out, inner, indent + 2),
-            Value::Array(inner) if !inner.is_empty() => sequence(out, inner, indent + 2),
-            other => {
-                out.push_str(&block_scalar(other, indent));
-                out.push('\n');
-            }
-        }
-    }
 }
 
 fn block_scalar(value: &Value, indent: usize) -> String {

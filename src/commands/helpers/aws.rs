@@ -14,6 +14,7 @@ use ring::hmac;
 use serde_json::Value;
 use sha2::{Digest as _, Sha256};
 
+use crate::backoff::Backoff;
 use crate::clock;
 use crate::config::cluster_secret::hexadecimal;
 use crate::peers::{Client, ClientSettings, Verify};
@@ -69,7 +70,7 @@ pub(super) async fn run(
         }
     };
     let begin = clock::now();
-    let mut pause = Duration::from_secs(1);
+    let mut backoff = Backoff::millis(1000, 30_000);
     loop {
         match tag(&client, variables, &host, role, cluster).await {
             Ok(volumes) => {
@@ -79,7 +80,7 @@ pub(super) async fn run(
                 ));
                 return 0;
             }
-            Err(why) if clock::now().since(begin) + pause < time_limit => {
+            Err(why) if clock::now().since(begin) + backoff.pause() < time_limit => {
                 say(&format!("{why}; trying again"));
             }
             Err(why) => {
@@ -87,8 +88,7 @@ pub(super) async fn run(
                 return 0;
             }
         }
-        tokio::time::sleep(pause).await;
-        pause = (pause * 2).min(Duration::from_secs(30));
+        tokio::time::sleep(backoff.step()).await;
     }
 }
 

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use crate::backoff::Backoff;
 use crate::cluster::Cluster;
 use crate::types::{MemberName, PgState};
 
@@ -133,14 +134,8 @@ pub(super) fn as_standby(turn: &mut Turn<'_>, cluster: &Cluster, name: &MemberNa
 /// How long a server may fail to stream from its leader before the histories are compared again. A standby with delayed replay may not stream for
 /// hours, so the interval doubles, up to a limit, after each comparison that finds nothing new.
 pub(super) fn comparison_interval(turn: &Turn<'_>) -> Duration {
-    const MAX_BACKOFF_DOUBLINGS: u32 = 6;
-    turn.obs.settings.loop_wait
-        * 2u32.pow(
-            turn.memory
-                .following
-                .compared_again
-                .min(MAX_BACKOFF_DOUBLINGS),
-        )
+    let first = turn.obs.settings.loop_wait;
+    Backoff::new(first, first * 64).after(turn.memory.following.compared_again)
 }
 
 /// Begins the comparison, if the leader is ready for it.

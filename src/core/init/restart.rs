@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use super::EXIT_LOG_QUEUE_FULL;
+use crate::backoff::Backoff;
 use crate::types::Moment;
 
 /// How the agent ended.
@@ -76,14 +77,11 @@ impl Crashes {
         if crashes >= self.limit {
             return None;
         }
-        let doublings = u32::try_from(crashes)
-            .unwrap_or(u32::MAX)
-            .saturating_sub(2)
-            .min(3);
+        let doublings = u32::try_from(crashes).unwrap_or(u32::MAX).saturating_sub(2);
         Some(if crashes <= 1 {
             Duration::ZERO
         } else {
-            Duration::from_millis(500) * 2u32.pow(doublings)
+            Backoff::millis(500, 4000).after(doublings)
         })
     }
 }

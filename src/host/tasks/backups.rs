@@ -34,6 +34,7 @@ use std::time::Duration;
 use chrono::{Local, TimeZone as _};
 use tokio::sync::{mpsc, oneshot, watch};
 
+use crate::backoff::Backoff;
 use crate::backup::inventory::{
     BackupInfo, Inventory, Kind, Part, Repository, TRIAL_FAILED_ANNOTATION, TRIAL_PASSED_ANNOTATION,
 };
@@ -65,7 +66,7 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(600);
 /// How often the leader checks the state of WAL archiving.
 const ARCHIVE_CHECK_INTERVAL: Duration = Duration::from_secs(15);
 /// The first and the longest delay before a retry after a failure.
-const RETRY_DELAYS: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(1800));
+const RETRY_DELAYS: Backoff = Backoff::new(Duration::from_secs(10), Duration::from_secs(1800));
 
 /// Writes pgBackRest's configuration, which must exist before a server that archives starts. If backups are not configured, removes the configuration
 /// instead, so that their secrets do not stay on disk.
@@ -282,8 +283,7 @@ impl BackupWorker {
             tracing::error!("backups: {trouble}");
         }
         self.failed = self.failed.saturating_add(1);
-        let (first, most) = RETRY_DELAYS;
-        (first * 2_u32.saturating_pow(self.failed - 1)).min(most)
+        RETRY_DELAYS.after(self.failed - 1)
     }
 
     /// Waits until `pause` has passed, a backup or restore is requested, the configuration changes, or this member starts or stops leading. Returns

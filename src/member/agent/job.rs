@@ -13,6 +13,7 @@ use std::time::Duration;
 use tokio::sync::{Notify, oneshot, watch};
 
 use super::authority::Authority;
+use crate::backoff::Backoff;
 use crate::clock;
 use crate::ha::decision::Job;
 use crate::ha::observation::{Divergence, JobEnd, JobView};
@@ -357,7 +358,7 @@ impl JobSlot {
 #[derive(Debug, Default)]
 pub(crate) struct RetryBackoff {
     /// The backoff of each kind of job that has failed: until when it lasts, and how long it is.
-    failed: HashMap<Discriminant<Job>, (Moment, Duration)>,
+    failed: HashMap<Discriminant<Job>, (Moment, Backoff)>,
     /// When a job last started the server. Cleared when the server stops or crashes.
     started: Option<Moment>,
     /// The backoff for starting a server that keeps crashing: until when it lasts, and how long it is.
@@ -374,11 +375,9 @@ impl RetryBackoff {
     pub(crate) fn note(&mut self, job: &Job, failed: bool, now: Moment) {
         let kind = discriminant(job);
         if failed {
-            let before = self.failed.get(&kind);
-            let wait = before.map_or(Self::INITIAL_DELAY, |(_, wait)| {
-                (*wait * 2).min(Self::MAX_DELAY)
-            });
-            self.failed.insert(kind, (now + wait, wait));
+            let first = (now, Backoff::new(Self::INITIAL_DELAY, Self::MAX_DELAY));
+            let (until, backoff) = self.failed.entry(kind).or_insert(first);
+            *until = now + backoff.step();
             return;
         }
         self.failed.remove(&kind);

@@ -12,6 +12,7 @@ use rand::Rng as _;
 use serde_json::{Value, json};
 
 use super::service::{RegisteredService, Request as ServiceRequest};
+use crate::backoff::Backoff;
 use crate::clock;
 use crate::config;
 use crate::mutex::lock;
@@ -177,7 +178,7 @@ impl Agent {
         kind: RequestKind,
         request: &Request,
     ) -> Result<Answer, Failure> {
-        let mut delay = Duration::from_millis(100);
+        let mut backoff = Backoff::millis(100, 1000);
         loop {
             let attempt =
                 clock::now() + (self.timings.get().retry_timeout / 3).max(Duration::from_secs(1));
@@ -203,12 +204,11 @@ impl Agent {
                 }
                 Err(error) => error.into_text(),
             };
-            let pause = delay + Duration::from_millis(rand::rng().random_range(0..100));
+            let pause = backoff.step() + Duration::from_millis(rand::rng().random_range(0..100));
             if clock::now() + pause >= deadline {
                 return Err(Failure::Unreachable(self.describe(&detail)));
             }
             tokio::time::sleep(pause).await;
-            delay = (delay * 2).min(Duration::from_secs(1));
         }
     }
 
@@ -338,13 +338,12 @@ impl Agent {
         ops: &[Op],
     ) -> Result<Outcome, Failure> {
         let time_limit = deadline.min(clock::now() + LOCK_DELAY_TIMEOUT);
-        let mut pause = Duration::from_millis(1);
+        let mut backoff = Backoff::millis(1, 50);
         loop {
             return match self.run_once(deadline, kind, ops).await? {
                 Ok(revision) => Ok(Outcome::Done(revision)),
-                Err(Refusal::LockDelay) if clock::now() + pause < time_limit => {
-                    tokio::time::sleep(pause).await;
-                    pause = (pause * 2).min(Duration::from_millis(50));
+                Err(Refusal::LockDelay) if clock::now() + backoff.pause() < time_limit => {
+                    tokio::time::sleep(backoff.step()).await;
                     continue;
                 }
                 Err(Refusal::SessionGone) => Ok(Outcome::SessionGone),

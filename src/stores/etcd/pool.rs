@@ -14,6 +14,7 @@ use rand::seq::SliceRandom as _;
 use serde_json::Value;
 use tokio::sync::watch;
 
+use crate::backoff::Backoff;
 use crate::clock;
 use crate::config::{self, Secret};
 use crate::mutex::lock;
@@ -174,17 +175,17 @@ impl Pool {
         let mut last = error("", "no node is known");
         let mut failures = 0_usize;
         let mut turned_away = 0_usize;
-        let mut pause = Duration::from_millis(100);
+        let mut backoff = Backoff::millis(100, 1000);
         loop {
             if self.known_nodes() == 0 {
                 self.look_up(deadline).await;
             }
             let Some((node, nodes)) = self.current() else {
-                let next = clock::now() + pause;
+                let next = clock::now() + backoff.pause();
                 if next >= deadline {
                     return Err(Failure::Unreachable(last));
                 }
-                tokio::time::sleep(pause).await;
+                tokio::time::sleep(backoff.pause()).await;
                 continue;
             };
             let budget = self.timings.get().retry_timeout;
@@ -231,11 +232,10 @@ impl Pool {
             if failures.is_multiple_of(nodes) {
                 self.look_up(deadline).await;
                 let jitter = Duration::from_millis(rand::rng().random_range(0..50));
-                if clock::now() + pause + jitter >= deadline {
+                if clock::now() + backoff.pause() + jitter >= deadline {
                     return Err(Failure::Unreachable(last));
                 }
-                tokio::time::sleep(pause + jitter).await;
-                pause = (pause * 2).min(Duration::from_secs(1));
+                tokio::time::sleep(backoff.step() + jitter).await;
             }
         }
     }

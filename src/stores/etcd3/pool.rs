@@ -18,6 +18,7 @@ use tonic::Code;
 use tonic::codegen::http::Uri;
 
 use super::transport::{self, Timeouts};
+use crate::backoff::Backoff;
 use crate::clock;
 use crate::config::{self, Secret};
 use crate::mutex::lock;
@@ -242,7 +243,7 @@ impl Pool {
         let mut turned_away = 0_usize;
         let mut stale = 0_usize;
         let mut logins = 0;
-        let mut pause = Duration::from_millis(100);
+        let mut backoff = Backoff::millis(100, 1000);
         let mut last = error(&self.current().url, "no time left for the request");
         if self.known_nodes() == 0 {
             self.look_up(deadline).await;
@@ -306,12 +307,12 @@ impl Pool {
                 // All nodes have failed, so the cluster may have moved.
                 self.add(&self.configured);
                 self.look_up(deadline).await;
+                let pause = backoff.step();
                 let jitter = pause.mul_f64(rand::random::<f64>() / 2.0);
                 if clock::now() + pause + jitter >= deadline {
                     return Err(Failure::Unreachable(last));
                 }
                 tokio::time::sleep(pause + jitter).await;
-                pause = (pause * 2).min(Duration::from_secs(1));
             }
         }
     }

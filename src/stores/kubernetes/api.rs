@@ -14,6 +14,7 @@ use tokio::sync::watch;
 
 use super::access::{Access, Credential};
 use super::object::{Object, version};
+use crate::backoff::Backoff;
 use crate::clock;
 use crate::mutex::lock;
 use crate::percent;
@@ -191,13 +192,14 @@ impl Api {
         kind: RequestKind,
         make: impl Fn(&Self) -> Request,
     ) -> Result<Answer, Failure> {
-        let mut delay = Duration::from_millis(100);
+        let mut backoff = Backoff::millis(100, 1000);
         let mut renewed_token = false;
         loop {
             let (server, count) = self.first();
             let request = make(self);
             let attempt = (clock::now() + self.attempt(count)).min(deadline);
-            let mut pause = delay + Duration::from_millis(rand::rng().random_range(0..100));
+            let mut pause =
+                backoff.pause() + Duration::from_millis(rand::rng().random_range(0..100));
             let answered = server.ask(attempt, &request).await;
             // The time left caps `Retry-After` below, because a lease cannot wait as long as the server may ask.
             let left = clock::now().until(deadline);
@@ -264,7 +266,7 @@ impl Api {
                 return Err(Failure::Unreachable(self.describe(&detail)));
             }
             tokio::time::sleep(pause).await;
-            delay = (delay * 2).min(Duration::from_secs(1));
+            backoff.step();
         }
     }
 

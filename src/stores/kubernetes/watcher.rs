@@ -11,6 +11,7 @@ use serde_json::Value;
 use super::api::{Api, Failure};
 use super::cache::{Cache, Kind};
 use super::object::{Object, version};
+use crate::backoff::Backoff;
 use crate::clock;
 use crate::types::Moment;
 
@@ -36,17 +37,17 @@ pub(super) struct Source {
 /// Runs for as long as the store's handle lives.
 pub(super) async fn run(api: Arc<Api>, cache: Arc<Cache>, source: Source) {
     let (mut restarted, mut announced) = (false, false);
-    let mut soon = RETRY_DELAY;
+    let mut backoff = Backoff::new(RETRY_DELAY, DENIED_RETRY_DELAY);
     loop {
         let began = clock::now();
         let ended = follow(&api, &cache, &source, restarted).await;
         cache.set_alive(source.kind, false);
         restarted = true;
         // Back off if watches end quickly. Each start lists everything, which adds load to a server that is already too busy for watches.
-        soon = match clock::now().since(began) > DENIED_RETRY_DELAY {
-            true => RETRY_DELAY,
-            false => (soon * 2).min(DENIED_RETRY_DELAY),
-        };
+        backoff.step();
+        if clock::now().since(began) > DENIED_RETRY_DELAY {
+            backoff.reset();
+        }
         let pause = match ended {
             Ok(()) => RETRY_DELAY,
             // A denial or rejection does not go away quickly, and an operator has to fix it.
@@ -61,7 +62,7 @@ pub(super) async fn run(api: Arc<Api>, cache: Arc<Cache>, source: Source) {
                 announced = false;
                 let error = api.error(failure);
                 tracing::debug!(%error, path = source.path, "the watch was interrupted, restarting it");
-                soon
+                backoff.pause()
             }
         };
         tokio::time::sleep(pause).await;

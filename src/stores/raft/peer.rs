@@ -12,14 +12,13 @@ use tokio::sync::{mpsc, oneshot};
 use super::disk::NodeId;
 use super::messages::{Numbered, Reply, Request};
 use super::transport::{Connection, Credentials, Introduction};
+use crate::backoff::Backoff;
 use crate::mutex::lock;
 use crate::support::dial;
 use crate::types::Moment;
 
-/// The first pause after a failed attempt; doubles up to [`MAX_BACKOFF`].
-const MIN_BACKOFF: Duration = Duration::from_millis(50);
-/// The longest pause between connection attempts. It limits how late a returning peer is noticed.
-const MAX_BACKOFF: Duration = Duration::from_millis(800);
+/// The pauses between connection attempts. The longest limits how late a returning peer is noticed.
+const BACKOFF: Backoff = Backoff::millis(50, 800);
 /// How often a recurring problem with one address is logged.
 const LOG_REPEAT_INTERVAL: Duration = Duration::from_secs(60);
 /// An unused connection is closed after this time.
@@ -161,7 +160,7 @@ impl ProblemLog {
 }
 
 async fn run(settings: PeerSettings, mut queue: mpsc::Receiver<Call>) {
-    let mut pause = MIN_BACKOFF;
+    let mut backoff = BACKOFF;
     let mut resume = Moment(Duration::ZERO);
     let mut trouble = String::new();
     while let Some(call) = queue.recv().await {
@@ -176,7 +175,7 @@ async fn run(settings: PeerSettings, mut queue: mpsc::Receiver<Call>) {
         (settings.troubles).note_attempt(&settings.address, connected.as_ref().err());
         match connected {
             Ok(connection) => {
-                pause = MIN_BACKOFF;
+                backoff.reset();
                 settings.troubles.over(&settings.address);
                 settings.troubles.met(&connection.peer);
                 let error = serve(&settings, connection, call, &mut queue).await;
@@ -198,8 +197,7 @@ async fn run(settings: PeerSettings, mut queue: mpsc::Receiver<Call>) {
                     settings.address
                 ))));
                 // Add jitter, so that the nodes do not retry in step.
-                resume = now + pause.mul_f64(rand::random_range(0.7..1.3));
-                pause = (pause * 2).min(MAX_BACKOFF);
+                resume = now + backoff.step().mul_f64(rand::random_range(0.7..1.3));
             }
         }
     }

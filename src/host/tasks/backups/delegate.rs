@@ -7,6 +7,7 @@ use std::time::Duration;
 use hyper::Method;
 use tokio::sync::watch;
 
+use crate::backoff::Backoff;
 use crate::backup::inventory::{Kind, Repository};
 use crate::backup::options::{Address, WorkDirectory};
 use crate::backup::replica::{Progress, Server, Task, TlsIdentity, candidates, listens_on};
@@ -22,7 +23,7 @@ use super::standby::LEADER_POLL_TIMEOUT;
 use super::tls_identity::write_tls_files;
 
 /// The first and the longest interval between two requests for progress. The first is short because the backup may be small.
-const POLL_INTERVALS: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(5));
+const POLL_INTERVALS: Backoff = Backoff::millis(500, 5000);
 /// The timeout of a request for progress.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long it may take until files that another host wrote to a shared directory are visible here.
@@ -155,7 +156,7 @@ fn said(error: impl Display) -> String {
 /// Asks the replica to begin the backup, and polls until it is done.
 async fn follow(replica: &Replica, mut task: Task) -> Result<(), String> {
     let mut heard = clock::now();
-    let mut pause = POLL_INTERVALS.0;
+    let mut backoff = POLL_INTERVALS;
     loop {
         let body = serde_json::to_string(&task).map_err(said)?;
         let asking = replica.client.call(
@@ -186,8 +187,7 @@ async fn follow(replica: &Replica, mut task: Task) -> Result<(), String> {
         if let Some(reason) = silent.filter(|_| clock::now().since(heard) > LEADER_POLL_TIMEOUT) {
             return Err(reason);
         }
-        tokio::time::sleep(pause).await;
-        pause = (pause * 2).min(POLL_INTERVALS.1);
+        tokio::time::sleep(backoff.step()).await;
     }
 }
 
@@ -210,6 +210,6 @@ async fn await_new(address: &Address, before: &Repository) -> Result<(), String>
                     .to_owned(),
             );
         }
-        tokio::time::sleep(POLL_INTERVALS.1).await;
+        tokio::time::sleep(POLL_INTERVALS.after(u32::MAX)).await;
     }
 }

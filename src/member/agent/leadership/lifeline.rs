@@ -4,19 +4,18 @@
 
 use std::cell::Cell;
 use std::rc::Rc;
-use std::time::Duration;
 
 use tokio::sync::watch;
 
+use crate::backoff::Backoff;
 use crate::clock;
 use crate::cluster::Leader;
 use crate::ha::observation::Death;
 use crate::peers::{Address, Peers};
 
-/// The first pause before a retry. A leader that has just got its key may not know it yet.
-const INITIAL_RETRY_DELAY: Duration = Duration::from_millis(500);
-/// The longest pause before a retry. A member that offers no lifeline may run another program, or be reached through one.
-const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
+/// The pauses before retries. A leader that has just got its key may not know it yet. A member that offers no lifeline for long may run another
+/// program, or be reached through one.
+const RETRY_DELAYS: Backoff = Backoff::millis(500, 60_000);
 
 /// The leader, and the store session under which it holds its key.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -134,7 +133,7 @@ async fn await_container_exit(
     findings: &watch::Sender<Findings>,
 ) {
     let name = &leader.member.name;
-    let mut pause = INITIAL_RETRY_DELAY;
+    let mut backoff = RETRY_DELAYS;
     loop {
         let was_watched = Cell::new(false);
         let watching = || {
@@ -146,7 +145,7 @@ async fn await_container_exit(
             .watch_container(&leader.member, &leader.session, &watching)
             .await;
         if was_watched.get() {
-            pause = INITIAL_RETRY_DELAY;
+            backoff.reset();
             findings.send_modify(|findings| findings.watched = None);
         }
         let Err(trouble) = end else { return };
@@ -156,15 +155,14 @@ async fn await_container_exit(
             false
         });
         // Log at info level only once, after several attempts have failed.
-        if pause < MAX_RETRY_DELAY && pause * 2 >= MAX_RETRY_DELAY {
+        if backoff.is_about_to_level_off() {
             tracing::info!(
                 "if {name} is lost, the failover takes longer: its container cannot be watched from here ({trouble})"
             );
         } else {
             tracing::debug!("the container of {name} cannot be watched: {trouble}");
         }
-        tokio::time::sleep_until(clock::beat(pause)).await;
-        pause = (pause * 2).min(MAX_RETRY_DELAY);
+        tokio::time::sleep_until(clock::beat(backoff.step())).await;
     }
 }
 

@@ -88,6 +88,7 @@ struct Host {
 
     /// The Citus task, or `None` if Citus is not configured.
     citus: Option<tasks::citus::Citus>,
+    custody: tasks::custody::Custody,
     slots: instance::slots::Slots,
     retention: crate::slots::Retention,
     server_files: instance::server_files::ServerFiles,
@@ -129,8 +130,6 @@ struct TaskSettings {
     pooler: watch::Sender<Option<config::Secret>>,
     /// The session on which draining routers are answered.
     held_sorter: crate::postgres::drain::HeldSorter,
-    /// This member's part for the WAL archive. It is sent in each turn.
-    inherited: watch::Sender<Option<tasks::inherited::Duty>>,
     /// The configured settings of PostgreSQL, including those that the running version does not have.
     parameters: watch::Sender<crate::postgres::files::params::Parameters>,
 }

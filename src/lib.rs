@@ -14,8 +14,8 @@
 /// one for up to 20 s. Several lookups a second of a lost member's name must leave threads for disk access and for other names.
 pub const BLOCKING_THREADS: usize = 512;
 
-use howdah_core::{backoff, percent};
-pub use howdah_core::{cluster, ha, holdings, lease, slots, types};
+use howdah_core::{backoff, origin, percent};
+pub use howdah_core::{cluster, ha, holdings, lease, slots, types, wal};
 use howdah_member::mutex;
 pub use howdah_member::{clock, histogram, timestamps};
 

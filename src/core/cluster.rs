@@ -10,7 +10,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::types::{
-    Lsn, MemberName, PgState, ReplicationState, Revision, Role, SystemId, Timeline, WallTime,
+    Lsn, MemberName, PgState, ReplicationState, Revision, Role, Segment, SystemId, Timeline,
+    WallTime,
 };
 
 /// One snapshot of everything below the cluster's base path.
@@ -264,6 +265,8 @@ pub struct Member {
     pub certificate: Option<String>,
     /// Where the member runs, such as a data centre or an availability zone.
     pub site: Option<String>,
+    /// What this member had left unarchived when its primary stopped, until the next leader has taken that into account.
+    pub unarchived: Option<Unarchived>,
 }
 
 impl Member {
@@ -396,8 +399,10 @@ pub struct Unarchived {
     pub timeline: Timeline,
     /// Where the segment begins.
     pub lsn: Lsn,
-    /// The names of the segments that the archive refuses, and that `lsn` does not wait for.
-    pub refused: Vec<String>,
+    /// The segments that the archive refuses, and that `lsn` does not wait for. Each has its checksum, if that is known.
+    pub refused: BTreeMap<Segment, Option<u32>>,
+    /// The segments that the archive has accepted after they were listed as refused.
+    pub accepted: BTreeSet<Segment>,
 }
 
 /// A place in a primary's WAL, and what the WAL holds there (not in Patroni). Unlike a position, it shows whether another data directory has

@@ -3,6 +3,9 @@
 //! Nothing here does I/O, reads a clock or knows a wire format beyond the text form of one value.
 
 pub mod history;
+mod segment;
+
+pub use segment::Segment;
 
 use std::borrow::Cow;
 use std::fmt;

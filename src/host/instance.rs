@@ -2,7 +2,6 @@
 //!
 //! This module observes and keeps state. Starting, stopping and similar work are jobs (`jobs`).
 
-pub(super) mod archive;
 mod arguments;
 pub(super) mod awaited_slots;
 pub(super) mod callbacks;

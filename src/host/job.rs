@@ -33,6 +33,8 @@ pub(super) struct Ended {
     pub(super) follows: Option<Upstream>,
     /// The settings that a start raised to pg_control's values. Only these are then pending a restart. `None` if no server was started.
     pub(super) raised: Option<PendingRestart>,
+    /// What a primary has left unarchived after a clean shutdown.
+    pub(super) unarchived: Option<crate::cluster::Unarchived>,
     /// The dynamic configuration that a restored cluster has from its backups.
     pub(super) dynamic: Option<Box<crate::config::dynamic::Dynamic>>,
 }
@@ -46,6 +48,7 @@ impl From<JobEnd> for Ended {
             is_astray: false,
             follows: None,
             raised: None,
+            unarchived: None,
             dynamic: None,
         }
     }

@@ -111,6 +111,8 @@ pub(super) struct JobContext {
     pub(super) reserved: Option<(Timeline, Timeline)>,
     /// The position that a standby has reported on this stopped primary's timeline.
     pub(super) sent_to_standbys: Option<Lsn>,
+    /// The timeline on which this primary archives.
+    pub(super) archives_on: Option<Timeline>,
     /// The leader's name, for the log.
     pub(super) leader: Option<MemberName>,
     /// The cluster's system identifier, according to the store.

@@ -39,7 +39,18 @@ impl Host {
         } else if self.dynamic.member_slots_ttl.is_zero() {
             slots.retain(|name, _| self.dynamic.slots.contains_key(name));
         }
-        status.unarchived = self.unarchived(agent, status.unarchived.as_ref());
+        let sample = self.instance.sample.as_ref();
+        let archives =
+            agent.settings.standby_cluster.is_none() && sample.is_none_or(|it| it.archives);
+        let (primary, last) = (
+            sample.and_then(|it| it.primary_timeline),
+            status.unarchived.take(),
+        );
+        status.unarchived = self
+            .custody
+            .ledger
+            .status(primary, last)
+            .filter(|_| archives);
     }
 
     pub(super) fn disconnected(&self, agent: &Agent, obs: &Observation) -> BTreeSet<MemberName> {

@@ -241,6 +241,7 @@ impl Server for Host {
             data_problem: self.data_problem(),
             slot: (slot != agent.me.slot_name()).then_some(slot),
             certificate: self.certificate(),
+            unarchived: self.custody.ledger.left().cloned(),
             ..Member::unknown(agent.me.clone())
         }
     }

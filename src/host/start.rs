@@ -251,8 +251,7 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
     tokio::task::spawn_local(tasks::prewarm::keep_warm(context.clone()));
     tokio::task::spawn_local(tasks::statistics::recount_after_promotions(context.clone()));
     tasks::readings::start(&config, api_settings.subscribe(), context.clone());
-    let (inherited, duties) = watch::channel(None);
-    tokio::task::spawn_local(tasks::inherited::archive(duties, context.clone()));
+    let custody = tasks::custody::start(context.clone());
     let (parameters, configured) = watch::channel(effective.parameters.clone());
     tokio::task::spawn_local(tasks::silent_clients::end_sessions(
         configured.clone(),
@@ -330,7 +329,6 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
             backup,
             pooler,
             held_sorter: crate::postgres::drain::HeldSorter::default(),
-            inherited,
             parameters,
         },
         view,
@@ -340,6 +338,7 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
         contradicted,
         frozen_commits: leadership::frozen_commits::FrozenCommits::default(),
         citus,
+        custody,
         slots: instance::slots::Slots::default(),
         retention: crate::slots::Retention::default(),
         server_files,

@@ -1,9 +1,9 @@
-//! Tasks that run beside the loop for as long as the agent does. The core does not know about them, and they never decide who leads.
+//! Tasks that run beside the loop for as long as the agent does. The loop does not wait for them, and they never decide who leads.
 
 pub(super) mod backups;
 pub(super) mod certificates;
 pub(super) mod citus;
-pub(super) mod inherited;
+pub(super) mod custody;
 pub(super) mod live;
 pub(super) mod pooler;
 pub(super) mod prewarm;

@@ -226,8 +226,7 @@ fn may_read(path: &Path, user: &User) -> bool {
 /// Replaces a file atomically, because one member of a test cluster may write it while the others read it.
 fn replace(path: &Path, text: &str) -> io::Result<()> {
     let temporary = path.with_extension(std::process::id().to_string());
-    fs::write(&temporary, text)?;
-    fs::rename(&temporary, path)
+    crate::support::durable::replace(path, &temporary, 0o666, text.as_bytes())
 }
 
 /// Whether this is the image's empty data directory, or a volume that was created from it.

@@ -479,7 +479,12 @@ async fn run_custom(request: &CloneRequest<'_>, method: &CustomMethod) -> anyhow
     environment.extend(name.map(|name| ("PGAPPNAME", name.to_owned())));
     let setting = format!("postgresql.{}.command", method.name);
     let command = &method.command;
-    Ok(hooks::run(&setting, command, &arguments, &environment, None, pending()).await?)
+    hooks::run(&setting, command, &arguments, &environment, None, pending()).await?;
+    // Unlike pg_basebackup, a script may not have synced what is about to count as complete.
+    if settings.data_dir.exists() {
+        directory::disk::sync_file_system(&settings.data_dir)?;
+    }
+    Ok(())
 }
 
 fn custom_arguments(request: &CloneRequest<'_>, method: &CustomMethod) -> Vec<String> {

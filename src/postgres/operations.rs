@@ -15,14 +15,15 @@ use super::directory::{self, Contents, DirectoryError, Removal, disk, own_files}
 use super::process::single_user;
 use super::rewind::{self, RewindError, RewindRequest, own_wal};
 use super::upgrade::{Prepared, marks};
+use super::wal::spool::Spool;
 use super::{Settings, bootstrap, control};
 use crate::ha::observation::ControlState;
 use crate::types::{PgVersion, SystemId};
 
 // Users know these lines by the loggers of their jobs.
-const CREATE: &str = "howdah::agent::jobs::create";
-const REJOIN: &str = "howdah::agent::jobs::rejoin";
-const UPGRADE: &str = "howdah::agent::jobs::upgrade";
+const CREATE: &str = "howdah::host::jobs::create";
+const REJOIN: &str = "howdah::host::jobs::rejoin";
+const UPGRADE: &str = "howdah::host::jobs::upgrade";
 
 /// What the directory contains, for the agent that holds its lock.
 pub(crate) fn observe(data_dir: &Path) -> Result<Contents, DirectoryError> {
@@ -88,6 +89,12 @@ pub(crate) async fn prepare_replacement(settings: &Settings, archive: impl Futur
     own_wal::discard(data_dir);
 }
 
+/// Brings a stopped server to a clean shutdown, without letting it remove WAL that pg_rewind may need.
+pub(crate) async fn recover_crash(settings: &Settings) -> Result<()> {
+    Spool::of(&settings.data_dir).forget_archived()?;
+    Ok(single_user::recover(settings, pending()).await?)
+}
+
 /// Rewinds a stopped server, and keeps its own files. The inner result is pg_rewind's.
 pub(crate) async fn rewind(
     request: &RewindRequest<'_>,
@@ -102,7 +109,7 @@ pub(crate) async fn rewind(
         && (control::read(settings).await)
             .is_ok_and(|it| it.state == ControlState::ShutDownInRecovery)
     {
-        single_user::recover(settings, request.version, pending()).await?;
+        recover_crash(settings).await?;
         rewound = rewind::run_reporting(request, progress, pending()).await;
     }
     // A failure here must not hide the result of the rewind. The next start puts the files back, or says why it cannot.

@@ -6,7 +6,7 @@
 //! Every skipped number must keep a file. A standby asks its upstream for each number up to the new one (`WalRcvFetchTimeLineHistoryFiles` in
 //! PostgreSQL's `walreceiver.c`), and a restore looks for the latest timeline only up to the first number that the archive lacks.
 
-use std::fs::{self, File};
+use std::fs;
 use std::io;
 use std::time::Duration;
 
@@ -14,6 +14,7 @@ use crate::postgres::Settings;
 use crate::postgres::process::binaries::ToolError;
 use crate::postgres::wal::archive;
 use crate::postgres::wal::history::{history_file, newest_timeline, read_history};
+use crate::postgres::wal::spool::Spool;
 use crate::types::{PgVersion, Timeline};
 
 const PLACEHOLDER: &str = "# This number was given to another promotion.\n";
@@ -72,20 +73,19 @@ fn skipped(settings: &Settings, version: PgVersion) -> impl Iterator<Item = Time
 /// # Errors
 /// A status file cannot be written.
 pub fn archive_placeholders(settings: &Settings, version: PgVersion) -> io::Result<()> {
-    let statuses = archive::wal_dir(settings, version).join("archive_status");
-    let status =
-        |number: Timeline, word: &str| statuses.join(format!("{:08X}.history.{word}", number.0));
+    let spool = Spool::at(&archive::wal_dir(settings, version));
+    let name = |number: Timeline| format!("{:08X}.history", number.0);
     let is_archive_behind =
-        newest_timeline(settings, version).is_some_and(|it| status(it, "ready").exists());
-    for number in skipped(settings, version).filter(|it| !status(*it, "done").exists()) {
-        match fs::metadata(status(number, "ready")).and_then(|it| it.modified()) {
-            Ok(since) if since.elapsed().is_ok_and(|it| it > ARCHIVE_TIMEOUT) => {
-                fs::rename(status(number, "ready"), status(number, "done"))?;
+        newest_timeline(settings, version).is_some_and(|it| spool.waits_since(&name(it)).is_some());
+    for number in skipped(settings, version).filter(|it| !spool.is_archived(&name(*it))) {
+        match spool.waits_since(&name(number)) {
+            Some(since) if since.elapsed().is_ok_and(|it| it > ARCHIVE_TIMEOUT) => {
+                spool.release(&name(number))?
             }
-            Err(_) if !is_archive_behind && is_placeholder(settings, version, number) => {
-                File::create(status(number, "ready"))?;
+            None if !is_archive_behind && is_placeholder(settings, version, number) => {
+                spool.enqueue(&name(number))?
             }
-            Ok(_) | Err(_) => {}
+            Some(_) | None => {}
         }
     }
     Ok(())
@@ -108,18 +108,12 @@ pub async fn supply(
         let name = format!("{:08X}.history", timeline.0);
         let never = std::future::pending::<()>();
         let is_known = path.exists() && !is_placeholder(settings, version, timeline);
-        if is_known
-            || !archive::fetch(settings, restore_command, &name, &real, never).await?
-            || fs::rename(real, path).is_err()
-        {
-            continue;
+        if !is_known && archive::fetch(settings, restore_command, &name, &real, never).await? {
+            match Spool::at(&archive::wal_dir(settings, version)).adopt(&real, &name) {
+                Ok(()) => brought += 1,
+                Err(error) => tracing::debug!("{error}"),
+            }
         }
-        // Mark the file as archived, since it came from the archive.
-        let done = archive::wal_dir(settings, version).join(format!("archive_status/{name}.done"));
-        if let Err(error) = File::create(&done) {
-            tracing::debug!("cannot create {}: {error}", done.display());
-        }
-        brought += 1;
     }
     Ok(brought)
 }
@@ -151,7 +145,7 @@ mod tests {
         assert!(!status("00000002.history.ready").exists());
         fs::remove_file(status("00000003.history.ready")).unwrap();
         archive_placeholders(&settings, version).unwrap();
-        let ready = File::open(status("00000002.history.ready")).unwrap();
+        let ready = fs::File::open(status("00000002.history.ready")).unwrap();
         ready.set_modified(std::time::UNIX_EPOCH).unwrap();
         archive_placeholders(&settings, version).unwrap();
         assert!(status("00000002.history.done").exists());

@@ -2,8 +2,8 @@
 
 use std::fs;
 use std::io;
-use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
+use std::time::UNIX_EPOCH;
 
 use super::sql::{Session, SqlError, other_clients};
 use super::wal;
@@ -127,19 +127,20 @@ pub fn volume(name: String, directory: &Path) -> io::Result<Volume> {
 /// # Errors
 /// The directory `archive_status` cannot be read.
 pub fn backlog(data_dir: &Path) -> io::Result<ArchiveBacklog> {
-    let mut waiting = Vec::new();
-    for entry in fs::read_dir(wal::directory_of(data_dir).join("archive_status"))? {
-        let path = entry?.path();
-        if (path.extension()).is_some_and(|it| it == "ready" || it == "inherited") {
-            waiting.push(path);
-        }
-    }
-    waiting.sort();
+    let spool = wal::spool::Spool::of(data_dir);
+    let waiting = spool.waiting()?;
     // The archiver may take the oldest ones meanwhile.
-    let oldest = waiting.iter().find_map(|path| fs::metadata(path).ok());
+    let oldest = waiting.iter().find_map(|name| spool.waits_since(name));
+    let since = oldest.and_then(|it| {
+        it.duration_since(UNIX_EPOCH)
+            .ok()?
+            .as_millis()
+            .try_into()
+            .ok()
+    });
     Ok(ArchiveBacklog {
         segments: waiting.len() as u64,
-        since: oldest.map(|file| WallTime(file.mtime().saturating_mul(1000))),
+        since: since.map(WallTime),
     })
 }
 

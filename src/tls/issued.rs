@@ -333,9 +333,8 @@ pub(crate) async fn keep(production: Production, mut edition: Edition) {
 /// Replaces a file at once, even while another process does the same.
 fn replace(directory: &Path, path: &Path, text: &str) -> anyhow::Result<()> {
     let written = || -> io::Result<_> {
-        let mut draft = tempfile::NamedTempFile::new_in(directory)?;
-        draft.write_all(text.as_bytes())?;
-        Ok(draft.persist(path)?)
+        let draft = tempfile::NamedTempFile::new_in(directory)?;
+        crate::support::durable::replace(path, draft.path(), 0o600, text.as_bytes())
     };
     written().with_context(|| format!("write {}", path.display()))?;
     Ok(())

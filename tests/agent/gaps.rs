@@ -321,19 +321,74 @@ fn a_refused_segment_reaches_a_standby_that_is_cloned_later() {
     });
 }
 
+#[test]
+fn a_leader_that_never_had_a_refused_segment_fetches_and_archives_it() {
+    let outage = Outage::among(3, true);
+    let refused = refused_segment(&outage);
+    let next = outage.cluster.others(outage.old)[1];
+    let node = &outage.cluster.nodes[next];
+    // Its copy is of another history, and it cannot fetch another while it is a standby.
+    let copy = node.data().join("pg_wal/howdah-refused").join(&refused.0);
+    wait_until("the standby has a copy", TIMEOUT, || copy.exists());
+    let heir = outage.heir();
+    let reading = "FUNCTION pg_read_binary_file(text, bigint, bigint, boolean)";
+    heir.query(&format!("ALTER {reading} RENAME TO gone"));
+    await_replay(&outage.cluster, outage.cluster.await_primary());
+    fs::write(&copy, "another history").unwrap();
+    let _recycled = fs::remove_file(node.data().join("pg_wal").join(&refused.0));
+    node.await_log("does not keep all unarchived WAL");
+    outage.cluster.switchover(next);
+    outage.cluster.await_healthy();
+    node.query("ALTER FUNCTION pg_catalog.gone RENAME TO pg_read_binary_file");
+    fs::remove_file(outage.archive.path().join(&refused.0)).unwrap();
+    outage.await_archived(&[refused]);
+    wait_until("the other copies are gone", TIMEOUT, || {
+        outage.copies("howdah-refused").is_empty()
+    });
+}
+
 /// The old leader archives its last segment while it stops, after it has published its position.
+#[test]
+fn a_planned_change_of_leader_fails_no_command() {
+    let archive = repository();
+    let mut cluster = archiving_to(archive.path(), false, "128MB");
+    for stops in [false, true] {
+        let old = cluster.await_primary();
+        fill_segment(&cluster.nodes[old]);
+        cluster.nodes[old].query("INSERT INTO sales VALUES (2)");
+        if stops {
+            cluster.nodes[old].stop();
+        } else {
+            cluster.switchover(cluster.others(old)[0]);
+            cluster.await_healthy();
+        }
+        let node = &cluster.nodes[cluster.await_other(old, TIMEOUT)];
+        let waiting = "SELECT count(*) FROM pg_ls_dir('pg_wal/archive_status') AS name WHERE name LIKE '%.inherited'";
+        node.await_log("the leader with the lock");
+        archive_everything(node);
+        wait_until("nothing inherited is left", TIMEOUT, || {
+            node.query(waiting) == "0"
+        });
+        assert!(!node.log().contains("is refused"), "{}", node.log());
+    }
+}
+
+/// A leader that is killed cannot say what it has archived since it published its position.
 #[test]
 fn a_segment_that_the_archive_has_already_holds_nothing_up() {
     // With little WAL kept, a checkpoint passes the segment to PostgreSQL's archiver, which fails on it.
     for (restores, kept_wal) in [(true, "128MB"), (false, "128MB"), (false, "16MB")] {
         let archive = repository();
-        let cluster = archiving_to(archive.path(), restores, kept_wal);
+        let mut cluster = archiving_to(archive.path(), restores, kept_wal);
         let old = cluster.await_primary();
         fill_segment(&cluster.nodes[old]);
-        cluster.nodes[old].query("INSERT INTO sales VALUES (2)");
-        let new = cluster.others(old)[0];
-        cluster.switchover(new);
-        cluster.await_healthy();
+        cluster.nodes[old].signal(rustix::process::Signal::STOP);
+        let last = archive.path().join(fill_segment(&cluster.nodes[old]));
+        wait_until("the archive has it", TIMEOUT, || {
+            last.metadata().is_ok_and(|it| it.len() == 16 << 20)
+        });
+        cluster.nodes[old].kill();
+        let new = cluster.await_other(old, TIMEOUT);
         let node = &cluster.nodes[new];
         let waiting = "SELECT count(*) FROM pg_ls_dir('pg_wal/archive_status') AS name WHERE name LIKE '%.inherited'";
         wait_until("nothing inherited is left", TIMEOUT, || {

@@ -5,6 +5,7 @@ use std::time::Duration;
 use howdah::clock;
 use howdah::postgres::sql::Target;
 use howdah::postgres::wal::archiver::{self, CatchUpError};
+use howdah::postgres::wal::spool::Spool;
 
 use crate::cluster::{Cluster, drop_root};
 
@@ -23,9 +24,16 @@ async fn an_archive_is_waited_for_as_long_as_it_gets_on() {
     cluster.psql("create table last ()");
     let session = Target::local(&cluster.settings).connect().await.unwrap();
     let since = clock::now();
-    archiver::catch_up(&session, LIMIT).await.unwrap();
+    archiver::catch_up(&session, &Spool::of(&cluster.settings.data_dir), LIMIT)
+        .await
+        .unwrap();
     assert!(clock::now().since(since) > LIMIT);
-    assert_eq!(archiver::waiting(&session).await.unwrap(), 0);
+    assert!(
+        Spool::of(&cluster.settings.data_dir)
+            .waiting()
+            .unwrap()
+            .is_empty()
+    );
 }
 
 #[tokio::test]
@@ -36,7 +44,7 @@ async fn an_archive_that_takes_nothing_is_given_up() {
     let _postmaster = cluster.start().await;
     cluster.psql("create table t ()");
     let session = Target::local(&cluster.settings).connect().await.unwrap();
-    let stalled = archiver::catch_up(&session, LIMIT).await;
+    let stalled = archiver::catch_up(&session, &Spool::of(&cluster.settings.data_dir), LIMIT).await;
     assert!(
         matches!(stalled, Err(CatchUpError::Stalled { waiting: 1, .. })),
         "{stalled:?}"
@@ -49,5 +57,28 @@ async fn without_an_archive_nobody_waits() {
     let cluster = Cluster::create();
     let _postmaster = cluster.start().await;
     let session = Target::local(&cluster.settings).connect().await.unwrap();
-    archiver::catch_up(&session, Duration::ZERO).await.unwrap();
+    archiver::catch_up(
+        &session,
+        &Spool::of(&cluster.settings.data_dir),
+        Duration::ZERO,
+    )
+    .await
+    .unwrap();
+}
+
+#[tokio::test]
+async fn an_inherited_segment_is_waited_for() {
+    drop_root();
+    let cluster = Cluster::create();
+    cluster.configure("archive_mode = on\narchive_command = 'true'\n");
+    let _postmaster = cluster.start().await;
+    let data_dir = &cluster.settings.data_dir;
+    let mark = "pg_wal/archive_status/000000010000000000000000.inherited";
+    std::fs::write(data_dir.join(mark), "").unwrap();
+    let session = Target::local(&cluster.settings).connect().await.unwrap();
+    let stalled = archiver::catch_up(&session, &Spool::of(data_dir), LIMIT).await;
+    assert!(
+        matches!(stalled, Err(CatchUpError::Stalled { .. })),
+        "{stalled:?}"
+    );
 }

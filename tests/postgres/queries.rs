@@ -652,13 +652,9 @@ async fn crash_recovery_without_a_postmaster() {
     let data_dir = &cluster.settings.data_dir;
     let lock = format!("{thread}\n{}\n", data_dir.display());
     std::fs::write(data_dir.join("postmaster.pid"), lock).unwrap();
-    single_user::recover(
-        &cluster.settings,
-        PgVersion(150_000),
-        std::future::pending(),
-    )
-    .await
-    .unwrap();
+    single_user::recover(&cluster.settings, std::future::pending())
+        .await
+        .unwrap();
     assert_eq!(
         control::read(&cluster.settings).await.unwrap().state,
         ControlState::ShutDown

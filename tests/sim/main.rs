@@ -28,6 +28,7 @@ mod best_copy;
 mod catalogue;
 mod clock;
 mod coverage;
+mod custody;
 mod death;
 mod disk;
 mod early_end;
@@ -45,6 +46,7 @@ mod serving;
 mod store;
 mod synchronous;
 mod takeover;
+mod wal;
 mod watchdog;
 mod world;
 

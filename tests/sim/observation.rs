@@ -181,6 +181,7 @@ pub(crate) fn member(
         wal_link: WalLink::Unknown,
         slot: None,
         certificate: None,
+        unarchived: None,
         site: None,
     }
 }

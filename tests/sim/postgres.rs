@@ -10,8 +10,9 @@ use howdah::ha::observation::{
     Control, ControlState, Damage, Directory, Position, Process, Upstream,
 };
 use howdah::types::{Lsn, MemberName, Moment, ReplicationState, SystemId, Timeline};
+use howdah::wal::comparison::Verdict;
 
-use crate::world::Stall;
+use crate::world::{Spool, Stall};
 
 /// One branch of a history. It begins with a promotion, or within a timeline when a primary comes back from a snapshot.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -102,6 +103,8 @@ pub(crate) struct Pg {
     pub(crate) stopping: bool,
     /// The server's processes are suspended by SIGSTOP.
     pub(crate) suspended: bool,
+    /// The files below `pg_wal`, in the runs that have an archive.
+    pub(crate) spool: Spool,
     /// Scheduled events of an older generation are ignored.
     pub(crate) generation: u64,
 }
@@ -153,6 +156,7 @@ impl Pg {
             was_ready: false,
             stopping: false,
             suspended: false,
+            spool: Spool::default(),
             generation: 0,
         }
     }
@@ -484,9 +488,16 @@ impl Pg {
 
     /// Models `pg_rewind`, which leaves a copy of the source's state. It takes timelines with one number for the same, and keeps their rows.
     pub(crate) fn rewind_to(&mut self, source: &Pg, upstream: Upstream) {
-        if !self.has_twin_timeline(source) {
+        if !matches!(
+            self.judge(source),
+            Verdict::Diverged {
+                is_rewindable: false,
+                ..
+            }
+        ) {
             self.rows.clone_from(&source.rows);
         }
+        self.spool = Spool::default();
         self.history.clone_from(&source.history);
         self.opener.clone_from(&source.opener);
         (self.end, self.checkpoint) = (source.end, source.end);

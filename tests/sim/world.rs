@@ -2,6 +2,7 @@
 //!
 //! `scheduler` runs it and `process` starts an agent. `dcs`, `instance`, `peers`, `init` and `watchdog` implement the agent's interfaces.
 
+mod custody;
 mod dcs;
 mod decisions;
 mod disk;
@@ -39,6 +40,7 @@ use crate::postgres::Pg;
 use crate::rng::Rng;
 use crate::store::{Dynamic, Store};
 
+pub(crate) use custody::{Archive, Condition, Spool};
 pub(crate) use disk::Unreadable;
 pub(crate) use instance::Command;
 pub(crate) use listed::Disk;
@@ -91,6 +93,8 @@ pub(crate) enum Planted {
     ComparesNumbers,
     /// A member starts its node of the embedded store without a roll call.
     OpensAtOnce,
+    /// A new leader lists only the refused segments of which it has a copy.
+    ForgetsRefusedSegments,
 }
 
 /// What the settings of a run allow.
@@ -159,6 +163,8 @@ pub(crate) struct World {
     pub(crate) remote: Pg,
     /// Backups and archived WAL.
     pub(crate) elsewhere: Backups,
+    /// The archive of a run that checks the custody of WAL.
+    pub(crate) wal_archive: Option<Archive>,
     /// When the cluster last became a standby cluster or stopped being one.
     pub(crate) converted: Option<Moment>,
     pub(crate) network: Network,
@@ -331,6 +337,7 @@ impl World {
             store: Store::default(),
             remote,
             elsewhere: Backups::default(),
+            wal_archive: None,
             converted: None,
             network: Network::default(),
             allowed,

@@ -89,6 +89,7 @@ fn member(who: &str, role: Role) -> Member {
         instance: None,
         slot: None,
         certificate: None,
+        unarchived: None,
         site: None,
         wal_link: WalLink::Unknown,
     }

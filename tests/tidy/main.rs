@@ -279,7 +279,39 @@ fn data_is_deleted_in_one_place() {
     assert!(found.is_empty(), "{}", found.join("\n"));
 }
 
-/// Init must work when everything else fails, so it has almost no dependencies. `killed` only reads `/proc`, and `lease` is arithmetic.
+/// A file that is renamed before its content is on disk is empty after a power failure.
+#[test]
+fn files_are_renamed_in_two_places() {
+    // The second is the layer that the crash points interrupt. A log needs no such care.
+    let allowed = [
+        "support/durable.rs",
+        "directory/disk.rs",
+        "telemetry/rotated.rs",
+    ];
+    let found = offences(&product_code(&allowed), &["fs::rename(", ".persist("]);
+    assert!(found.is_empty(), "{}", found.join("\n"));
+}
+
+#[test]
+fn only_the_spool_touches_the_marks_of_the_archive() {
+    // An upgrade creates the empty directory.
+    let others = product_code(&["wal/spool.rs", "upgrade/standby.rs"]);
+    let banned = ["archive_status", "howdah-unarchived", "howdah-refused"];
+    let found = offences(&others, &banned);
+    assert!(found.is_empty(), "{}", found.join("\n"));
+}
+
+/// The files of `src` without their tests, except those with one of these endings.
+fn product_code(except: &[&str]) -> Vec<(String, String)> {
+    let mut files = sources("src");
+    files.retain(|(path, _)| !is_test(path) && !except.iter().any(|it| path.ends_with(it)));
+    for (_, text) in &mut files {
+        text.truncate(text.find("#[cfg(test)]\nmod tests {").unwrap_or(text.len()));
+    }
+    files
+}
+
+/// Init must work when everything else fails, so it has almost no dependencies. `killed` only reads `/proc`, `durable` writes a file, and `lease` is arithmetic.
 #[test]
 fn init_uses_types_the_clock_and_the_list_of_processes_only() {
     let mut found = Vec::new();
@@ -291,7 +323,9 @@ fn init_uses_types_the_clock_and_the_list_of_processes_only() {
                     .chars()
                     .take_while(|c| c.is_alphanumeric() || *c == '_')
                     .collect();
-                if !["init", "types", "clock", "killed", "lease"].contains(&name.as_str()) {
+                if !["init", "types", "clock", "killed", "lease", "durable"]
+                    .contains(&name.as_str())
+                {
                     found.push(format!("{path}:{}: init uses crate::{name}", number + 1));
                 }
             }

@@ -1,14 +1,13 @@
 //! The files that PgBouncer is started with.
 
-use std::fs::{self, OpenOptions};
-use std::io::Write as _;
+use std::fs;
 use std::net::SocketAddr;
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail};
 
 use super::settings::{self, Settings};
+use crate::support::durable;
 
 /// The private directory for PgBouncer's files and socket. It is deleted on drop.
 pub(super) struct RuntimeDir(PathBuf);
@@ -79,15 +78,6 @@ impl Drop for RuntimeDir {
 /// Replaces a file in one step. Only this user can read it.
 pub(super) fn place(path: &Path, text: &str) -> anyhow::Result<()> {
     let draft = path.with_extension("new");
-    let written = || {
-        let mut file = OpenOptions::new()
-            .write(true)
-            .create(true)
-            .truncate(true)
-            .mode(0o600)
-            .open(&draft)?;
-        file.write_all(text.as_bytes())?;
-        fs::rename(&draft, path)
-    };
-    written().with_context(|| format!("write {}", path.display()))
+    durable::replace(path, &draft, 0o600, text.as_bytes())
+        .with_context(|| format!("write {}", path.display()))
 }

@@ -8,6 +8,7 @@ mod lenient;
 mod primaries;
 mod schedule;
 mod tenure;
+mod unarchived;
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -316,6 +317,7 @@ impl Member {
             wal_link: WalLink::Unknown,
             slot: None,
             certificate: None,
+            unarchived: None,
             site: None,
         }
     }
@@ -401,6 +403,7 @@ pub fn parse_member(name: MemberName, session: Option<&str>, text: &str) -> Memb
     member.wal_link = parse_wal_link(data.get("cut"));
     member.slot = owned("slot");
     member.certificate = owned("certificate");
+    member.unarchived = data.get("unarchived").and_then(unarchived::parse);
     member.site = site_in(&data, "site");
     member
 }
@@ -489,6 +492,10 @@ pub fn member_text(member: &Member) -> String {
     put("instance", member.instance.as_deref().map(Value::from));
     put("cut", wal_link_value(member.wal_link));
     put("slot", member.slot.as_deref().map(Value::from));
+    put(
+        "unarchived",
+        member.unarchived.as_ref().map(unarchived::value),
+    );
     put(
         "certificate",
         member.certificate.as_deref().map(Value::from),
@@ -659,18 +666,9 @@ pub fn parse_status(text: &str) -> Status {
             .and_then(|it| primaries::parse_waypoint(&unwrapped_json(it))),
         unarchived: data
             .get("unarchived")
-            .and_then(|it| parse_unarchived(&unwrapped_json(it))),
+            .and_then(|it| unarchived::parse(&unwrapped_json(it))),
         current_site: site_in(&data, "current_site"),
     }
-}
-
-fn parse_unarchived(value: &Value) -> Option<super::Unarchived> {
-    Some(super::Unarchived {
-        by: MemberName::new(value["by"].as_str()?).ok()?,
-        timeline: Timeline(value["timeline"].as_u64()?.try_into().ok()?),
-        lsn: Lsn(value["lsn"].as_u64()?),
-        refused: serde_json::from_value(value["refused"].clone()).unwrap_or_default(),
-    })
 }
 
 /// Writes `status`; empty parts are left out, `retain_slots` is sorted.
@@ -697,12 +695,7 @@ pub fn status_text(status: &Status) -> String {
         data.insert("waypoint".to_owned(), primaries::waypoint_value(waypoint));
     }
     if let Some(it) = &status.unarchived {
-        let mut value =
-            serde_json::json!({"by": it.by.as_str(), "timeline": it.timeline.0, "lsn": it.lsn.0});
-        if !it.refused.is_empty() {
-            value["refused"] = it.refused.clone().into();
-        }
-        data.insert("unarchived".to_owned(), value);
+        data.insert("unarchived".to_owned(), unarchived::value(it));
     }
     if let Some(site) = &status.current_site {
         data.insert("current_site".to_owned(), site.as_str().into());

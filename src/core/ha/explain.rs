@@ -7,7 +7,7 @@ use crate::cluster::{Cluster, Member, lag};
 use crate::types::{MemberName, PgState, ReplicationState, Role};
 
 use super::decision::Why;
-use super::observation::{Observation, PeerAnswer};
+use super::observation::{Observation, PeerAnswer, Position};
 
 /// The explanation of one member's state.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -44,10 +44,18 @@ pub fn own(obs: &Observation, why: &Why) -> Explanation {
         Some(leader) => format!("{me} is not the leader ({} is)", leader.name),
         None => format!("{me} is not the leader"),
     };
+    let is_idle = matches!(why, Why::Following { .. })
+        && !obs.tags.nostream
+        && matches!(obs.postgres.position, Some(Position::Standby { replication, .. }) if replication != Some(ReplicationState::Streaming));
+    let remark = if is_idle {
+        ", but does not stream from it"
+    } else {
+        ""
+    };
     Explanation {
         member: me.clone(),
         leads,
-        sentence: format!("{head}: {}", words.because()),
+        sentence: format!("{head}: {}{remark}", words.because()),
         waits_for: words.waits_for.map(|what| match words.until {
             Some(end) => format!(
                 "{what}, for another {:.1} s",

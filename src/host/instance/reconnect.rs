@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
+use crate::backup::options::is_fetch;
 use crate::clock;
 use crate::ha::observation::Upstream;
 use crate::peers::Client;
@@ -15,6 +16,7 @@ use crate::postgres::Settings;
 use crate::postgres::process::Postmaster;
 use crate::postgres::promote::{receivers, wake_startup};
 use crate::postgres::ready::{Address, Ping, ping_for_replication};
+use crate::postgres::wal::silent_archive;
 use crate::types::MemberName;
 
 use super::plan::address_of;
@@ -44,6 +46,8 @@ struct Standby {
     /// The standby's `application_name` on the upstream.
     name: String,
     settings: Settings,
+    /// Its `restore_command` may be Howdah's own.
+    has_backups: bool,
 }
 
 impl Standby {
@@ -112,6 +116,7 @@ impl Host {
             },
             name: plan.me.application_name().into_owned(),
             settings: plan.effective.settings.clone(),
+            has_backups: plan.backup.is_some(),
         })
     }
 }
@@ -131,6 +136,7 @@ async fn monitor_receiver(
             }
             Some(standby) => tokio::select! {
                 () = keep_connected(&standby) => watched.changed().await,
+                () = pass_hung_archive(&standby) => watched.changed().await,
                 changed = watched.changed() => changed,
                 Ok(()) = forgotten.changed() => {
                     let lost = forgotten.borrow_and_update().clone();
@@ -175,5 +181,24 @@ async fn keep_connected(standby: &Standby) {
             past / 4
         };
         tokio::time::sleep(pause.clamp(MIN_PING_INTERVAL, longest)).await;
+    }
+}
+
+/// Keeps a hung archive from standing between the standby and its upstream, after each loss of the connection. Returns when the standby's
+/// postmaster has exited.
+async fn pass_hung_archive(standby: &Standby) {
+    let accepts = async || {
+        let asking = ping_for_replication(&standby.upstream, &standby.user);
+        matches!(
+            tokio::time::timeout(PING_TIMEOUT, asking).await,
+            Ok(Ping::Accepting)
+        )
+    };
+    if !standby.has_backups {
+        return std::future::pending().await;
+    }
+    while standby.postmaster.is_alive() {
+        silent_archive::make_way_for_streaming(&standby.postmaster, is_fetch, &accepts).await;
+        silent_archive::end_of_streaming(&standby.postmaster).await;
     }
 }

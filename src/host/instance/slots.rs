@@ -2,6 +2,7 @@
 //! so no turn waits for a slot (spec/ha.md §16).
 
 mod lost;
+mod unarchived;
 mod users;
 
 use std::cell::RefCell;

@@ -11,8 +11,8 @@ use crate::postgres::directory::unusable;
 use crate::postgres::skipped_history;
 use crate::postgres::wal::content::LocalWal;
 use crate::postgres::wal::records;
-use crate::postgres::wal::replayed::Replayed;
 use crate::types::{Lsn, ReplicationState, Timeline};
+use crate::wal::replayed::{Overwritten, Replayed};
 use crate::{clock, ha};
 
 /// The last WAL that the standby has replayed. The job that starts a standby sets it first.
@@ -23,7 +23,6 @@ pub(in crate::host) struct WalState {
     pub(in crate::host) last_replayed: LastReplayed,
     /// The waypoint that the running server was last found to have.
     has: Option<Waypoint>,
-    pub(in crate::host) archive: super::archive::ArchiveState,
 }
 
 impl Host {
@@ -116,13 +115,11 @@ impl Host {
             };
         let data_dir = self.instance.plan().effective.settings.data_dir.clone();
         let watching = move |wal: LocalWal| {
-            let mut last = lock(&shared).clone();
-            if last.as_mut().is_some_and(Replayed::is_overwritten) {
-                return Some(unusable::mark(&data_dir, Damage::TwoHistories));
+            let last = lock(&shared).clone();
+            match Replayed::watch(last, &wal, &wal, replayed, may_reconnect) {
+                Ok(next) => *lock(&shared) = next,
+                Err(Overwritten) => return Some(unusable::mark(&data_dir, Damage::TwoHistories)),
             }
-            let last = last.filter(|last| last.covers(replayed, may_reconnect));
-            let last = last.or_else(|| Replayed::up_to(wal, replayed, may_reconnect));
-            *lock(&shared) = last;
             None
         };
         match self.with_wal(agent, timeline, watching).await.flatten() {

@@ -4,10 +4,13 @@ use std::time::Duration;
 
 use serde_json::Value;
 
+use crate::cluster::Unarchived;
 use crate::config::value::parse_bool;
 use crate::ha::observation::ControlState;
 use crate::postgres::control;
 use crate::postgres::wal::archive::{self, LastSegment};
+use crate::postgres::wal::content::LocalWal;
+use crate::postgres::wal::spool::Spool;
 
 use super::{ARCHIVE_COMMAND_TIMEOUT, JobContext};
 
@@ -23,6 +26,17 @@ impl JobContext {
             return None;
         }
         self.setting_of_server("archive_command").await
+    }
+
+    /// What this primary has not archived, if it has shut down cleanly.
+    pub(super) async fn left_unarchived(&self) -> Option<Unarchived> {
+        let timeline = self.archives_on?;
+        let control = control::read(self.settings()).await.ok();
+        let control =
+            control.filter(|it| it.state == ControlState::ShutDown && it.timeline == timeline)?;
+        let wal = LocalWal::of(self.settings(), self.version, &control, timeline);
+        let stock = Spool::at(wal.directory()).stock().ok()?;
+        Some(stock.unarchived(&self.plan.me, &wal, control.redo))
     }
 
     /// Archives the WAL up to the shutdown checkpoint when the cluster becomes a standby cluster. The cluster that continues from the archive needs
@@ -55,7 +69,7 @@ impl JobContext {
         }
     }
 
-    /// Archives the WAL that this server wrote but did not archive. A new primary archives only its own WAL, so whatever is lost here would be
+    /// Archives the WAL that this server wrote or inherited but did not archive. No other member may have it, so whatever is lost here could be
     /// missing from the archive for ever (spec/postgres-management.md §10.6).
     pub(super) async fn archive_waiting(&self, limit: Duration) {
         let waiting = match archive::not_archived(self.settings(), self.version) {

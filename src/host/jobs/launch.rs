@@ -5,6 +5,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Context as _, Error, bail};
 
+use crate::backup::options::is_fetch;
 use crate::clock;
 use crate::config::secrets;
 use crate::ha::decision::Data;
@@ -28,10 +29,12 @@ use crate::postgres::process::start_log::{self, Tap};
 use crate::postgres::ready::{self, Readiness};
 use crate::postgres::stop::{self, Mode};
 use crate::postgres::upgrade::marks;
-use crate::postgres::wal::{content::LocalWal, records, replayed::Replayed};
+use crate::postgres::wal::{content::LocalWal, records, silent_archive};
 use crate::postgres::{comparison, control, skipped_history};
 use crate::postgres::{directory::former_primary, files::write};
 use crate::types::Timeline;
+use crate::wal::comparison::has_what_it_sent;
+use crate::wal::replayed::Replayed;
 
 use super::preparing::PREPARATION_TIMEOUT;
 use super::{ARCHIVE_COMMAND_TIMEOUT, JobContext, STANDBY_START_TIMEOUT, SessionShutdown};
@@ -232,12 +235,11 @@ impl JobContext {
             &control,
             control.latest_timeline(),
         );
-        let has = |end: records::End| end.reach >= sent;
-        if sent <= control.checkpoint || records::end_near(&wal, sent).is_some_and(has) {
-            return Ok(());
-        }
-        // The search near that position finds nothing within a record that is longer than a segment.
-        if !records::end_from(&wal, control.checkpoint).is_some_and(has) {
+        // The search near that position is quick, but finds nothing within a record that is longer than a segment.
+        let near = std::iter::once_with(|| records::end_near(&wal, sent));
+        let whole = std::iter::once_with(|| records::end_from(&wal, control.checkpoint));
+        let reaches = near.chain(whole).flatten().map(|end| end.reach);
+        if !has_what_it_sent(sent, control.checkpoint, reaches) {
             bail!(
                 "a standby has WAL up to {sent} that this data directory lacks, so it may be from a snapshot; not starting PostgreSQL as a primary. \
                  If no member takes over, choose one with `patronictl failover`"
@@ -258,6 +260,8 @@ impl JobContext {
 
     pub(super) async fn start_standby(&self, of: &Upstream) -> anyhow::Result<Ended> {
         let data_dir = &self.settings().data_dir;
+        // A rewind or a clone may have replaced the WAL since the server last ran.
+        *lock(&self.last_replayed) = None;
         match (of, self.was_primary_on) {
             (Upstream::Nobody, Some(timeline)) => {
                 former_primary::write(data_dir, &self.plan.me, timeline)?;
@@ -273,7 +277,11 @@ impl JobContext {
             }
         }
         let limit = self.settings().pg_ctl_timeout.max(STANDBY_START_TIMEOUT);
-        let raised = self.start(&StartAs::Standby(of), limit).await?;
+        let way = StartAs::Standby(of);
+        let raised = tokio::select! {
+            raised = self.start(&way, limit) => raised?,
+            never = self.pass_hung_archive(of) => match never {},
+        };
         Ok(Ended {
             raised: Some(raised),
             follows: Some(of.clone()),
@@ -281,12 +289,26 @@ impl JobContext {
         })
     }
 
+    /// Keeps a hung archive from holding up the start of a standby that can stream from a member.
+    async fn pass_hung_archive(&self, of: &Upstream) -> std::convert::Infallible {
+        // A restored backup needs the archive, however slow that is.
+        let is_backup = self.settings().data_dir.join("backup_label").exists();
+        while self.plan.backup.is_some() && !is_backup && matches!(of, Upstream::Member { .. }) {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            if let Some(postmaster) = self.postmaster() {
+                silent_archive::make_way_for_streaming(&postmaster, is_fetch, async || true).await;
+                break;
+            }
+        }
+        std::future::pending().await
+    }
+
     /// Remembers the WAL that the stopped server is going to replay, before an upstream can overwrite it.
     async fn remember_end_of_wal(&self) {
         let control = control::read(self.settings()).await.ok();
         let control = control.filter(|_| !self.settings().data_dir.join("backup_label").exists());
         let end = control.and_then(|it| comparison::end_of_wal(self.settings(), self.version, &it));
-        let replayed = end.and_then(|(wal, end)| Replayed::up_to(wal, end.last.next, true));
+        let replayed = end.and_then(|(wal, end)| Replayed::up_to(&wal, &wal, end.last.next, true));
         *lock(&self.last_replayed) = replayed;
     }
 

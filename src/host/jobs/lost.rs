@@ -1,4 +1,4 @@
-//! Keeps a cluster that has lost everything but its backups from beginning again empty, or from an older source.
+//! Finds out what the backups of a cluster without data show, for the choice between restoring and creating it ([`crate::origin`]).
 
 use std::time::Duration;
 
@@ -6,13 +6,14 @@ use anyhow::{Context as _, anyhow, bail};
 
 use super::JobContext;
 use super::restore::succeeds_source;
-use crate::backup::inventory::{self, Inventory, Part};
+use crate::backup::inventory::{self, Inventory};
 use crate::backup::options::Address;
 use crate::backup::restoring::RestoreSpec;
 use crate::clock;
 use crate::config::Backup;
 use crate::config::restore::{LATEST, Restore, Target};
 use crate::host::tasks::backups::program::{self, ProgramError};
+use crate::origin::{Origin, Repository, Wishes};
 use crate::types::Role;
 
 /// How long a cluster that is not meant to be restored waits for its repository.
@@ -25,29 +26,19 @@ impl JobContext {
             return Ok(None);
         };
         let (stanza, place) = (backup.stanza.as_str(), &backup.repository.place);
-        let Some(inventory) = self.look_at(backup).await? else {
-            return Ok(None);
-        };
-        let parts: Vec<_> = inventory
-            .repositories
-            .iter()
-            .flat_map(|it| &it.parts)
-            .collect();
-        let last = parts
-            .iter()
-            .flat_map(|part| &part.backups)
-            .max_by_key(|made| made.ended);
+        let (repository, last) = self.look_at(backup).await?;
         let anew = "To create a new cluster instead, set PATRONI_BACKUP_START_ANEW=on, or a different PATRONI_BACKUP_STANZA if it needs backups";
-        if !parts.is_empty() && (backup.start_anew || self.is_repeated_copy(backup, &parts)) {
-            tracing::warn!(
-                "{stanza} in {place} belongs to an earlier cluster and is left alone: this one starts anew, and without backups unless it gets \
-                 a different PATRONI_BACKUP_STANZA. To restore the earlier one instead, start on an empty volume with \
-                 PATRONI_BACKUP_RESTORE_IF_LOST=on"
-            );
-            return Ok(None);
-        }
-        match last {
-            Some(_) if backup.restore_if_lost => {
+        match (self.wishes(backup).origin(repository), last) {
+            (Origin::New, _) => Ok(None),
+            (Origin::Anew, _) => {
+                tracing::warn!(
+                    "{stanza} in {place} belongs to an earlier cluster and is left alone: this one starts anew, and without backups unless it gets \
+                     a different PATRONI_BACKUP_STANZA. To restore the earlier one instead, start on an empty volume with \
+                     PATRONI_BACKUP_RESTORE_IF_LOST=on"
+                );
+                Ok(None)
+            }
+            (Origin::OwnBackups, _) => {
                 self.check_nobody_has_data()?;
                 tracing::warn!(
                     "no member has data and the store has no cluster, so {stanza} is restored from its backups in {place}"
@@ -60,39 +51,32 @@ impl JobContext {
                 };
                 Ok(Some(newest.of(backup)))
             }
-            Some(last) => bail!(
-                "this member has no data and the store has no cluster, but {place} has backups of {stanza}, the last one {}. To restore the newest \
-                 state, set PATRONI_BACKUP_RESTORE_IF_LOST=on. {anew}",
-                last.label
+            (Origin::Refused, Some(last)) => bail!(
+                "this member has no data and the store has no cluster, but {place} has backups of {stanza}, the last one {last}. To restore the newest \
+                 state, set PATRONI_BACKUP_RESTORE_IF_LOST=on. {anew}"
             ),
-            None if !parts.is_empty()
-                && (backup.restore_if_lost || self.plan.bootstrap.restore.is_some()) =>
-            {
+            (Origin::Refused, None) => {
                 bail!(
                     "{place} shows that {stanza} has run before, but has no backup of it, so what it wrote cannot be restored. {anew}"
                 )
             }
-            None => Ok(None),
         }
     }
 
-    /// Whether this is a copy of another cluster's newest state that was last made by a release which never refused to make it again. Jobs rely on
-    /// that. The later releases record the configuration with their backups, so a cluster that has run one of them is protected.
-    fn is_repeated_copy(&self, backup: &Backup, parts: &[&Part]) -> bool {
-        let (Some(restore), Some((config, _))) =
-            (&self.plan.bootstrap.restore, self.initial.as_deref())
-        else {
-            return false;
+    fn wishes(&self, backup: &Backup) -> Wishes {
+        let source = self.plan.bootstrap.restore.as_ref();
+        let is_fresh = |(restore, (config, _)): (&Restore, &(_, _))| {
+            restore.target == Target::End
+                && restore.backup.is_none()
+                && !restore.follow
+                && !succeeds_source(restore, config)
         };
-        let is_fresh_copy = restore.target == Target::End
-            && restore.backup.is_none()
-            && !restore.follow
-            && !succeeds_source(restore, config);
-        let mut backups = parts.iter().flat_map(|part| &part.backups).peekable();
-        is_fresh_copy
-            && !backup.restore_if_lost
-            && backups.peek().is_some()
-            && backups.all(|made| made.takes_annotations && made.configuration.is_none())
+        Wishes {
+            restore_if_lost: backup.restore_if_lost,
+            start_anew: backup.start_anew,
+            has_source: source.is_some(),
+            is_fresh_copy: source.zip(self.initial.as_deref()).is_some_and(is_fresh),
+        }
     }
 
     /// Whether an earlier cluster has used this cluster's stanza.
@@ -100,16 +84,37 @@ impl JobContext {
         let Some(backup) = &self.plan.backup else {
             return Ok(false);
         };
-        let inventory = self.look_at(backup).await?;
+        let inventory = self.read_inventory(backup).await?;
         Ok(inventory.is_some_and(|it| it.present().next().is_some()))
     }
 
-    /// Reads the cluster's own repositories. Returns `None` if they cannot be read and nothing suggests that the cluster has existed before.
-    async fn look_at(&self, backup: &Backup) -> anyhow::Result<Option<Inventory>> {
-        let address = Address::of(backup, &self.settings().data_dir);
-        let must_know =
-            backup.restore_if_lost || (self.plan.bootstrap.restore.is_some() && !backup.start_anew);
-        let read = match must_know {
+    /// What the cluster's own repositories show, and the label of their last backup.
+    async fn look_at(&self, backup: &Backup) -> anyhow::Result<(Repository, Option<String>)> {
+        let Some(inventory) = self.read_inventory(backup).await? else {
+            return Ok((Repository::Unreadable, None));
+        };
+        let parts = || inventory.repositories.iter().flat_map(|it| &it.parts);
+        let backups = || parts().flat_map(|part| &part.backups);
+        let last = backups().max_by_key(|made| made.ended);
+        let repository = match (parts().next(), last) {
+            (None, _) => Repository::Unused,
+            (Some(_), None) => Repository::Used,
+            // The later releases record the configuration with their backups.
+            (Some(_), Some(_)) => Repository::Backups {
+                repeatable: backups()
+                    .all(|made| made.takes_annotations && made.configuration.is_none()),
+            },
+        };
+        Ok((repository, last.map(|made| made.label.clone())))
+    }
+
+    /// Reads the cluster's own repositories. Returns `None` if they cannot be read and a cluster may be created all the same.
+    async fn read_inventory(&self, backup: &Backup) -> anyhow::Result<Option<Inventory>> {
+        let (address, wishes) = (
+            Address::of(backup, &self.settings().data_dir),
+            self.wishes(backup),
+        );
+        let read = match wishes.must_know() {
             true => program::info(&address).await,
             false => tokio::time::timeout(LOOK_TIMEOUT, program::info(&address))
                 .await
@@ -133,7 +138,11 @@ impl JobContext {
             "cannot tell whether {} has backups of this cluster",
             backup.repository.place
         );
-        if must_know || (trouble.contains(inventory::UNDECRYPTABLE) && !backup.start_anew) {
+        let repository = match trouble.contains(inventory::UNDECRYPTABLE) {
+            true => Repository::Undecryptable,
+            false => Repository::Unreadable,
+        };
+        if wishes.origin(repository) == Origin::Refused {
             return Err(anyhow!(trouble)).context(unknown);
         }
         tracing::warn!("{unknown}, so a new one is created: {trouble}");

@@ -8,12 +8,12 @@ use crate::host::instance::plan::{StartAs, address_of};
 use crate::host::job::{Ended, Reporter};
 use crate::postgres::comparison::{self, Server, Verdict};
 use crate::postgres::files::conninfo::Conninfo;
+use crate::postgres::files::write;
 use crate::postgres::rewind::{self, RewindError, RewindRequest};
 use crate::postgres::stop::{self, Mode};
 use crate::postgres::wal::history;
 use crate::postgres::wal::missing_wal::{self, MissingWal};
 use crate::postgres::{clone, directory, operations};
-use crate::postgres::{files::write, process::single_user};
 
 use super::meter::metered;
 use super::{ARCHIVE_COMMAND_TIMEOUT, JobContext, SessionShutdown, passwords};
@@ -23,7 +23,7 @@ impl JobContext {
         directory::check_startable(&self.settings().data_dir)?;
         stop::kill_leftovers(self.settings()).await;
         self.archive_waiting(ARCHIVE_COMMAND_TIMEOUT).await;
-        single_user::recover(self.settings(), self.version, std::future::pending::<()>()).await?;
+        operations::recover_crash(self.settings()).await?;
         Ok(JobEnd::Done.into())
     }
 

@@ -131,7 +131,10 @@ impl JobContext {
             commits: positions.published,
             checkpoint: positions.checkpoint,
         });
-        end.map_or(JobEnd::Done, JobEnd::StoppedAt).into()
+        Ended {
+            unarchived: self.left_unarchived().await,
+            ..end.map_or(JobEnd::Done, JobEnd::StoppedAt).into()
+        }
     }
 
     async fn shutdown_positions(&self) -> Option<ShutdownPositions> {

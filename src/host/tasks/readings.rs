@@ -211,7 +211,10 @@ fn read_volumes(
     match archives.then(|| usage::backlog(data_dir)) {
         Some(Ok(found)) => backlog = Some(found),
         Some(Err(error)) => {
-            problems.push(format!("archive_status in {}: {error}", data_dir.display()));
+            problems.push(format!(
+                "the unarchived WAL of {}: {error}",
+                data_dir.display()
+            ));
         }
         None => {}
     }

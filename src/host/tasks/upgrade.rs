@@ -21,6 +21,7 @@ use crate::postgres::majors;
 use crate::postgres::sql::{Session, SqlError, Target};
 use crate::postgres::upgrade::{self, Prepared};
 use crate::postgres::wal::archiver::{self, CatchUpError};
+use crate::postgres::wal::spool::Spool;
 use crate::postgres::{Settings, directory};
 use crate::types::{Moment, PgVersion};
 use crate::view::node::{Command, RestartOutcome};
@@ -255,7 +256,7 @@ async fn upgrade_now(context: &Context, to: PgVersion) -> Result<Duration, Strin
     // WAL that is not yet archived would be lost with the old data directory.
     let archived = async {
         let session = Target::local(&settings).connect().await?;
-        archiver::catch_up(&session, ARCHIVE_PROGRESS_TIMEOUT).await?;
+        archiver::catch_up(&session, &Spool::of(&data_dir), ARCHIVE_PROGRESS_TIMEOUT).await?;
         // The moment before the upgrade is the one that users will want back. The stop archives this commit.
         Ok::<_, CatchUpError>(archiver::mark_time(&aside(&settings).await?).await?)
     };

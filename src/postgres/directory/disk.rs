@@ -133,7 +133,9 @@ pub(crate) fn sync(path: &Path) -> Result {
 
 /// Makes everything on the file system of `path` survive a power failure.
 pub(crate) fn sync_file_system(path: &Path) -> Result {
-    call("sync", path, || Ok(rustix::fs::syncfs(File::open(path)?)?))
+    call("sync the file system of", path, || {
+        Ok(rustix::fs::syncfs(File::open(path)?)?)
+    })
 }
 
 /// Durably removes a file or a link, which may be missing.

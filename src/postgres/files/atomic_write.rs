@@ -182,7 +182,7 @@ fn replace_read(
     let atomic = open(&temporary)
         .and_then(|mut file| fill(&mut file))
         .and_then(|()| match is_as_read() {
-            true => fs::rename(&temporary, path),
+            true => crate::support::durable::rename(&temporary, path),
             false => Err(io::ErrorKind::Interrupted.into()),
         });
     if let Err(error) = atomic {
@@ -195,9 +195,6 @@ fn replace_read(
             return Err(error);
         }
         fill(&mut open(path)?)?;
-    }
-    if let Some(directory) = path.parent() {
-        sync_directory(directory)?;
     }
     Ok(true)
 }

@@ -98,7 +98,7 @@ pub fn write(settings: &Settings, wanted: &DesiredFiles) -> Result<Written, File
             .is_ok_and(|text| !text.starts_with(render::HEADER.as_bytes()))
     };
     if wanted.custom_conf.is_none() && !files.base_conf.exists() && is_original() {
-        fs::rename(&files.postgresql_conf, &files.base_conf)
+        crate::support::durable::rename(&files.postgresql_conf, &files.base_conf)
             .map_err(FileError::wrap("rename", &files.postgresql_conf))?;
         stands.clear();
     }

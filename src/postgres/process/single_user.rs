@@ -10,7 +10,6 @@ use crate::postgres::Settings;
 use crate::postgres::process::binaries::{ToolError, run_until};
 use crate::postgres::process::output::in_message;
 use crate::postgres::process::pidfile;
-use crate::types::PgVersion;
 
 /// Why a run in single-user mode failed.
 #[derive(Debug, thiserror::Error)]
@@ -39,17 +38,10 @@ pub enum SingleUserError {
 /// [`SingleUserError`] if the directory cannot be prepared, or the server cannot be run, fails or is cancelled.
 pub async fn recover(
     settings: &Settings,
-    version: PgVersion,
     cancelled: impl Future<Output = ()>,
 ) -> Result<(), SingleUserError> {
     let data = &settings.data_dir;
     pidfile::remove_blank_locks(settings)?;
-    let wal = if version.at_least(10) {
-        "pg_wal"
-    } else {
-        "pg_xlog"
-    };
-    forget_archived(&data.join(wal).join("archive_status"))?;
     for name in ["standby.signal", "recovery.signal", "recovery.conf"] {
         remove_if_there(&data.join(name))?;
     }
@@ -102,40 +94,9 @@ fn remove_if_there(path: &Path) -> io::Result<()> {
     }
 }
 
-/// Removes all archive status files except `.ready`. The server then keeps those segments as unarchived, and pg_rewind may need them. The `.ready`
-/// files stay, because archiving is tried again before pg_rewind.
-fn forget_archived(status: &Path) -> io::Result<()> {
-    let entries = match fs::read_dir(status) {
-        Ok(entries) => entries,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        Err(error) => return Err(error),
-    };
-    for entry in entries {
-        let path = entry?.path();
-        if path.extension().is_none_or(|kind| kind != "ready") {
-            remove_if_there(&path)?;
-        }
-    }
-    Ok(())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn what_waits_for_the_archive_goes_on_waiting() {
-        let status = tempfile::tempdir().unwrap();
-        let (waiting, archived) = (
-            status.path().join("000000010000000000000002.ready"),
-            status.path().join("000000010000000000000001.done"),
-        );
-        fs::write(&waiting, "").unwrap();
-        fs::write(&archived, "").unwrap();
-        forget_archived(status.path()).unwrap();
-        assert!(waiting.exists() && !archived.exists());
-        forget_archived(&status.path().join("missing")).unwrap();
-    }
 
     #[test]
     fn options_of_the_last_start() {

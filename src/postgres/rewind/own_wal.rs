@@ -14,7 +14,7 @@ use crate::postgres::directory::disk::{self, entries};
 use crate::postgres::directory::{Removal, remove, with_suffix};
 use crate::postgres::files::write::FileError;
 use crate::postgres::wal::content::LocalWal;
-use crate::postgres::wal::{self, archive, records};
+use crate::postgres::wal::{self, archive, records, spool::Spool};
 use crate::postgres::{Settings, control};
 use crate::types::{Lsn, PgVersion};
 
@@ -90,7 +90,7 @@ impl OwnWal {
             return Ok(0);
         };
         let size = after.segment_bytes();
-        let (wal, status) = (after.directory(), after.directory().join("archive_status"));
+        let wal = after.directory();
         let waiting = after.moved_to(self.shelf.clone());
         let mut count = 0;
         // The fork's own segment and all later ones hold the WAL that was undone.
@@ -103,13 +103,8 @@ impl OwnWal {
                 continue;
             }
             // The source has removed the segment, so nothing waits for it to be archived.
-            disk::write(&status.join(format!("{name}.done")), "")?;
-            disk::rename(&link, &place)?;
+            Spool::at(wal).adopt(&link, &name)?;
             count += 1;
-        }
-        if count > 0 {
-            disk::sync(&status)?;
-            disk::sync(wal)?;
         }
         Ok(count)
     }

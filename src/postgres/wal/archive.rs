@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 
 use tokio::process::Command;
 
+use super::spool::Spool;
 use crate::postgres::Settings;
 use crate::postgres::files::write::FileError;
 use crate::postgres::process::binaries::{self, ChildKind, ToolError};
@@ -32,22 +33,12 @@ pub enum ArchiveError {
 /// The status directory could not be read.
 pub fn not_archived(settings: &Settings, version: PgVersion) -> Result<Vec<String>, FileError> {
     let wal = wal_dir(settings, version);
-    let status = wal.join("archive_status");
-    let entries = match fs::read_dir(&status) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        entries => entries.map_err(FileError::wrap("read", &status))?,
-    };
-    let mut names: Vec<String> = entries
-        .flatten()
-        .filter_map(|entry| {
-            let name = entry.file_name();
-            Some(name.to_str()?.strip_suffix(".ready")?.to_owned())
-        })
-        .filter(|name| {
-            is_segment(name.strip_suffix(".partial").unwrap_or(name)) && wal.join(name).exists()
-        })
-        .collect();
-    names.sort();
+    let mut names = Spool::at(&wal)
+        .waiting()
+        .map_err(FileError::wrap("read", &wal))?;
+    names.retain(|name| {
+        is_segment(name.strip_suffix(".partial").unwrap_or(name)) && wal.join(name).exists()
+    });
     Ok(names)
 }
 
@@ -64,7 +55,6 @@ pub async fn archive_ready(
 ) -> Result<Vec<String>, ArchiveError> {
     let mut cancelled = std::pin::pin!(cancelled);
     let wal = wal_dir(settings, version);
-    let status = wal.join("archive_status");
     let names = not_archived(settings, version)?;
     let mut failed = Vec::new();
     for name in names {
@@ -72,11 +62,7 @@ pub async fn archive_ready(
             failed.push(name);
             continue;
         }
-        let (ready, done) = (
-            status.join(format!("{name}.ready")),
-            status.join(format!("{name}.done")),
-        );
-        fs::rename(&ready, &done).map_err(FileError::wrap("rename", &ready))?;
+        (Spool::at(&wal).release(&name)).map_err(FileError::wrap("mark", &wal.join(name)))?;
     }
     Ok(failed)
 }
@@ -105,10 +91,7 @@ pub async fn archive_until(
     let mut cancelled = std::pin::pin!(cancelled);
     let mut failed = archive_ready(settings, version, archive_command, cancelled.as_mut()).await?;
     let wal = wal_dir(settings, version);
-    let is_done = wal
-        .join("archive_status")
-        .join(format!("{last}.done"))
-        .exists();
+    let is_done = Spool::at(&wal).is_archived(last);
     let tried = failed.iter().any(|name| name == last);
     if is_done || tried {
         return Ok(failed);
@@ -317,6 +300,8 @@ mod tests {
             fs::write(settings.data_dir.join("pg_wal").join(name), name).unwrap();
         }
         fs::write(status.join("00000002.history.ready"), "").unwrap();
+        let mark = |suffix| status.join(format!("{}.{suffix}", names[1]));
+        fs::rename(mark("ready"), mark("inherited")).unwrap();
         let archive = root.path().join("archive");
         fs::create_dir(&archive).unwrap();
         let command = format!(

@@ -2,13 +2,16 @@
 
 use std::time::Duration;
 
+use super::archive::is_segment;
+use super::beside;
+use super::spool::Spool;
 use crate::clock;
 use crate::postgres::Settings;
 use crate::postgres::process::pidfile::{self, Found};
 use crate::postgres::sql::{Session, SqlError};
 
 /// The interval between checks of the archiver.
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Why waiting for the archive to catch up failed.
 #[derive(Debug, thiserror::Error)]
@@ -16,26 +19,16 @@ pub enum CatchUpError {
     /// The server could not be asked.
     #[error(transparent)]
     Sql(#[from] SqlError),
+    #[error("cannot determine which WAL is waiting to be archived: {0}")]
+    Spool(#[from] std::io::Error),
     /// The archive accepts no WAL.
     #[error("{waiting} WAL segments are waiting to be archived, and none has been archived for {} s: see patronictl backup list or PostgreSQL's log", .limit.as_secs())]
     Stalled {
         /// The number of unarchived segments.
-        waiting: i64,
+        waiting: usize,
         /// How long the archive was given to accept a segment.
         limit: Duration,
     },
-}
-
-/// The number of WAL segments that are waiting to be archived.
-///
-/// # Errors
-/// [`SqlError`] if a query fails.
-pub async fn waiting(session: &Session) -> Result<i64, SqlError> {
-    let wal = super::directory_name(session.version().await?);
-    let query = format!(
-        "SELECT count(*) FROM pg_catalog.pg_ls_dir('{wal}/archive_status') AS name WHERE name ~ '^[0-9A-F]{{24}}[.]ready$'"
-    );
-    Ok(session.query_one(&query, &[]).await?.get(0))
 }
 
 /// Commits an empty transaction. A recovery reaches a target time only at a later commit, so an idle server's latest moments cannot be
@@ -48,30 +41,35 @@ pub async fn mark_time(session: &Session) -> Result<(), SqlError> {
     session.query_one(commit, &[]).await.map(drop)
 }
 
-/// Switches to a new WAL segment and waits until the finished one and all earlier ones are archived. Returns at once if archiving is off.
+/// Switches to a new WAL segment and waits until the finished one and all earlier ones are archived, inherited ones included. Returns at once if
+/// archiving is off.
 ///
 /// # Errors
 /// [`CatchUpError`] if a query fails, or if the archive accepts no segment for `limit`.
-pub async fn catch_up(session: &Session, limit: Duration) -> Result<(), CatchUpError> {
+pub async fn catch_up(
+    session: &Session,
+    spool: &Spool,
+    limit: Duration,
+) -> Result<(), CatchUpError> {
     let switch = match session.version().await?.at_least(10) {
-        true => "SELECT pg_catalog.pg_walfile_name(pg_catalog.pg_switch_wal()), 'pg_wal'",
-        false => "SELECT pg_catalog.pg_xlogfile_name(pg_catalog.pg_switch_xlog()), 'pg_xlog'",
+        true => "SELECT pg_catalog.pg_walfile_name(pg_catalog.pg_switch_wal())",
+        false => "SELECT pg_catalog.pg_xlogfile_name(pg_catalog.pg_switch_xlog())",
     };
-    let row = session.query_one(switch, &[]).await?;
-    let (last, wal): (String, String) = (row.get(0), row.get(1));
-    let mark = format!("{wal}/archive_status/{last}.ready");
-    let looking = "SELECT (pg_catalog.pg_stat_file($1::text, true)).size IS NOT NULL, a.archived_count FROM pg_catalog.pg_stat_archiver AS a";
-    let (mut taken, mut since) = (-1, clock::now());
+    let switch = format!("{switch}, pg_catalog.current_setting('archive_mode') <> 'off'");
+    let row = session.query_one(&switch, &[]).await?;
+    let (last, archives): (String, bool) = (row.get(0), row.get(1));
+    let (mut before, mut since) = (usize::MAX, clock::now());
     loop {
-        let row = session.query_one(looking, &[&mark]).await?;
-        if !row.get::<_, bool>(0) {
+        let names = beside(spool, Spool::waiting).await?;
+        let waiting = names
+            .iter()
+            .filter(|it| is_segment(it) && **it <= last)
+            .count();
+        if waiting == 0 || !archives {
             return Ok(());
-        }
-        let (count, now): (i64, _) = (row.get(1), clock::now());
-        if count != taken {
-            (taken, since) = (count, now);
-        } else if now.since(since) > limit {
-            let waiting = waiting(session).await?;
+        } else if waiting < before {
+            (before, since) = (waiting, clock::now());
+        } else if clock::now().since(since) > limit {
             return Err(CatchUpError::Stalled { waiting, limit });
         }
         tokio::time::sleep(POLL_INTERVAL).await;

@@ -6,15 +6,17 @@
 //! them.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, File};
-use std::path::{Path, PathBuf};
+use std::fs;
+use std::path::Path;
 
 use tokio::io::AsyncWriteExt as _;
 
 use crate::postgres::control::ControlData;
-use crate::postgres::files::write::{FileError, sync_directory};
+use crate::postgres::files::write::FileError;
 use crate::postgres::sql::{Session, SqlError};
+use crate::postgres::wal::spool::Spool;
 use crate::postgres::{directory, files::write};
+use crate::support::durable;
 use crate::types::Lsn;
 
 /// The most WAL that is fetched, in bytes. A slot that needs more is copied once its consumer has advanced.
@@ -170,7 +172,7 @@ pub async fn fetch(session: &Session, data_dir: &Path, span: Span) -> Result<(),
             return Err(WalError::Gone { from: span.from });
         }
         let draft = wal.join(format!("{TEMP_FILE_PREFIX}{name}"));
-        fs::rename(&unfinished, draft).map_err(FileError::wrap("rename", &unfinished))?;
+        durable::rename(&unfinished, &draft).map_err(FileError::wrap("rename", &unfinished))?;
     }
     tracing::info!(
         segments = missing.len(),
@@ -222,15 +224,12 @@ pub(super) async fn download(
     Ok(true)
 }
 
-/// Gives the fetched segments their real names, in the data directory of a stopped server. They are marked as archived, as `pg_receivewal` and
-/// `pg_basebackup` mark theirs.
+/// Gives the fetched segments their real names, in the data directory of a stopped server. They count as archived.
 ///
 /// # Errors
 /// A file cannot be renamed or written.
 pub fn put_in_place(data_dir: &Path) -> Result<(), FileError> {
     let wal = super::directory_of(data_dir);
-    let status = wal.join("archive_status");
-    let mut placed = false;
     for name in names_in(&wal)? {
         let Some(segment) = name.strip_prefix(TEMP_FILE_PREFIX) else {
             continue;
@@ -240,15 +239,7 @@ pub fn put_in_place(data_dir: &Path) -> Result<(), FileError> {
             fs::remove_file(&draft).map_err(FileError::wrap("remove", &draft))?;
             continue;
         }
-        let done: PathBuf = status.join(format!("{segment}.done"));
-        File::create(&done).map_err(FileError::wrap("create", &done))?;
-        fs::rename(&draft, &place).map_err(FileError::wrap("rename", &draft))?;
-        placed = true;
-    }
-    if placed {
-        for directory in [&status, &wal] {
-            sync_directory(directory).map_err(FileError::wrap("sync", directory))?;
-        }
+        Spool::at(&wal).adopt(&draft, segment)?;
     }
     Ok(())
 }

@@ -25,6 +25,7 @@ use crate::postgres::wal::logical::ask_leader;
 use crate::postgres::wal::older_wal::{self, Span, WalError};
 use crate::postgres::{Settings, files::write};
 use crate::slots::LogicalSlot;
+use crate::support::durable;
 use crate::types::{Lsn, PgVersion};
 
 /// Snapshots of at least this many bytes are not copied. A normal one has a few kilobytes.
@@ -221,8 +222,7 @@ fn place(data_dir: &Path, copy: &SlotCopy) -> Result<(), FileError> {
         // PostgreSQL treats this name as one of its own temporary files, and removes it.
         let draft = snapshots.join(format!("{name}.snap.howdah.tmp"));
         write_new(&draft, content, file_mode)?;
-        fs::rename(&draft, &place).map_err(FileError::wrap("rename", &draft))?;
-        sync(&snapshots)?;
+        durable::rename(&draft, &place).map_err(FileError::wrap("rename", &draft))?;
     }
     let slots = data_dir.join("pg_replslot");
     let directory_mode = if file_mode & 0o040 == 0 { 0o700 } else { 0o750 };
@@ -236,8 +236,7 @@ fn place(data_dir: &Path, copy: &SlotCopy) -> Result<(), FileError> {
     write_new(&draft.join("state"), &copy.state, file_mode)?;
     sync(&draft)?;
     remove(&place)?;
-    fs::rename(&draft, &place).map_err(FileError::wrap("rename", &draft))?;
-    sync(&slots)
+    durable::rename(&draft, &place).map_err(FileError::wrap("rename", &draft))
 }
 
 fn write_new(path: &Path, content: &[u8], mode: u32) -> Result<(), FileError> {

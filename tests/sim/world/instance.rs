@@ -11,6 +11,7 @@ use howdah::ha::observation::{
 };
 use howdah::slots::Retention;
 use howdah::types::{Lsn, MemberName, Moment, PgVersion, ReplicationState, Revision, Timeline};
+use howdah::wal::replayed::{Overwritten, Replayed};
 use member::agent::instance::Lifecycle;
 use member::agent::job::Assignment;
 use member::agent::{Agent, published_state};
@@ -19,6 +20,7 @@ use member::server::{Event, Notice, Readiness, SampleError, Server, Sighting, Vi
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
+use super::custody::Custodian;
 use super::disk::Unreadable;
 use super::process::Host;
 use super::scheduler::{pause, until, with};
@@ -68,6 +70,8 @@ impl Configuration {
     }
 }
 
+pub(super) type LastReplayed = std::rc::Rc<std::cell::RefCell<Option<Replayed>>>;
+
 pub(super) struct Instance {
     host: Host,
     /// The index of the settings in force in `World::settings`.
@@ -89,6 +93,8 @@ pub(super) struct Instance {
     job_since: Moment,
     missing_slots: Vec<String>,
     retention: Retention,
+    last_replayed: LastReplayed,
+    custodian: Option<Custodian>,
 }
 
 /// What is known of a directory that cannot be read.
@@ -132,6 +138,8 @@ impl Instance {
             job_since: clock::now(),
             missing_slots: Vec::new(),
             retention: Retention::default(),
+            last_replayed: LastReplayed::default(),
+            custodian: Custodian::start(host),
         }
     }
 
@@ -211,6 +219,51 @@ impl Instance {
         match self.sample.as_ref()?.position {
             Position::Primary { timeline, .. } => Some(timeline),
             Position::Standby { .. } => None,
+        }
+    }
+
+    fn watch_replayed_wal(&self, agent: &mut Agent, obs: &Observation) {
+        let mut last = self.last_replayed.borrow_mut();
+        match (&obs.postgres.position, obs.postgres.process) {
+            (
+                Some(Position::Standby {
+                    replayed,
+                    replication,
+                    ..
+                }),
+                _,
+            ) => {
+                let may_reconnect = self.follows != Some(Upstream::Nobody) && replication.is_none();
+                self.host.node(|n| {
+                    match Replayed::watch(
+                        last.clone(),
+                        &n.pg,
+                        &n.pg.layout(),
+                        *replayed,
+                        may_reconnect,
+                    ) {
+                        Ok(next) => *last = next,
+                        Err(Overwritten) if n.pg.damage.is_none() => {
+                            n.pg.damage = Some(Damage::TwoHistories);
+                            agent.wake_by(clock::now());
+                        }
+                        Err(Overwritten) => {}
+                    }
+                });
+                let is_false = self.host.node(|n| {
+                    n.pg.damage == Some(Damage::TwoHistories) && n.pg.has_rows_of_its_wal()
+                });
+                if is_false {
+                    with(|world| {
+                        world.fail(
+                            "sound copy",
+                            format!("n{} is taken for overwritten", self.host.0),
+                        )
+                    });
+                }
+            }
+            (Some(Position::Primary { .. }), _) | (_, Process::Down { .. }) => *last = None,
+            (None, _) => {}
         }
     }
 
@@ -472,10 +525,16 @@ impl Server for Instance {
             assignment,
             self.configuration.clone(),
             &agent.memory,
+            self.last_replayed.clone(),
         );
     }
 
     fn settle_job(&mut self, agent: &mut Agent) -> bool {
+        if let (Some(custodian), Some((Job::Stop { .. }, _))) =
+            (&mut self.custodian, agent.job.ended())
+        {
+            custodian.note_stop();
+        }
         if let Some((Job::Promote, _)) = agent.job.ended() {
             self.follows.take_if(|it| *it != Upstream::Nobody);
         }
@@ -627,11 +686,16 @@ impl Server for Instance {
                 super::slots::retained(&mut self.retention, &agent.me, cluster, &status.slots);
         }
         status.slots.insert(agent.me.slot_name(), status.optime);
+        if let Some(custodian) = &self.custodian {
+            status.unarchived =
+                (custodian.ledger).status(self.primary_timeline(), status.unarchived.take());
+        }
     }
 
     fn document(&self, agent: &Agent) -> Member {
         Member {
             checkpoint_after_promote: true,
+            unarchived: (self.custodian.as_ref()).and_then(|it| it.ledger.left().cloned()),
             ..Member::unknown(agent.me.clone())
         }
     }
@@ -686,15 +750,9 @@ impl Server for Instance {
             self.configure(agent).await;
             if !self.host.disk_hangs() && self.host.node(|n| n.has_files()) {
                 self.note_opener();
-                self.host.node(|n| {
-                    n.pg.cached_settings = Some(self.edition);
-                    // The host sees in the WAL files that an upstream has overwritten what the standby had replayed.
-                    if self.sample.is_some() && n.pg.damage.is_none() && !n.pg.has_rows_of_its_wal()
-                    {
-                        n.pg.damage = Some(Damage::TwoHistories);
-                        agent.wake_by(clock::now());
-                    }
-                });
+                self.host
+                    .node(|n| n.pg.cached_settings = Some(self.edition));
+                self.watch_replayed_wal(agent, obs);
             }
         }
         if matches!(agent.job.running(), None | Some(Job::Promote)) && self.sample.is_some() {
@@ -703,6 +761,9 @@ impl Server for Instance {
                 agent.wake_by(clock::now());
             }
             self.missing_slots = missing;
+            if (self.custodian.as_mut()).is_some_and(|it| it.take_stock(agent, obs)) {
+                agent.publish_status(self, obs, None).await;
+            }
         }
     }
 }

@@ -6,11 +6,13 @@ use howdah::ha::Memory;
 use howdah::ha::decision::{Data, Job, ReplaceReason, StopMode, StopPurpose};
 use howdah::ha::observation::{ControlState, Damage, Divergence, JobEnd, ShutdownEnd, Upstream};
 use howdah::types::{Lsn, Timeline};
+use howdah::wal::comparison::{Verdict, has_what_it_sent};
+use howdah::wal::replayed::Replayed;
 use member::agent::job::{Assignment, Clearance, Ended, Reporter};
 use tokio::time::timeout;
 
 use super::World;
-use super::instance::Configuration;
+use super::instance::{Configuration, LastReplayed};
 use super::process::Host;
 use super::scheduler::{pause, until, with};
 use crate::postgres::{Pg, Server};
@@ -30,6 +32,7 @@ struct Work {
     was_primary_on: Option<Timeline>,
     reserved: Option<Timeline>,
     sent_to_standbys: Option<Lsn>,
+    last_replayed: LastReplayed,
 }
 
 pub(super) fn start(
@@ -37,6 +40,7 @@ pub(super) fn start(
     assignment: Assignment,
     configuration: Configuration,
     memory: &Memory,
+    last_replayed: LastReplayed,
 ) {
     let (job, clearance) = (assignment.job.clone(), assignment.clearance.clone());
     let (was_primary_on, reserved, sent_to_standbys) = (
@@ -57,6 +61,7 @@ pub(super) fn start(
             was_primary_on,
             reserved,
             sent_to_standbys,
+            last_replayed,
         };
         work.run(job)
             .await
@@ -125,7 +130,11 @@ impl Work {
             Job::Clone { from } => self.copy(from).await,
             Job::StartPrimary { timeout } => {
                 self.on_disk(1, 10).await?;
-                if self.pg(|pg| Some(Lsn(pg.end))) < self.sent_to_standbys {
+                let (checkpoint, end) = self.pg(|pg| (Lsn(pg.checkpoint), Lsn(pg.end)));
+                if self
+                    .sent_to_standbys
+                    .is_some_and(|sent| !has_what_it_sent(sent, checkpoint, [end]))
+                {
                     return Err("a standby has WAL that this data directory lacks");
                 }
                 if self.pg(|pg| pg.standby_signal) {
@@ -266,6 +275,14 @@ impl Work {
                     (true, self.was_primary_on.map(|it| it.0).or(pg.mark))
             });
             with(|world| world.point(self.host.0, of));
+            self.last_replayed.take();
+            if *of != Upstream::Nobody {
+                let remember = |pg: &mut Pg| {
+                    Replayed::up_to(&*pg, &pg.layout(), Lsn(pg.end), true)
+                        .filter(|_| !pg.backup_label)
+                };
+                *self.last_replayed.borrow_mut() = self.pg(remember);
+            }
         }
         self.launch(STANDBY_START_TIMEOUT).await
     }
@@ -382,15 +399,16 @@ impl Work {
             upstream.source().ok_or("no source")?,
         );
         let by_numbers = with(|world| world.planted == Some(super::Planted::ComparesNumbers));
-        done(Some(self.pg(|mine| {
-            match mine.is_prefix_of(&theirs) || (by_numbers && mine.may_stream_from(&theirs)) {
-                true => Divergence::Prefix { of },
-                false => Divergence::Diverged {
-                    from: of,
-                    detail: "timelines forked".to_owned(),
-                    is_rewindable: !mine.has_twin_timeline(&theirs),
-                },
-            }
+        done(Some(self.pg(|mine| match mine.judge(&theirs) {
+            Verdict::Diverged {
+                reason,
+                is_rewindable,
+            } if !(by_numbers && mine.may_stream_from(&theirs)) => Divergence::Diverged {
+                from: of,
+                detail: reason,
+                is_rewindable,
+            },
+            _ => Divergence::Prefix { of },
         })))
     }
 

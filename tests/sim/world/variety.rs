@@ -59,6 +59,7 @@ impl World {
 
     /// Archives a primary's WAL, and occasionally takes a base backup.
     pub(super) fn archive(&mut self, node: usize) {
+        self.close_segments(node);
         let pg = &self.nodes[node].pg;
         if self.allowed.restore && self.rng.per_mille(2) {
             self.elsewhere.backup = Some(pg.clone());

@@ -218,7 +218,7 @@ impl<'a> Task<'a> {
             }
         }
         // An earlier moment can be reached even while the archive is behind.
-        if let Err(error) = recovery::archive_everything(&session).await {
+        if let Err(error) = recovery::archive_everything(&session, settings).await {
             tracing::warn!("{error:#}");
         }
         let address = Address::of(backup, &settings.data_dir);
@@ -358,7 +358,9 @@ impl<'a> Task<'a> {
             .join("dumps");
         super::program::create_directory(&directory)?;
         let path = directory.join(format!("{}.dump", self.name));
-        fs::rename(dump, &path).with_context(|| format!("create {}", path.display()))?;
+        fs::File::open(dump)?.sync_all()?;
+        crate::support::durable::rename(dump, &path)
+            .with_context(|| format!("create {}", path.display()))?;
         Ok(path)
     }
 

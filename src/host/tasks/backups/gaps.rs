@@ -118,7 +118,8 @@ mod tests {
             by,
             timeline: Timeline(2),
             lsn: Lsn(number * SEGMENT),
-            refused: Vec::new(),
+            refused: BTreeMap::new(),
+            accepted: std::collections::BTreeSet::new(),
         });
         epoch.gaps = find(&part, &epoch, &segments.collect(), unarchived.as_ref());
         part.epochs.push(epoch);

@@ -3,7 +3,7 @@
 //! costs as much as a restart.
 
 use std::fs;
-use std::io::Write as _;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
 use anyhow::{Context as _, anyhow, bail};
@@ -23,7 +23,7 @@ use crate::postgres::directory::Removal;
 use crate::postgres::directory::exchange::Replacement;
 use crate::postgres::sql::Target;
 use crate::postgres::wal::archive::{self, LastSegment};
-use crate::postgres::wal::archiver;
+use crate::postgres::wal::{archiver, beside, spool::Spool};
 use crate::postgres::{Settings, control, directory, subscriptions};
 use crate::support::causes;
 use crate::view::node::{Command, RestartOutcome};
@@ -208,16 +208,13 @@ async fn mark_last_commit(settings: &Settings) -> anyhow::Result<()> {
 
 /// Waits until the history file of the timeline that the restore began has been archived.
 async fn await_history(settings: &Settings) {
-    let status = crate::postgres::wal::directory_of(&settings.data_dir).join("archive_status");
-    let until = clock::now() + ARCHIVE_WAIT_TIMEOUT;
+    let (spool, until) = (
+        Spool::of(&settings.data_dir),
+        clock::now() + ARCHIVE_WAIT_TIMEOUT,
+    );
     while clock::now() < until {
-        let status = status.clone();
-        let looking = spawn_blocking(move || {
-            let names = fs::read_dir(status).into_iter().flatten().flatten();
-            let mut names = names.filter_map(|entry| entry.file_name().into_string().ok());
-            names.any(|name| name.ends_with(".history.ready"))
-        });
-        if !looking.await.unwrap_or_default() {
+        let queue = beside(&spool, Spool::queue).await.unwrap_or_default();
+        if !queue.iter().any(|name| name.ends_with(".history")) {
             return;
         }
         tokio::time::sleep(ARCHIVE_POLL_INTERVAL).await;
@@ -289,7 +286,7 @@ async fn examine(
     let data_dir = settings.data_dir.clone();
     let staging = spawn_blocking(move || Replacement::Restore.begin(&data_dir)).await??;
     let shared = recovery::shared_settings(&session).await?;
-    recovery::archive_everything(&session).await?;
+    recovery::archive_everything(&session, settings).await?;
     let address = Address::of(backup, &settings.data_dir);
     let found = source::find(&restore_spec.of(backup), &address).await?;
     recovery::check_room(&staging, found.backup.size).await?;
@@ -339,12 +336,8 @@ fn edit_history(wal: &Path, edit: impl Fn(&str) -> Option<String>) -> std::io::R
     };
     if let Some(text) = edit(&fs::read_to_string(&newest)?) {
         let edited = wal.join("history.edited");
-        let mut file = fs::File::create(&edited)?;
-        file.set_permissions(fs::metadata(&newest)?.permissions())?;
-        file.write_all(text.as_bytes())?;
-        file.sync_all()?;
-        fs::rename(edited, newest)?;
-        fs::File::open(wal)?.sync_all()?;
+        let mode = fs::metadata(&newest)?.permissions().mode();
+        crate::support::durable::replace(&newest, &edited, mode, text.as_bytes())?;
     }
     Ok(())
 }

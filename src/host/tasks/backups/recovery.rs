@@ -11,7 +11,6 @@ use super::source::Found;
 use super::{end_of_archive, half_dropped, program};
 use crate::backup::options::{Address, CURRENT_TIMELINE_OPTION, WorkDirectory};
 use crate::backup::restoring;
-use crate::clock;
 use crate::config::restore::Target;
 use crate::postgres::Settings;
 use crate::postgres::directory::{self, Removal};
@@ -20,6 +19,7 @@ use crate::postgres::process::binaries;
 use crate::postgres::process::pidfile;
 use crate::postgres::sql::Session;
 use crate::postgres::wal::archiver;
+use crate::postgres::wal::spool::Spool;
 use crate::support::causes;
 
 /// How long the latest WAL may take to reach the archive before the archive counts as behind.
@@ -45,25 +45,20 @@ pub(super) async fn shared_settings(session: &Session) -> anyhow::Result<Vec<Str
 }
 
 /// Switches to a new WAL segment, and waits until everything written so far is archived.
-pub(super) async fn archive_everything(session: &Session) -> anyhow::Result<()> {
-    const WAITING: &str =
-        "SELECT EXISTS (SELECT FROM pg_catalog.pg_ls_dir('pg_wal/archive_status') AS name
-        WHERE name = $1::text || '.ready' OR name LIKE '%.inherited')";
-
+pub(super) async fn archive_everything(
+    session: &Session,
+    settings: &Settings,
+) -> anyhow::Result<()> {
     archiver::mark_time(session).await?;
-    let switch = "SELECT pg_catalog.pg_walfile_name(pg_catalog.pg_switch_wal())";
-    let last: String = session.query_one(switch, &[]).await?.get(0);
-    let until = clock::now() + ARCHIVE_WAIT_TIMEOUT;
-    while session.query_one(WAITING, &[&last]).await?.get(0) {
-        if clock::now() > until {
-            bail!(
-                "the last WAL was not archived within {} s: see patronictl backup list",
-                ARCHIVE_WAIT_TIMEOUT.as_secs()
-            );
-        }
-        tokio::time::sleep(ARCHIVE_POLL_INTERVAL).await;
+    let spool = Spool::of(&settings.data_dir);
+    let catching_up = archiver::catch_up(session, &spool, Duration::MAX);
+    match tokio::time::timeout(ARCHIVE_WAIT_TIMEOUT, catching_up).await {
+        Ok(done) => Ok(done?),
+        Err(_) => bail!(
+            "the last WAL was not archived within {} s: see patronictl backup list",
+            ARCHIVE_WAIT_TIMEOUT.as_secs()
+        ),
     }
-    Ok(())
 }
 
 /// Fails unless `needed` bytes and a margin are free at `place`.

@@ -35,7 +35,7 @@ pub(super) async fn search(
 ) -> anyhow::Result<Removals> {
     let mut warnings = Vec::new();
     let session = Target::local(settings).connect().await?;
-    if let Err(error) = recovery::archive_everything(&session).await {
+    if let Err(error) = recovery::archive_everything(&session, settings).await {
         warnings.push(format!(
             "The last commits are not searched: {}",
             causes::line(&error)

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use crate::backup::options::Address;
 use crate::clock;
+use crate::postgres::wal::spool::Spool;
 use crate::postgres::{Settings, wal};
 
 use super::program;
@@ -21,8 +22,7 @@ pub(super) async fn push(address: &Address, settings: &Settings) -> Infallible {
     let mut seen = BTreeMap::new();
     let mut offered = BTreeSet::new();
     loop {
-        let directory = wal::directory_of(&settings.data_dir);
-        let waiting = wal::beside(&directory, |it| wal::inherited::ready(it)).await;
+        let waiting = wal::beside(&Spool::of(&settings.data_dir), Spool::queue).await;
         for name in waiting.unwrap_or_default() {
             let now = clock::now();
             let since = *seen.entry(name.clone()).or_insert(now);

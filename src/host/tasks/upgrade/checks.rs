@@ -13,7 +13,7 @@ use crate::postgres::collations::{self, StaleObjects};
 use crate::postgres::majors;
 use crate::postgres::sql::Target;
 use crate::postgres::upgrade::Preparation;
-use crate::postgres::wal::archiver;
+use crate::postgres::wal::{self, spool::Spool};
 use crate::postgres::{Settings, directory, subscriptions};
 use crate::support::causes;
 use crate::types::{PgState, PgVersion, ReplicationState};
@@ -234,7 +234,14 @@ async fn check_server(
             )));
         }
     }
-    let waiting = archiver::waiting(&session).await?;
+    let stock = wal::beside(&Spool::of(&settings.data_dir), Spool::stock).await?;
+    if let Some(first) = stock.refused.keys().next() {
+        findings.push(note(format!(
+            "the archive refuses {} WAL segments from {first} on, and their copies go with the old data directory",
+            stock.refused.len()
+        )));
+    }
+    let waiting = stock.waiting().count();
     if waiting > 0 {
         findings.push(note(format!(
             "{waiting} WAL segments are waiting to be archived, and the upgrade starts after that"

@@ -492,6 +492,7 @@ pub(super) fn member(index: usize) -> Member {
         instance: None,
         slot: None,
         certificate: None,
+        unarchived: None,
         site: None,
         wal_link: WalLink::Unknown,
     }

@@ -1,0 +1,105 @@
+//! Chooses between restoring a cluster and creating one, when no member has data and the store has no cluster. A cluster that has lost everything
+//! but its backups must not begin again empty, or from an older source.
+
+/// What the user has configured.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Wishes {
+    pub restore_if_lost: bool,
+    pub start_anew: bool,
+    /// The cluster begins as a copy of other backups.
+    pub has_source: bool,
+    /// That copy is of another cluster's newest state, and does not succeed it.
+    pub is_fresh_copy: bool,
+}
+
+/// What the cluster's own repositories show.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Repository {
+    Unreadable,
+    /// It has been written with another key.
+    Undecryptable,
+    Unused,
+    /// A cluster has used it, but has left no backup.
+    Used,
+    /// It has backups. They are `repeatable` if all were made by a release that never refused to make a copy again, which jobs rely on.
+    Backups {
+        repeatable: bool,
+    },
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Origin {
+    /// The configured bootstrap.
+    New,
+    /// The same, although the repository belongs to an earlier cluster.
+    Anew,
+    OwnBackups,
+    /// Only an operator can choose.
+    Refused,
+}
+
+impl Wishes {
+    /// Whether nothing may be created until the repository can be read.
+    #[must_use]
+    pub fn must_know(self) -> bool {
+        self.restore_if_lost || (self.has_source && !self.start_anew)
+    }
+
+    #[must_use]
+    pub fn origin(self, repository: Repository) -> Origin {
+        match repository {
+            Repository::Unreadable | Repository::Undecryptable if self.must_know() => {
+                Origin::Refused
+            }
+            Repository::Undecryptable if !self.start_anew => Origin::Refused,
+            Repository::Unreadable | Repository::Undecryptable | Repository::Unused => Origin::New,
+            _ if self.start_anew => Origin::Anew,
+            Repository::Backups { .. } if self.restore_if_lost => Origin::OwnBackups,
+            Repository::Backups { repeatable: true } if self.is_fresh_copy => Origin::Anew,
+            Repository::Backups { .. } => Origin::Refused,
+            Repository::Used if self.restore_if_lost || self.has_source => Origin::Refused,
+            Repository::Used => Origin::New,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn all_wishes() -> impl Iterator<Item = Wishes> {
+        let wishes = (0..16).map(|bits: u8| Wishes {
+            restore_if_lost: bits & 1 != 0,
+            start_anew: bits & 2 != 0,
+            has_source: bits & 4 != 0,
+            is_fresh_copy: bits & 12 == 12,
+        });
+        wishes.filter(|it| !it.start_anew)
+    }
+
+    #[test]
+    fn only_an_explicit_wish_begins_again_beside_protected_backups() {
+        for wishes in all_wishes() {
+            let expected = if wishes.restore_if_lost {
+                Origin::OwnBackups
+            } else {
+                Origin::Refused
+            };
+            assert_eq!(
+                wishes.origin(Repository::Backups { repeatable: false }),
+                expected
+            );
+            assert_eq!(wishes.origin(Repository::Undecryptable), Origin::Refused);
+            assert_eq!(wishes.origin(Repository::Unused), Origin::New);
+        }
+    }
+
+    #[test]
+    fn a_cluster_that_is_to_be_restored_never_begins_without_its_backups() {
+        for wishes in all_wishes().filter(|it| it.restore_if_lost) {
+            for repository in [Repository::Unreadable, Repository::Used] {
+                assert_eq!(wishes.origin(repository), Origin::Refused);
+            }
+        }
+    }
+}

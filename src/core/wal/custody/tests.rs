@@ -1,0 +1,171 @@
+use super::super::history::Lineage;
+use super::*;
+use crate::types::history::parse_history;
+
+const SIZE: u64 = 16 << 20;
+const NOW: Moment = Moment(Duration::from_secs(100));
+
+fn name(text: &str) -> MemberName {
+    MemberName::new(text).unwrap()
+}
+
+fn old(number: u64) -> Segment {
+    Segment::at(Timeline(1), Lsn(number * SIZE), SIZE)
+}
+
+/// A standby that was promoted in segment 6. Segment 7 of the old timeline is a recycled file.
+fn promoted() -> (Layout, Stock) {
+    let history = parse_history("1\t0/6000100\tno recovery target specified\n").unwrap();
+    let stock = Stock {
+        files: (2..=7).map(old).collect(),
+        done: (2..=7).map(old).collect(),
+        free_bytes: 1 << 40,
+        ..Stock::default()
+    };
+    let lineage = Lineage::new(&history, Timeline(2));
+    (Layout::new(lineage, SIZE as u32), stock)
+}
+
+fn published(by: &str, first: u64) -> Unarchived {
+    Unarchived {
+        by: name(by),
+        timeline: Timeline(1),
+        lsn: Lsn(first * SIZE),
+        refused: BTreeMap::new(),
+        accepted: BTreeSet::new(),
+    }
+}
+
+fn primary(layout: Layout, left: Option<Unarchived>) -> Duty {
+    Duty::Archive(Primary {
+        layout,
+        since: NOW,
+        others: vec![(name("c"), true)],
+        is_anybody_away: false,
+        awaits_predecessor: false,
+        left,
+    })
+}
+
+fn plan(duty: &Duty, stock: &Stock) -> Vec<Action> {
+    Planner::default().plan(duty, stock, NOW)
+}
+
+#[test]
+fn whole_segments_from_the_published_position_on_are_inherited() {
+    let (layout, mut stock) = promoted();
+    stock.done.remove(&old(2));
+    let changes = inherit(&name("b"), Some(&published("a", 4)), &layout, &stock);
+    let inherited = [2, 4, 5].map(|it| Change::Inherit(old(it)));
+    assert_eq!(changes, [&inherited[..], &[Change::DropSpares]].concat());
+}
+
+#[test]
+fn a_member_inherits_from_itself_only_what_postgresql_has_removed() {
+    let (layout, mut stock) = promoted();
+    stock.spare.insert(old(1));
+    let changes = inherit(&name("a"), Some(&published("a", 0)), &layout, &stock);
+    assert_eq!(
+        changes,
+        [
+            Change::Inherit(old(1)),
+            Change::Miss(old(0)),
+            Change::DropSpares
+        ]
+    );
+}
+
+#[test]
+fn a_refused_segment_that_the_heir_never_had_is_listed_and_fetched() {
+    let ((layout, mut stock), mut last) = (promoted(), published("a", 6));
+    last.refused.insert(old(1), Some(7));
+    // A copy of another history does not count.
+    stock.refused.insert(old(1), Some(8));
+    let changes = inherit(&name("b"), Some(&last), &layout, &stock);
+    assert_eq!(changes, [Change::Seek(old(1), Some(7)), Change::DropSpares]);
+    stock.sought.insert(old(1), Some(7));
+    assert_eq!(
+        stock.unarchived(&name("b"), &layout, Lsn(7 * SIZE)).refused,
+        last.refused
+    );
+    let fetch = Action::Fetch {
+        segment: old(1),
+        from: name("c"),
+        to: Place::Refused,
+        checksum: Some(7),
+    };
+    assert_eq!(plan(&primary(layout, None), &stock), [fetch]);
+}
+
+#[test]
+fn a_missing_segment_counts_as_unarchived_until_it_is_reported() {
+    let (layout, mut stock) = promoted();
+    let changes = inherit(&name("b"), Some(&published("a", 1)), &layout, &stock);
+    assert!(changes.contains(&Change::Miss(old(1))));
+    stock.missing.insert(old(1));
+    assert_eq!(stock.first_unarchived(&layout, Lsn(7 * SIZE)), Lsn(SIZE));
+    let (duty, mut planner) = (primary(layout, None), Planner::default());
+    let fetch = planner.plan(&duty, &stock, NOW).remove(0);
+    planner.note(fetch, Outcome::Absent, NOW);
+    let end = [
+        Action::Report(Report::Lost(vec![old(1)])),
+        Action::Change(Change::Release(old(1))),
+    ];
+    assert_eq!(planner.plan(&duty, &stock, NOW), end);
+}
+
+#[test]
+fn what_the_predecessor_has_archived_as_it_stopped_is_not_offered() {
+    let ((layout, mut stock), mut left) = (promoted(), published("a", 5));
+    (stock.inherited, stock.done) = ((3..=5).map(old).collect(), BTreeSet::new());
+    left.refused.insert(old(3), None);
+    let changes = [Change::Release(old(4)), Change::SetAside(old(3))];
+    assert_eq!(
+        plan(&primary(layout, Some(left)), &stock),
+        changes.map(Action::Change)
+    );
+}
+
+#[test]
+fn a_standby_drops_a_refused_copy_only_when_the_archive_has_it() {
+    let ((layout, mut stock), mut last) = (promoted(), published("a", 6));
+    stock.refused = [(old(2), None), (old(3), None)].into();
+    last.accepted.insert(old(3));
+    let duty = Duty::Keep(Standby {
+        layout,
+        replayed: Lsn(6 * SIZE),
+        held_from: None,
+        published: Some(last.lsn..last.lsn),
+        last: Some(last),
+        leader: None,
+    });
+    assert_eq!(
+        plan(&duty, &stock),
+        [Action::Change(Change::Drop(old(3), Place::Refused))]
+    );
+}
+
+#[test]
+fn the_oldest_refused_copies_make_room() {
+    let (layout, mut stock) = promoted();
+    (stock.refused, stock.free_bytes) = ([(old(2), None), (old(3), None)].into(), 3 * SIZE);
+    assert_eq!(stock.surplus(&layout, &[old(4)].into()), [old(2)].into());
+    assert_eq!(stock.surplus(&layout, &[old(1)].into()), [old(1)].into());
+    assert!(stock.surplus(&layout, &[old(3)].into()).is_empty());
+}
+
+#[test]
+fn wal_for_the_archive_takes_at_most_half_of_the_free_space() {
+    let at = |megabytes: u64| Lsn(megabytes << 20);
+    let wanted = at(1000);
+    assert_eq!(
+        affordable(wanted, Some(wanted), at(1400), at(600).0),
+        wanted
+    );
+    assert_eq!(
+        affordable(wanted, Some(wanted), at(1700), at(300).0),
+        at(1200)
+    );
+    assert_eq!(affordable(wanted, None, at(9000), at(1000).0), at(8500));
+    assert_eq!(affordable(wanted, None, at(1060), 0), wanted);
+}

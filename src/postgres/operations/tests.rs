@@ -4,12 +4,13 @@
 //! 2. An incomplete directory never starts.
 //! 3. The member finishes without an operator.
 //!
-//! Each test runs in a mount namespace of its own, so mount points and full volumes are real. A killed agent loses nothing that it has written;
-//! a power failure is not modelled.
+//! Each test runs in a mount namespace of its own, so mount points and full volumes are real. A killed agent loses nothing that it has written,
+//! and a power cut loses what was not synced ([`power`]).
 
 mod faults;
 mod layouts;
 mod member;
+mod power;
 mod programs;
 
 use std::collections::BTreeMap;
@@ -90,7 +91,12 @@ async fn explore(root: &Path, operation: Operation) {
             }
         };
         note(member.live_through(None).await, "no fault".to_owned());
-        for (number, call) in faults::calls().into_iter().enumerate() {
+        let calls = faults::calls();
+        let result = member
+            .live_through(Some((Fault::PowerCut, calls.len())))
+            .await;
+        note(result, "a power cut after the last call".to_owned());
+        for (number, call) in calls.into_iter().enumerate() {
             for fault in Fault::ALL.into_iter().filter(|it| it.applies_to(&call)) {
                 let result = member.live_through(Some((fault, number))).await;
                 assert_eq!(faults::calls()[number].action, call.action, "runs differ");

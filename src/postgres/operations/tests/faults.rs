@@ -6,6 +6,8 @@ use std::path::{Path, PathBuf};
 
 use rustix::io::Errno;
 
+use super::power;
+
 /// The action of a program's step. The other actions are those of the file layer.
 pub(super) const PROGRAM: &str = "program";
 
@@ -13,6 +15,8 @@ pub(super) const PROGRAM: &str = "program";
 pub(super) enum Fault {
     /// The agent and its program die, so neither this call nor any later one has an effect.
     Kill,
+    /// Like `Kill`, and the files lose what was not synced.
+    PowerCut,
     /// The job is dropped while it waits for a program.
     Cancel,
     /// This call fails.
@@ -22,12 +26,19 @@ pub(super) enum Fault {
 }
 
 impl Fault {
-    pub(super) const ALL: [Fault; 4] = [Fault::Kill, Fault::Cancel, Fault::Error, Fault::Full];
+    pub(super) const ALL: [Fault; 5] = [
+        Fault::Kill,
+        Fault::PowerCut,
+        Fault::Cancel,
+        Fault::Error,
+        Fault::Full,
+    ];
 
     pub(super) fn applies_to(self, call: &Call) -> bool {
         match self {
             // A kill before a sync leaves the same files as one before the next call.
-            Fault::Kill => call.action != "sync",
+            Fault::Kill => !call.action.starts_with("sync"),
+            Fault::PowerCut => call.is_anything_at_risk,
             Fault::Cancel => call.action == PROGRAM,
             Fault::Error => true,
             Fault::Full => needs_space(call.action),
@@ -43,6 +54,8 @@ fn needs_space(action: &str) -> bool {
 pub(super) struct Call {
     pub(super) action: &'static str,
     path: PathBuf,
+    /// A power cut would lose more than a kill. Only a run without a fault finds that out.
+    is_anything_at_risk: bool,
 }
 
 impl std::fmt::Debug for Call {
@@ -84,16 +97,29 @@ pub(super) fn before_call(action: &'static str, path: &Path) -> io::Result<()> {
         if !job.is_running {
             return Ok(());
         }
-        let (number, path) = (job.calls.len(), path.to_owned());
-        job.calls.push(Call { action, path });
+        let number = job.calls.len();
+        job.calls.push(Call {
+            action,
+            path: path.to_owned(),
+            is_anything_at_risk: job.fault.is_none() && power::is_anything_at_risk(),
+        });
         match job.fault {
-            Some((Fault::Kill, at)) if number >= at => Err(Errno::CANCELED.into()),
+            Some((Fault::Kill | Fault::PowerCut, at)) if number >= at => {
+                Err(Errno::CANCELED.into())
+            }
             Some((Fault::Cancel, at)) if number == at => Err(Errno::CANCELED.into()),
             Some((Fault::Error, at)) if number == at => Err(Errno::IO.into()),
             Some((Fault::Full, at)) if number >= at && needs_space(action) => {
                 Err(Errno::NOSPC.into())
             }
-            _ => Ok(()),
+            _ => {
+                match action {
+                    "sync" => power::sync(path),
+                    "sync the file system of" => power::sync_file_system(path),
+                    _ => {}
+                }
+                Ok(())
+            }
         }
     })
 }

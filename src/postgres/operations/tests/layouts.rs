@@ -85,7 +85,7 @@ impl Data {
 #[derive(Debug, Clone)]
 pub(super) struct Machine {
     pub(super) layout: Layout,
-    root: PathBuf,
+    pub(super) root: PathBuf,
     /// The second volume, which is mounted inside the first.
     pub(super) volume: PathBuf,
     pub(super) data_dir: PathBuf,

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::faults::{self, Fault};
 use super::layouts::{Data, KEY, Layout, Machine, OUTSIDE_TABLE, SEGMENT, TABLESPACE};
-use super::programs;
+use super::{power, programs};
 use crate::postgres::clone::{self, CloneRequest, CustomMethod, Method, Progress, Source};
 use crate::postgres::directory::exchange::{Replacement, contents};
 use crate::postgres::directory::{self, Contents, Removal, unusable};
@@ -136,6 +136,7 @@ impl<'a> Member<'a> {
     /// Runs the operation and the start after it with this fault, and then goes on without faults. The error is the rule that was broken.
     pub(super) async fn live_through(&self, fault: Option<(Fault, usize)>) -> Result<()> {
         self.set_up().await?;
+        power::switch_on(&self.machine.root);
         let mut has_succeeded = false;
         let work = async {
             self.operate().await?;
@@ -145,7 +146,10 @@ impl<'a> Member<'a> {
         };
         let _ = faults::during(fault, programs::job(work)).await;
         let fault = fault.map(|(fault, _)| fault);
-        if fault == Some(Fault::Kill) {
+        if fault == Some(Fault::PowerCut) {
+            power::cut();
+        }
+        if matches!(fault, Some(Fault::Kill | Fault::PowerCut)) {
             self.machine.restart();
             contents::resume(self.data_dir)?;
             upgrade::abandon(self.data_dir).await?;

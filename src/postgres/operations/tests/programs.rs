@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use rustix::io::Errno;
 
-use super::faults;
 use super::layouts::{CONTROL, Data, KEY, Machine, TABLESPACE};
+use super::{faults, power};
 use crate::postgres::directory::{disk, name_of};
 use crate::postgres::test_hooks::{HOOKS, Hooks, Program};
 
@@ -90,11 +90,15 @@ async fn program(name: &str, arguments: &[String]) -> io::Result<&'static str> {
             write_files(own)
                 .await
                 .map_err(|error| io::Error::other(begun(error)))?;
+            sync_cluster(own);
         }
         "pg_upgrade" => {
             step(own).await?;
             fs::rename(own.join(CONTROL), own.join("global/pg_control.old"))?;
-            write_cluster(option("--new-datadir").unwrap(), 16).await?;
+            // It rewrites files after its own sync.
+            let new = option("--new-datadir").unwrap();
+            write_version(new, 16).await?;
+            write_files(new).await?;
         }
         "fails-half-way" => {
             write_version(own, 15).await?;
@@ -158,5 +162,13 @@ async fn write_files(dir: &Path) -> io::Result<()> {
 
 pub(super) async fn write_cluster(dir: &Path, major: u32) -> io::Result<()> {
     write_version(dir, major).await?;
-    write_files(dir).await
+    write_files(dir).await?;
+    sync_cluster(dir);
+    Ok(())
+}
+
+/// The last step of a program that makes its result durable.
+fn sync_cluster(dir: &Path) {
+    let names = machine().files().chain([KEY, "PG_VERSION"]);
+    names.for_each(|name| power::sync(&dir.join(name)));
 }

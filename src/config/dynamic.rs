@@ -192,6 +192,8 @@ pub struct Dynamic {
     pub ignore_slots: Vec<IgnoreSlot>,
     /// Whether slots that users make on the primary are kept. With `None`, the member's own configuration decides. Not in Patroni.
     pub keep_user_slots: Option<bool>,
+    /// The consumer of a permanent logical slot gets a commit only once the synchronous standbys have it. Not in Patroni.
+    pub consumers_wait_for_standbys: bool,
     pub standby_cluster: Option<StandbyCluster>,
     /// Section `postgresql`, raw; `effective` reads it.
     pub postgresql: Map<String, Value>,
@@ -301,6 +303,7 @@ impl Dynamic {
             member_slots_ttl: read.member_slots_ttl(),
             slots: read.slots(),
             ignore_slots: read.ignore_slots(),
+            consumers_wait_for_standbys: read.boolean("consumers_wait_for_standbys"),
             keep_user_slots: read
                 .get("keep_user_slots")
                 .is_some()
@@ -767,6 +770,7 @@ mod tests {
             slots: BTreeMap::new(),
             ignore_slots: Vec::new(),
             keep_user_slots: None,
+            consumers_wait_for_standbys: false,
             standby_cluster: None,
             postgresql: Map::new(),
             document: Map::new(),

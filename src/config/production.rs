@@ -318,11 +318,12 @@ impl Production {
 }
 
 /// The mode's defaults in the dynamic configuration. They are written when the cluster is created.
-fn cluster_defaults() -> [(&'static str, Value); 8] {
+fn cluster_defaults() -> [(&'static str, Value); 9] {
     [
         ("synchronous_mode", json!("quorum")),
         ("failsafe_mode", json!(true)),
         ("keep_user_slots", json!(true)),
+        ("consumers_wait_for_standbys", json!(true)),
         ("postgresql.use_pg_rewind", json!(true)),
         ("postgresql.parameters.hot_standby_feedback", json!("on")),
         // With the client's port, `patronictl clients` finds who is behind a line.

@@ -97,6 +97,66 @@ fn standbys_restart_for_a_new_slot_one_at_a_time() {
     watcher.join().unwrap().unwrap();
 }
 
+#[test]
+fn a_consumer_gets_no_commit_that_the_standby_lacks() {
+    let programs = crate::versions::fetch("17");
+    let settings = "{ttl: 90, loop_wait: 1, retry_timeout: 30, synchronous_mode: quorum, keep_user_slots: true, \
+        consumers_wait_for_standbys: true, postgresql: {parameters: {wal_level: logical}}}";
+    let variables = [
+        ("PATRONI_BOOTSTRAP_DCS", settings),
+        ("PATRONI_POSTGRESQL_BIN_DIR", programs.trim()),
+    ];
+    let cluster = Cluster::start_with(2, &variables);
+    let leader = cluster.await_primary();
+    let (primary, standby) = (&cluster.nodes[leader], &cluster.nodes[1 - leader]);
+    primary.query("CREATE TABLE event (v text)");
+    let received = primary.dir.join("received");
+    let mut consumer = std::process::Command::new(format!("{}/pg_recvlogical", programs.trim()))
+        .args([
+            "--create-slot",
+            "--start",
+            "-S",
+            "events",
+            "-U",
+            "postgres",
+            "-d",
+            "postgres",
+            "-h",
+            "127.0.0.1",
+        ])
+        .args([
+            "-p",
+            &primary.query("SHOW port"),
+            "-f",
+            received.to_str().unwrap(),
+        ])
+        .env(
+            "PGPASSWORD",
+            &primary.variables()["PATRONI_SUPERUSER_PASSWORD"],
+        )
+        .spawn()
+        .unwrap();
+    let has = |word: &str| std::fs::read_to_string(&received).is_ok_and(|it| it.contains(word));
+    primary.await_log("disconnecting the consumer of the logical slot events once");
+    standby.await_log("Logical slot events is safe to be used after a failover");
+    wait_until("consumers wait for the standby", TIMEOUT, || {
+        primary.query("SHOW synchronized_standby_slots") == standby.name && standby.streams()
+    });
+    primary.query("INSERT INTO event VALUES ('first')");
+    wait_until("the consumer is back", TIMEOUT, || has("first"));
+
+    let receiver = standby.freeze("walreceiver");
+    primary.query("SET synchronous_commit = local; INSERT INTO event VALUES ('second')");
+    let waits =
+        "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'WaitForStandbyConfirmation'";
+    wait_until("its sender waits", TIMEOUT, || primary.query(waits) == "1");
+    assert!(!has("second"));
+    rustix::process::kill_process(receiver, rustix::process::Signal::CONT).unwrap();
+    wait_until("the commit arrives", TIMEOUT, || has("second"));
+    consumer.kill().unwrap();
+    consumer.wait().unwrap();
+}
+
 /// Logical slots and the production mode both turn `hot_standby_feedback` on.
 #[test]
 fn the_slot_of_an_absent_member_keeps_its_wal_but_no_dead_rows() {

@@ -105,6 +105,9 @@ pub(super) fn add(rows: &mut Rows) {
         .about("Replication slots that Howdah does not manage.");
     rows.add("bootstrap.dcs.keep_user_slots", Boolean)
         .about("Keep replication slots that users create on the primary, and preserve logical ones across failovers. Defaults to `true` in the production mode, and in clusters created with the `POSTGRES_*` variables.");
+    rows.add("bootstrap.dcs.consumers_wait_for_standbys", Boolean)
+        .default("false")
+        .about("Send a commit to the consumers of permanent logical slots only [once the synchronous standbys have it](change-data-capture.md#keep-a-consumer-behind-the-standbys). Needs PostgreSQL 17. On in the production mode.");
     rows.add("bootstrap.dcs.standby_cluster.host", Text)
         .about("Remote primary to follow: makes this a standby cluster.");
     rows.add("bootstrap.dcs.standby_cluster.port", Integer)

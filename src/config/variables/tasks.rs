@@ -46,6 +46,7 @@ const TASKS: [(&str, &[&str]); 12] = [
             "bootstrap.dcs.slots",
             "bootstrap.dcs.ignore_slots",
             "bootstrap.dcs.keep_user_slots",
+            "bootstrap.dcs.consumers_wait_for_standbys",
             "bootstrap.dcs.member_slots_ttl",
             "bootstrap.dcs.standby_cluster",
             "citus",

@@ -90,7 +90,15 @@ impl Effective {
             override_for(role, &mut section, &mut warnings);
         }
         let mut effective = typed(config, section, &mut warnings);
-        effective.manages_awaited_slots = dynamic.manage_synchronized_standby_slots
+        let mut kinds = dynamic.slots.values().map(|slot| &slot.kind);
+        let has_consumers = dynamic.consumers_wait_for_standbys
+            && kinds.any(|it| matches!(it, crate::config::dynamic::SlotKind::Logical { .. }))
+            && (effective
+                .parameters
+                .get(crate::slots::SYNCHRONIZED_STANDBY_SLOTS))
+            .is_none();
+        effective.manages_awaited_slots = (dynamic.manage_synchronized_standby_slots
+            || has_consumers)
             && dynamic.synchronous_mode != crate::config::dynamic::SynchronousMode::Off
             && effective.use_slots;
         (effective, warnings)

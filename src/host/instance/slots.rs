@@ -4,6 +4,7 @@
 mod lost;
 mod unarchived;
 mod users;
+mod waiting;
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -64,6 +65,8 @@ pub(in crate::host) struct Slots {
     /// The errors of the last statements.
     failures: Rc<RefCell<BTreeSet<String>>>,
     users: users::UserSlots,
+    /// The task that gives logical slots the option `failover`.
+    marking: Option<JoinHandle<()>>,
     held: slots::lost::Held,
     /// This member is creating the cluster, so the slots that the store has positions for were an earlier cluster's.
     is_new_cluster: bool,
@@ -102,6 +105,9 @@ impl Slots {
             task.abort();
         }
         if let Some(task) = self.logical.take() {
+            task.abort();
+        }
+        if let Some(task) = self.marking.take() {
             task.abort();
         }
         self.session = None;
@@ -360,6 +366,9 @@ impl Host {
         } else if follows && leader != Some(&agent.me) {
             self.slots.held.forget();
             self.slots.is_new_cluster = false;
+        }
+        if is_primary && !promoting && !agent.settings.pause {
+            self.make_consumers_wait(present.iter().chain(&of_users));
         }
         let actions = slots::plan(&PlanInputs {
             present: &present,

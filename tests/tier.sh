@@ -7,8 +7,8 @@ broken=
 # The process of the running tier.
 running=
 
-# A failure with these words is never put down to a busy machine, even if the test passes when it is repeated.
-unsafe='two primaries at once|acknowledged and lost'
+# tests/testkit/safety.rs marks the failures that are never put down to a busy machine, even if the test passes when it is repeated.
+unsafe='broken safety rule: '
 
 # counts LOG: prints the numbers of passed, failed and unselected tests, from the summaries of nextest, Rust's test harness and the `dcs` table.
 counts() {

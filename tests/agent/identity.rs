@@ -6,6 +6,8 @@ use std::process::Command;
 
 use rustix::process::Signal;
 
+use testkit::safety::Rule;
+
 use crate::cluster::{Cluster, Node, TIMEOUT, short_lease, wait_until};
 use crate::etcd::Etcd;
 use crate::synchronous::await_sync_standbys;
@@ -25,11 +27,13 @@ fn pair(etcd: &Etcd, variables: &[(&str, &str)]) -> (Cluster, usize, usize) {
 #[track_caller]
 fn await_rows(cluster: &Cluster, rows: &str) {
     for node in &cluster.nodes {
-        wait_until(
-            &format!("{} has the rows {rows}", node.name),
-            TIMEOUT,
-            || node.sql(ROWS).as_deref() == Ok(rows),
-        );
+        Rule::Kept.check(|| {
+            wait_until(
+                &format!("{} has the rows {rows}", node.name),
+                TIMEOUT,
+                || node.sql(ROWS).as_deref() == Ok(rows),
+            )
+        });
     }
 }
 
@@ -155,7 +159,7 @@ fn a_leader_that_is_reverted_within_its_lease_does_not_lead_with_old_data() {
         (cluster.nodes.iter())
             .any(|node| node.sql("SELECT pg_is_in_recovery()").as_deref() == Ok("f"))
     });
-    assert_eq!(cluster.await_primary(), other);
+    Rule::Kept.check(|| assert_eq!(cluster.await_primary(), other));
     cluster.await_healthy();
     await_rows(&cluster, "1,2");
 }

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use testkit::safety::Rule;
+
 use crate::cluster::{Cluster, TIMEOUT, TTL, short_lease, wait_until};
 use crate::etcd::{Etcd, Wire};
 use crate::writer::{Writer, assert_one_writer};
@@ -29,13 +31,13 @@ fn nobody_is_elected_while_the_paused_leader_is_silent() {
     leader.signal(rustix::process::Signal::STOP);
     cluster.configure_at(1 - old, r#"{"pause": null}"#);
     standby.await_log("was the primary during the pause and may still take writes");
-    assert_eq!(standby.query("SELECT pg_is_in_recovery()"), "t");
+    Rule::OneWriter.check(|| assert_eq!(standby.query("SELECT pg_is_in_recovery()"), "t"));
     leader.query("CREATE TABLE t ()");
 
     wires[old].mend();
     leader.signal(rustix::process::Signal::CONT);
     cluster.await_healthy();
-    cluster.nodes[cluster.await_primary()].query("TABLE t");
+    Rule::Kept.check(|| cluster.nodes[cluster.await_primary()].query("TABLE t"));
 }
 
 #[test]
@@ -53,7 +55,7 @@ fn a_manual_failover_in_a_pause_stops_the_old_primary_first() {
     wait_until("the standby takes writes", TIMEOUT, || {
         standby.sql("INSERT INTO t VALUES (2)").is_ok()
     });
-    assert!(leader.sql("INSERT INTO t VALUES (3)").is_err());
+    Rule::OneWriter.check(|| assert!(leader.sql("INSERT INTO t VALUES (3)").is_err()));
 }
 
 #[test]
@@ -93,7 +95,7 @@ fn a_synchronous_standby_takes_over(mode: &str, members: usize) {
     cluster.configure_at(standbys[0], r#"{"pause": null}"#);
     // The key expires within one `ttl`, and the rest is for the election on a busy machine.
     let new = cluster.await_other(old, TTL + Duration::from_secs(10));
-    cluster.nodes[new].query("TABLE acknowledged");
+    Rule::Kept.check(|| cluster.nodes[new].query("TABLE acknowledged"));
 
     let former = &cluster.nodes[old];
     let session = former.session();
@@ -102,12 +104,12 @@ fn a_synchronous_standby_takes_over(mode: &str, members: usize) {
         former.query("SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'SyncRep'") == "1"
     });
     cluster.nodes[old].start();
-    assert!(waiting.join().unwrap().is_err());
+    Rule::Kept.check(|| assert!(waiting.join().unwrap().is_err()));
     cluster.await_healthy();
     assert_eq!(cluster.primary(), Some(new));
     let former = &cluster.nodes[old];
     former.await_log("running pg_rewind");
-    assert_eq!(former.query("SELECT to_regclass('unacknowledged')"), "");
+    Rule::Kept.check(|| assert_eq!(former.query("SELECT to_regclass('unacknowledged')"), ""));
 }
 
 #[test]

@@ -4,6 +4,8 @@ use std::thread::JoinHandle;
 
 use rustix::process::{Pid, Signal, kill_process};
 
+use testkit::safety::Rule;
+
 use crate::cluster::{Cluster, Node, TIMEOUT, wait_until};
 use crate::etcd::{Etcd, Wire};
 use crate::synchronous::await_sync_standbys;
@@ -50,7 +52,7 @@ fn a_commit_that_is_cancelled_on_an_isolated_leader_reports_no_success() {
     });
     // The postmaster sends this signal for a client's cancel request.
     kill_process(session, Signal::INT).unwrap();
-    told.join().unwrap().unwrap_err();
+    Rule::Kept.check(|| told.join().unwrap().unwrap_err());
 }
 
 #[test]
@@ -60,12 +62,12 @@ fn a_retry_after_a_crash_is_not_acknowledged_before_a_standby_has_the_row() {
     let (leader, standby) = (&cluster.nodes[at], &cluster.nodes[1 - at]);
     let (session, told) = waiting_commit(leader);
     kill_process(session, Signal::KILL).unwrap();
-    told.join().unwrap().unwrap_err();
+    Rule::Kept.check(|| told.join().unwrap().unwrap_err());
     wait_until("the row has become visible", TIMEOUT, || {
         leader.sql("TABLE t").as_deref() == Ok("1")
     });
 
-    let refusal = leader.sql(ORDER).unwrap_err();
+    let refusal = Rule::Kept.check(|| leader.sql(ORDER).unwrap_err());
     assert!(refusal.contains("read-only transaction"), "{refusal}");
     assert!(!leader.is_primary());
 
@@ -75,7 +77,9 @@ fn a_retry_after_a_crash_is_not_acknowledged_before_a_standby_has_the_row() {
     wait_until("the retry is acknowledged", TIMEOUT, || {
         leader.sql(ORDER).is_ok()
     });
-    wait_until("the standby has the row", TIMEOUT, || {
-        standby.sql("TABLE t").as_deref() == Ok("1")
+    Rule::Kept.check(|| {
+        wait_until("the standby has the row", TIMEOUT, || {
+            standby.sql("TABLE t").as_deref() == Ok("1")
+        })
     });
 }

@@ -11,6 +11,8 @@ use std::time::Duration;
 
 use howdah::clock;
 
+use testkit::safety::Rule;
+
 use crate::docker::{Lab, wait_until};
 use crate::hosts::{Host, Switch};
 use crate::production::{PASSWORD, PATIENCE, lead, start_three};
@@ -238,10 +240,12 @@ fn run(drivers: &[Driver], kills_the_leader: bool) {
         stored.insert(row);
     }
     for row in &acknowledged {
-        assert!(
-            stored.contains(row.as_str()),
-            "{row} was acknowledged and lost"
-        );
+        Rule::Kept.check(|| {
+            assert!(
+                stored.contains(row.as_str()),
+                "{row} was acknowledged and lost"
+            )
+        });
     }
     for client in clients() {
         assert_eq!(client.said("wrong"), [""; 0]);

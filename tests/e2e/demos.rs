@@ -7,6 +7,8 @@ use std::process::Command;
 use howdah::clock;
 use tempfile::TempDir;
 
+use testkit::safety::Rule;
+
 use crate::client::{self, Recorder, SILENCE, assert_one_writer, longest_gap, missing};
 use crate::cluster::{Node, TIMEOUT, await_healthy, await_quorum, primary};
 use crate::docker::{Container, docker, setting, wait_until};
@@ -152,7 +154,7 @@ fn fails_over(flavour: &'static str) {
     println!("{flavour}: no writes for {:?}", longest_gap(&acks));
     assert_one_writer(&acks);
     let lost = missing(&acks, primary(&members));
-    assert_eq!(lost, Vec::<u64>::new(), "acknowledged and lost");
+    Rule::Kept.check(|| assert_eq!(lost, Vec::<u64>::new(), "acknowledged and lost"));
 }
 
 #[test]

@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use howdah::clock;
 
+use testkit::safety::Rule;
+
 use crate::client::{Recorder, assert_one_writer, missing};
 use crate::cluster::{Cluster, Store, TIMEOUT, await_quorum};
 
@@ -28,11 +30,13 @@ fn survives(story: &str, store: Store, harm: impl Fn(&Cluster), mend: impl Fn(&C
     crate::docker::wait_until("writes go on", TIMEOUT, || recorder.count() > count + 20);
     let acks = recorder.finish();
     assert_one_writer(&acks);
-    assert_eq!(
-        missing(&acks, cluster.primary()),
-        Vec::<u64>::new(),
-        "acknowledged and lost"
-    );
+    Rule::Kept.check(|| {
+        assert_eq!(
+            missing(&acks, cluster.primary()),
+            Vec::<u64>::new(),
+            "acknowledged and lost"
+        )
+    });
 }
 
 #[test]

@@ -5,6 +5,8 @@ use std::time::Duration;
 use howdah::clock;
 use serde_json::Value;
 
+use testkit::safety::Rule;
+
 use crate::client::{Recorder, assert_one_writer, longest_gap, missing};
 use crate::cluster::{Cluster, Node, Store, TIMEOUT, await_healthy, await_quorum, primary};
 use crate::docker::{Container, Lab, docker, docker_output, image, wait_until};
@@ -419,5 +421,5 @@ fn a_running_cluster_is_updated_member_by_member_and_goes_back() {
     assert!(longest_gap(&acks) < Duration::from_secs(30));
     assert_one_writer(&acks);
     let lost = missing(&acks, cluster.primary());
-    assert_eq!(lost, Vec::<u64>::new(), "acknowledged and lost");
+    Rule::Kept.check(|| assert_eq!(lost, Vec::<u64>::new(), "acknowledged and lost"));
 }

@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use howdah::clock;
 
+use testkit::safety::Rule;
+
 use crate::client::{Ack, Recorder, assert_kept, assert_one_writer, longest_gap, missing};
 use crate::cluster::{Cluster, Node, Store, TIMEOUT};
 use crate::docker::wait_until;
@@ -76,7 +78,7 @@ fn a_slow_store_at_the_start_and_later() {
     let early = lost
         .iter()
         .find(|value| !is_of_the_last_moment(&acks, **value));
-    assert_eq!(early, None, "acknowledged and lost: {lost:?}");
+    Rule::Kept.check(|| assert_eq!(early, None, "acknowledged and lost: {lost:?}"));
     for node in &cluster.nodes {
         assert!(!node.container.logs().contains("panicked"));
     }

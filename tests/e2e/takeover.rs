@@ -10,6 +10,8 @@ use std::time::Duration;
 use howdah::clock;
 use serde_json::{Value, json};
 
+use testkit::safety::Rule;
+
 use crate::cluster::{Cluster, Node, Store, TIMEOUT, await_lifelines, await_quorum};
 use crate::docker::{Container, docker, image, wait_for, wait_until};
 use crate::judge::{Ack, Rows, missing, outage, overlap, write_periods};
@@ -135,7 +137,7 @@ impl Trial {
                 "no row is acknowledged and lost on {} after: {what}",
                 node.name()
             );
-            wait_for(&everything, Duration::from_secs(20), lacks_nothing);
+            Rule::Kept.check(|| wait_for(&everything, Duration::from_secs(20), lacks_nothing));
         }
     }
 }

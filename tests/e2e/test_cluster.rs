@@ -8,6 +8,8 @@ use std::time::Duration;
 use howdah::clock;
 use serde_json::Value;
 
+use testkit::safety::Rule;
+
 use crate::client;
 use crate::cluster::{Node, TIMEOUT, one_off};
 use crate::docker::{Lab, image, wait_for, wait_until};
@@ -102,12 +104,14 @@ fn every_fault_has_its_effect_and_loses_nothing() {
 
     let acks = recorder.take();
     let rows = Rows::read(&db.sql(Rows::QUERY).unwrap());
-    assert_eq!(
-        missing(acks.iter(), &rows).len(),
-        0,
-        "acknowledged and lost, of {}",
-        acks.len()
-    );
+    Rule::Kept.check(|| {
+        assert_eq!(
+            missing(acks.iter(), &rows).len(),
+            0,
+            "acknowledged and lost, of {}",
+            acks.len()
+        )
+    });
     assert!(overlap(&write_periods(acks.iter())).is_none());
 }
 

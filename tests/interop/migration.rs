@@ -2,6 +2,8 @@
 
 use howdah::clock;
 
+use testkit::safety::Rule;
+
 use crate::cluster::{Cluster, TIMEOUT};
 use crate::etcd::Etcd;
 use crate::members::{self, Kind, assign};
@@ -31,7 +33,7 @@ fn a_running_cluster_moves_to_ours_and_back_and_loses_nothing() {
             lost.len(),
             longest_gap(&acks).as_millis()
         );
-        assert_eq!(lost, Vec::<i64>::new(), "acknowledged and lost");
+        Rule::Kept.check(|| assert_eq!(lost, Vec::<i64>::new(), "acknowledged and lost"));
         for node in &cluster.nodes {
             let now = node.query("SELECT system_identifier FROM pg_control_system()");
             assert_eq!(now, identifier, "{} has its old data", node.name);

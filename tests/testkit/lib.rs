@@ -13,6 +13,7 @@ pub mod containers;
 pub mod host;
 mod overlap;
 pub mod port;
+pub mod safety;
 pub mod servers;
 
 use std::path::{Path, PathBuf};

@@ -9,6 +9,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use crate::clock;
+use crate::safety::Rule;
 use howdah_core::types::Moment;
 use tokio_postgres::{Client, Config, NoTls, SimpleQueryMessage};
 
@@ -286,7 +287,7 @@ pub fn assert_one_writer(acks: &[Ack]) {
         sent: ack.sent,
     });
     let found = overlap::two_primaries(writes);
-    assert!(found.is_none(), "two primaries at once: {found:?}");
+    Rule::OneWriter.check(|| assert!(found.is_none(), "two primaries at once: {found:?}"));
     let changes = acks.windows(2).filter(|pair| pair[0].node != pair[1].node);
     let finished: Vec<&str> = changes.map(|pair| pair[0].node.as_str()).collect();
     // Frequent changes would mean that the leader flaps.
@@ -301,5 +302,5 @@ pub fn assert_one_writer(acks: &[Ack]) {
 #[track_caller]
 pub fn assert_kept(acks: &[Ack], node: &Node) {
     let lost = missing(acks, node);
-    assert!(lost.is_empty(), "acknowledged and lost: {lost:?}");
+    Rule::Kept.check(|| assert!(lost.is_empty(), "acknowledged and lost: {lost:?}"));
 }

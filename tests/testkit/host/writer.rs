@@ -9,6 +9,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use crate::clock;
+use crate::safety::Rule;
 use howdah_core::types::Moment;
 use tokio_postgres::NoTls;
 
@@ -175,20 +176,22 @@ pub fn assert_one_writer(acks: &[Ack]) {
         sent: ack.sent,
     });
     let found = overlap::two_primaries(writes);
-    assert!(found.is_none(), "two primaries at once: {found:?}");
+    Rule::OneWriter.check(|| assert!(found.is_none(), "two primaries at once: {found:?}"));
 }
 
 /// Asserts that `node` has every acknowledged row.
 #[track_caller]
 pub fn assert_kept(acks: &[Ack], node: &Node) {
     let lost = missing(acks, node);
-    assert!(lost.is_empty(), "acknowledged and lost: {lost:?}");
+    Rule::Kept.check(|| assert!(lost.is_empty(), "acknowledged and lost: {lost:?}"));
 }
 
 /// Like `assert_kept`, for a member that may still be replaying.
 #[track_caller]
 pub fn await_kept(acks: &[Ack], node: &Node) {
-    wait_until("no row is acknowledged and lost", TIMEOUT, || {
-        missing(acks, node).is_empty()
+    Rule::Kept.check(|| {
+        wait_until("no row is acknowledged and lost", TIMEOUT, || {
+            missing(acks, node).is_empty()
+        })
     });
 }

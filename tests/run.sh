@@ -113,7 +113,7 @@ packages() {
             missing /usr/sbin/haproxy haproxy
             missing vip-manager vip-manager
         fi
-        ! wanted agent interop e2e || missing ip iproute2
+        ! wanted agent interop e2e chaos || missing ip iproute2
         ! wanted e2e || missing tcpdump tcpdump
         ! wanted agent interop e2e || /usr/bin/python3 -c 'import ensurepip' 2>/dev/null || echo python3-venv
         ! wanted form || missing shellcheck shellcheck
@@ -303,7 +303,8 @@ demo() {
 }
 
 chaos() {
-    ended image && "$(program_of chaos)" --nocapture
+    # shellcheck disable=SC2046,SC2086  # lists
+    ended image && "$(program_of chaos)" --nocapture --test-threads 1 ${HOWDAH_CHAOS_CLUSTER:-} $(selected chaos)
 }
 
 kubelet() {
@@ -373,7 +374,7 @@ tier e2e 50m e2e
 # This tier tests all stores at once, with deadlines of seconds.
 tier dcs 55m dcs
 minutes=${HOWDAH_CHAOS_MINUTES:-2.5}
-tier chaos $((${minutes%%.*} + 50))m chaos
+tier chaos $((2 * ${minutes%%.*} + 50))m chaos
 # The tier `kubelet` runs only if TIERS names it, because its nodes need privileges that many CI servers do not grant.
 case " ${TIERS:-} " in *" kubelet "*) tier kubelet 60m kubelet ;; esac
 tier sim 40m ended sim

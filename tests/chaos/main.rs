@@ -1,7 +1,7 @@
 //! Injects random faults into real containers while a client records its writes. Run it with `make chaos MINUTES=…`; `make test` includes a short
 //! run.
 //!
-//! The cluster has three members and three etcd servers. Each round injects one or two faults, repairs them, and waits until the cluster is healthy.
+//! [`production`] tests the production mode. The other cluster has three members and three etcd servers. Each round injects one or two faults, repairs them, and waits until the cluster is healthy.
 //! Then it checks that:
 //!
 //! - every member has every row that was acknowledged in a synchronous mode,
@@ -25,6 +25,7 @@ mod rng;
 mod field;
 mod harm;
 mod plan;
+mod production;
 mod rounds;
 mod summary;
 
@@ -37,17 +38,29 @@ use testkit::containers::{client, cluster, docker, judge, recorder};
 use field::Field;
 use rounds::Run;
 
-#[test]
-fn the_cluster_survives_random_faults() {
+/// The minutes and the seed of a run.
+fn announce(cluster: &str) -> (f64, u64) {
     let minutes: f64 = setting("HOWDAH_CHAOS_MINUTES", 2.5);
     let seed: u64 = setting(
         "HOWDAH_CHAOS_SEED",
         clock::wall().0.unsigned_abs() % 1_000_000,
     );
     println!(
-        "chaos: {minutes} minutes of {}, HOWDAH_CHAOS_SEED={seed}",
+        "chaos: {minutes} minutes of {} {cluster}, HOWDAH_CHAOS_SEED={seed}",
         docker::image()
     );
+    (minutes, seed)
+}
+
+#[test]
+fn production_survives_faults_of_whole_hosts() {
+    let (minutes, seed) = announce("in the production mode");
+    production::run(minutes, seed);
+}
+
+#[test]
+fn a_cluster_over_etcd_survives_random_faults() {
+    let (minutes, seed) = announce("over etcd");
     let field = Field::start(minutes);
     let mut run = Run::new(&field, seed);
     let end = clock::now() + Duration::from_secs_f64(minutes * 60.0);

@@ -1,0 +1,245 @@
+//! Random faults of whole hosts in the production mode, with its defaults and at random distances.
+//!
+//! A fault of one host is not repaired until a client of the printed connection string commits steadily again. After the repair, every member must
+//! have every acknowledged row, and no two servers may have accepted writes at the same time. It needs root, loop devices and `/dev/net/tun`.
+
+mod machines;
+mod wires;
+mod writers;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use howdah::clock;
+use howdah::types::Moment;
+use serde_json::Value;
+
+use crate::docker::{self, docker_output, wait_for, wait_until};
+use crate::judge::{self, Rows};
+use crate::rng::Rng;
+use machines::{MEMBERS, Machines, PASSWORD};
+use writers::Writers;
+
+/// The longest time without a commit that docs/guarantees.md allows.
+const OUTAGE_LIMIT: Duration = Duration::from_secs(120);
+/// How long commits must go on without a pause before a fault counts as survived. It is longer than the lease, at whose end much happens.
+const STEADY: Duration = Duration::from_secs(35);
+const REPAIR_LIMIT: Duration = Duration::from_secs(240);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Fault {
+    Kill,
+    Stop,
+    Switchover,
+    PowerCut,
+    PowerCutEverywhere,
+    Freeze,
+    Unplug,
+    HungDisk,
+    FullDisk,
+    BlockedPort(u16),
+}
+
+const FAULTS: [Fault; 11] = [
+    Fault::Kill,
+    Fault::Stop,
+    Fault::Switchover,
+    Fault::PowerCut,
+    Fault::PowerCutEverywhere,
+    Fault::Freeze,
+    Fault::Unplug,
+    Fault::HungDisk,
+    Fault::FullDisk,
+    Fault::BlockedPort(2222),
+    Fault::BlockedPort(8008),
+];
+
+impl Fault {
+    fn strike(self, machines: &Machines, at: usize) {
+        let (machine, weather) = (&machines.all[at], || machines.weather.lock().unwrap());
+        match self {
+            Fault::Kill => machine.member.kill(),
+            Fault::Stop => machine.member.stop(),
+            Fault::Switchover => {
+                let switchover = ["patronictl", "--strict-exit", "switchover", "--force"];
+                machine.member.exec(&switchover).unwrap();
+            }
+            Fault::PowerCut => {
+                // A host without power does not even close its connections.
+                weather().unplugged.insert(at);
+                machine.cut_power();
+            }
+            Fault::PowerCutEverywhere => {
+                weather().unplugged.extend(0..MEMBERS.len());
+                machines.all.iter().for_each(|it| it.cut_power());
+                (0..MEMBERS.len()).for_each(|at| Fault::PowerCut.repair(machines, at));
+            }
+            Fault::Freeze => machine.member.pause(),
+            Fault::Unplug => weather().unplugged.extend([at]),
+            Fault::HungDisk => machine.hang_disk(),
+            Fault::FullDisk => machine.fill_disk(),
+            Fault::BlockedPort(port) => weather().blocked.extend([(at, port)]),
+        }
+    }
+
+    fn repair(self, machines: &Machines, at: usize) {
+        let machine = &machines.all[at];
+        match self {
+            Fault::PowerCut => machine.restore_power(),
+            Fault::Freeze => machine.member.unpause(),
+            _ => machine.repair_disk(),
+        }
+        let mut weather = machines.weather.lock().unwrap();
+        weather.unplugged.remove(&at);
+        weather.blocked.clear();
+        drop(weather);
+        // A restart policy would do this for a member that has exited.
+        if !machine.member.is_running() {
+            machine.member.start();
+        }
+    }
+}
+
+/// Waits until one member leads and the others confirm its commits. Returns the leader's index.
+fn await_whole(machines: &Machines) -> usize {
+    wait_for("the cluster is whole", REPAIR_LIMIT, || {
+        let list = machines.all[0]
+            .member
+            .exec(&["patronictl", "list", "-f", "json"])
+            .ok()?;
+        let list: Vec<Value> = serde_json::from_str(&list).ok()?;
+        let votes = |it: &&Value| it["Role"] == "Quorum Standby" && it["State"] == "streaming";
+        let leader = list
+            .iter()
+            .find(|it| it["Role"] == "Leader" && it["State"] == "running")?;
+        let is_whole = list.iter().filter(votes).count() == MEMBERS.len() - 1;
+        MEMBERS
+            .iter()
+            .position(|name| is_whole && leader["Member"] == *name)
+    })
+}
+
+/// Gives the client the cluster's authority and a table, and returns the string that `patronictl certificate` prints.
+fn prepare_client(machines: &Machines) -> String {
+    let printed = docker_output(&[
+        "exec",
+        &machines.all[0].member.full,
+        "patronictl",
+        "certificate",
+    ]);
+    let [authority, advice] =
+        [printed.stdout, printed.stderr].map(|it| String::from_utf8(it).unwrap());
+    let url = advice
+        .split_whitespace()
+        .find(|it| it.starts_with("postgresql://"))
+        .unwrap();
+    let script = r#"cd /tmp; echo "$0" >root.crt; PGPASSWORD=$2 psql -w "$1" -c 'CREATE TABLE chaos (id bigint PRIMARY KEY, padding text)'"#;
+    machines
+        .client
+        .exec(&["sh", "-c", script, &authority, url, PASSWORD])
+        .unwrap();
+    url.to_owned()
+}
+
+/// Waits until commits have been steady for a while since the fault `began`, and returns the longest pause.
+fn await_commits(
+    writers: &Writers,
+    began: Moment,
+    steady: Duration,
+    keep_up: impl Fn(),
+) -> Duration {
+    let outage = |from| judge::outage(&writers.acks(true), from, clock::now());
+    wait_for("commits go on", OUTAGE_LIMIT * 2 + steady, || {
+        keep_up();
+        let (now, longest) = (clock::now(), outage(began));
+        assert!(
+            longest < OUTAGE_LIMIT,
+            "no commit for {longest:?}, although two hosts are healthy"
+        );
+        let is_steady =
+            now.since(began) > steady && outage(Moment(now.0 - steady)) < Duration::from_secs(5);
+        is_steady.then_some(longest)
+    })
+}
+
+fn check_safety(machines: &Machines, writers: &Writers) {
+    let acks = writers.acks(false);
+    let periods = judge::write_periods(acks.iter());
+    let overlap = judge::overlap(&periods);
+    assert!(overlap.is_none(), "two primaries at once: {overlap:?}");
+    for machine in &machines.all {
+        let has_all = format!("{} has every acknowledged row", machine.member.name);
+        wait_until(&has_all, Duration::from_secs(60), || {
+            let rows =
+                machine
+                    .member
+                    .exec(&["psql", "-U", "postgres", "-d", "app", "-Atc", Rows::QUERY]);
+            rows.is_ok_and(|rows| judge::missing(acks.iter(), &Rows::read(&rows)).is_empty())
+        });
+    }
+}
+
+pub(crate) fn run(minutes: f64, seed: u64) {
+    let (machines, mut rng) = (Machines::start(), Rng::new(seed));
+    await_whole(&machines);
+    let direct =
+        MEMBERS.map(|name| format!("host={name} user=app sslmode=require connect_timeout=5"));
+    let writers = Writers::start(&machines.client, &prepare_client(&machines), &direct);
+    await_commits(&writers, clock::now(), Duration::from_secs(6), || {});
+    let only = docker::setting("HOWDAH_CHAOS_ONLY")
+        .unwrap_or_default()
+        .to_lowercase();
+    let is_wanted = |it: &Fault| format!("{it:?}").to_lowercase().contains(&only);
+    let (mut left, mut outages) = (Vec::new(), BTreeMap::<_, Vec<Duration>>::new());
+    let end = clock::now() + Duration::from_secs_f64(minutes * 60.0);
+    while clock::now() < end {
+        // Each fault comes once before any comes again.
+        if left.is_empty() {
+            left.extend(FAULTS.into_iter().filter(is_wanted));
+            assert!(
+                !left.is_empty(),
+                "no fault of the production mode is named {only}"
+            );
+        }
+        let fault = left.swap_remove(rng.below(left.len() as u64) as usize);
+        let round_trip = Duration::from_millis(rng.one_of(&[0, 0, 20, 80, 150, 300]));
+        machines.weather.lock().unwrap().round_trip = round_trip;
+        let leader = await_whole(&machines);
+        let at = if rng.per_mille(750) {
+            leader
+        } else {
+            (leader + 1) % MEMBERS.len()
+        };
+        println!(
+            "chaos: {fault:?} on {}, {} leads, round trip {round_trip:?}",
+            MEMBERS[at], MEMBERS[leader]
+        );
+
+        let began = clock::now();
+        fault.strike(&machines, at);
+        let lasts = !matches!(fault, Fault::Switchover | Fault::PowerCutEverywhere);
+        let longest = await_commits(
+            &writers,
+            began,
+            if lasts { STEADY } else { STEADY / 5 },
+            || {
+                if fault == Fault::FullDisk {
+                    machines.all[at].fill_disk();
+                }
+            },
+        );
+        println!("chaos: the longest time without a commit was {longest:.1?}");
+        outages.entry(fault).or_default().push(longest);
+        fault.repair(&machines, at);
+        await_whole(&machines);
+        check_safety(&machines, &writers);
+    }
+    println!("\n| fault | longest times without a commit |\n| --- | --- |");
+    for (fault, times) in outages {
+        println!("| {fault:?} | {times:.1?} |");
+    }
+    println!(
+        "{} rows were acknowledged, and every member has them",
+        writers.acks(false).len()
+    );
+}

@@ -1,0 +1,166 @@
+//! Three hosts that fail whole, and one for clients. A host is an idle container that holds a network, and a file system on a loop device. Its member
+//! keeps both the database and its node of the store there.
+
+use std::fs::File;
+use std::path::PathBuf;
+use std::process::Command;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use rustix::ioctl::{Setter, ioctl};
+
+use super::wires::{self, Weather};
+use crate::docker::{Container, Lab, docker, docker_output, image, try_run_once, wait_until};
+
+pub(super) const MEMBERS: [&str; 3] = ["db1", "db2", "db3"];
+pub(super) const PASSWORD: &str = "chaos";
+
+fn try_shell(script: &str) -> Result<(), String> {
+    let output = Command::new("sh").args(["-ec", script]).output().unwrap();
+    let complaint = || format!("{script}\n{}", String::from_utf8_lossy(&output.stderr));
+    output.status.success().then_some(()).ok_or_else(complaint)
+}
+
+pub(super) fn shell(script: &str) {
+    try_shell(script).unwrap_or_else(|complaint| panic!("{complaint}"));
+}
+
+pub(super) fn pid(container: &Container) -> String {
+    container.inspect()["State"]["Pid"].to_string()
+}
+
+pub(super) struct Machine {
+    pub(super) member: Container,
+    /// Where its file system is mounted. The image is beside it.
+    disk: PathBuf,
+}
+
+impl Machine {
+    fn on_disk(&self, script: &str) -> Result<(), String> {
+        try_shell(&format!("disk={}; {script}", self.disk.display()))
+    }
+
+    pub(super) fn hang_disk(&self) {
+        self.on_disk("fsfreeze -f $disk").unwrap();
+    }
+
+    /// Takes all free space. The member may free some later, so this is repeated.
+    pub(super) fn fill_disk(&self) {
+        let _full = self.on_disk("fallocate -l 2G $disk/junk || cat /dev/zero >>$disk/junk");
+    }
+
+    pub(super) fn repair_disk(&self) {
+        self.on_disk("fsfreeze -u $disk || true; rm -f $disk/junk")
+            .unwrap();
+    }
+
+    /// Ends the member, and loses whatever it has not synced.
+    #[allow(unsafe_code, reason = "only an ioctl shuts a file system down")]
+    pub(super) fn cut_power(&self) {
+        const SHUTDOWN: u32 = 0x8004_587D;
+        const WITHOUT_FLUSH: u32 = 2;
+        // The ioctl must never reach the file system below.
+        self.on_disk("mountpoint -q $disk").unwrap();
+        let disk = File::open(&self.disk).unwrap();
+        shell(&format!("kill -KILL {}", pid(&self.member)));
+        // SAFETY: The kernel reads one `u32` of flags.
+        unsafe { ioctl(&disk, Setter::<SHUTDOWN, _>::new(WITHOUT_FLUSH)) }.unwrap();
+    }
+
+    /// Mounts the disk again after [`Self::cut_power`].
+    pub(super) fn restore_power(&self) {
+        docker(&["wait", &self.member.full]);
+        wait_until("the disk is released", Duration::from_secs(60), || {
+            let released =
+                r#"! mountpoint -q $disk || umount $disk; [ -z "$(losetup -j $disk.img)" ]"#;
+            self.on_disk(released).is_ok()
+        });
+        self.on_disk("mount -o loop $disk.img $disk").unwrap();
+    }
+}
+
+pub(super) struct Machines {
+    pub(super) all: Vec<Machine>,
+    /// It is near every member, and trusts the cluster's authority.
+    pub(super) client: Container,
+    pub(super) weather: Arc<Mutex<Weather>>,
+    _lab: Lab,
+    _folder: tempfile::TempDir,
+}
+
+impl Machines {
+    /// Starts the members with nothing but what the production mode requires, and an application's role.
+    pub(super) fn start() -> Machines {
+        let (lab, image) = (Lab::new("chaos-production"), image());
+        // The images are too large for memory.
+        let folder = tempfile::tempdir_in("/var/tmp").unwrap();
+        let names = MEMBERS.iter().enumerate();
+        let names: Vec<_> = names
+            .map(|(at, name)| format!("--add-host={name}:{}", wires::address(at)))
+            .collect();
+        let holder = |name: &str| {
+            let (name, full) = (name.to_owned(), format!("{}-{name}-host", lab.network()));
+            let mut words = vec![
+                "run",
+                "-d",
+                "--network=none",
+                "--no-healthcheck",
+                "--entrypoint=sleep",
+            ];
+            words.extend(["--label", lab.label(), "--name", &full, "--hostname", &name]);
+            words.extend(names.iter().map(String::as_str).chain([&image, "infinity"]));
+            docker(&words);
+            let container = Container { name, full };
+            lab.adopt(&container);
+            container
+        };
+        let mut hosts: Vec<Container> = MEMBERS.into_iter().chain(["client"]).map(holder).collect();
+        let weather = wires::connect(&hosts.iter().map(pid).collect::<Vec<_>>());
+        weather.lock().unwrap().distant = MEMBERS.len();
+        let client = hosts.pop().unwrap();
+        let secret =
+            try_run_once(&["--network=none", "--entrypoint=howdah", &image, "secret"]).unwrap();
+        let machine = |host: &Container| {
+            let disk = folder.path().join(&host.name);
+            shell(&format!(
+                "disk={}; truncate -s 1G $disk.img; mkfs.ext4 -q -m 0 $disk.img; mkdir $disk; mount -o loop $disk.img $disk
+                 install -d -o 999 -g 999 $disk/volume; sync -f $disk",
+                disk.display()
+            ));
+            let options = [
+                format!("--volume={}/volume:/var/lib/postgresql", disk.display()),
+                format!("--env=PATRONI_MEMBERS={}", MEMBERS.join(",")),
+                format!("--env=PATRONI_SECRET={secret}"),
+                format!("--env=PATRONI_APPLICATION_PASSWORD={PASSWORD}"),
+            ];
+            let mut options: Vec<&str> = options.iter().map(String::as_str).collect();
+            options.extend([
+                "--env=PATRONI_APPLICATION_USERNAME=app",
+                "--memory=1g",
+                "--no-healthcheck",
+            ]);
+            let member = lab.run_beside(host, &host.name, &image, &options);
+            Machine { member, disk }
+        };
+        let all = hosts.iter().map(machine).collect();
+        Machines {
+            all,
+            client,
+            weather,
+            _lab: lab,
+            _folder: folder,
+        }
+    }
+}
+
+impl Drop for Machines {
+    /// A container on a frozen disk cannot be removed.
+    fn drop(&mut self) {
+        for machine in &self.all {
+            let _thawed = machine.on_disk("fsfreeze -u $disk");
+            docker_output(&["unpause", &machine.member.full]);
+            docker_output(&["kill", &machine.member.full]);
+            let _unmounted = machine.on_disk("umount -l $disk");
+        }
+    }
+}

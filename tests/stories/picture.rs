@@ -928,6 +928,7 @@ impl Picture {
             }
             ["restarts"] => member.state = Some(PgState::Restarting),
             ["stops"] => (member.state, member.timeline) = (Some(PgState::Stopping), None),
+            ["clones"] => member.state = Some(PgState::CreatingReplica),
             ["runs"] => member.state = Some(PgState::Running),
             ["is", "preferred"] => member.tags.failover_priority = Some(2),
             ["is", "nofailover"] => member.tags.nofailover = Some(true),

@@ -222,10 +222,11 @@ fn somebody_creates(turn: &Turn<'_>, cluster: &Cluster) -> bool {
             | PgState::Starting
             | PgState::Running,
         ) => true,
+        // A standby cluster is created by cloning.
+        Some(PgState::CreatingReplica) => turn.obs.settings.standby_cluster.is_some(),
         Some(
             PgState::InitdbFailed
             | PgState::CustomBootstrapFailed
-            | PgState::CreatingReplica
             | PgState::StartFailed
             | PgState::Restarting
             | PgState::RestartFailed

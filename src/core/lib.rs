@@ -8,6 +8,7 @@ pub mod ha;
 pub mod holdings;
 pub mod init;
 pub mod lease;
+pub mod moving;
 pub mod origin;
 pub mod percent;
 pub mod slots;

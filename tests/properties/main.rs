@@ -13,6 +13,7 @@
 
 mod case;
 mod data;
+mod moving;
 mod scenes;
 #[path = "../stories"]
 mod stories {

@@ -28,6 +28,7 @@ mod listen_socket;
 mod listener;
 mod members_lease;
 mod metrics;
+mod moving;
 mod pending;
 mod permits;
 mod prewarm;
@@ -337,6 +338,7 @@ fn routes(api: &Arc<Api>) -> Router {
         .route("/extract", post(extraction::extract))
         .route("/drops", post(extraction::drops))
         .route("/upgrade", post(upgrade::post))
+        .route("/move", post(moving::post))
         .route("/reindex", post(upgrade::reindex))
         .route("/sigterm", post(actions::sigterm))
         .route("/ui", post(dashboard::post))

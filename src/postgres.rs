@@ -24,6 +24,7 @@ pub mod hazards;
 pub mod idle;
 pub mod loader;
 pub mod majors;
+pub mod moving;
 pub mod observe;
 pub(crate) mod operations;
 pub mod pooler;
@@ -50,6 +51,7 @@ pub mod usage;
 pub mod wal;
 pub mod wire;
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -88,6 +90,8 @@ pub struct Settings {
     pub replication: Credentials,
     /// `authentication.rewind`. The superuser is used instead if this is `None`, and before PostgreSQL 11.
     pub rewind: Option<Credentials>,
+    /// The source of a physical move, which has a login and TLS settings of its own.
+    pub source: Option<Box<moving::Source>>,
     /// `postgresql.pgpass`.
     pub pgpass: PathBuf,
     /// The password file that all members of this user share, for scripts. It is kept only if `postgresql.pgpass` is not set.
@@ -113,6 +117,25 @@ impl Settings {
             Some(rewind) if version.at_least(11) => rewind,
             _ => &self.superuser,
         }
+    }
+
+    /// The source of a physical move, if it has this address.
+    #[must_use]
+    pub fn source_at(&self, server: &files::conninfo::Upstream) -> Option<&moving::Source> {
+        self.source.as_deref().filter(|it| it.upstream == *server)
+    }
+
+    /// The settings for connections to another server.
+    #[must_use]
+    pub fn towards(&self, server: &files::conninfo::Upstream) -> Cow<'_, Settings> {
+        self.source_at(server)
+            .map_or(Cow::Borrowed(self), |source| {
+                Cow::Owned(Settings {
+                    replication: source.credentials.clone(),
+                    rewind: Some(source.credentials.clone()),
+                    ..self.clone()
+                })
+            })
     }
 
     /// The host of local TCP connections, as configured.
@@ -167,6 +190,7 @@ impl Settings {
             superuser: Credentials::default(),
             replication: Credentials::default(),
             rewind: None,
+            source: None,
             pgpass: "/nonexistent/pgpass".into(),
             shared_pgpass: None,
             krbsrvname: None,

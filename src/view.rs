@@ -1,5 +1,6 @@
 //! What a member publishes about itself, and the forms in which users see it. The host fills it in, and the API and the commands read it.
 
+pub mod moving;
 pub mod node;
 pub(crate) mod page;
 pub mod production;

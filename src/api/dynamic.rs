@@ -16,6 +16,7 @@ use tokio::sync::oneshot;
 use crate::clock;
 use crate::cluster::wire;
 use crate::config::value;
+use crate::moving;
 use crate::stores::{Document, Expect, Refusal, Write};
 use crate::view::node::Command;
 
@@ -59,6 +60,7 @@ pub(super) async fn patch(State(api): State<Arc<Api>>, request: Request) -> Answ
     let mut data = config.data;
     let before = data.clone();
     let changes = value::patch(&mut data, &patch);
+    moving::check_change(&before, &data).map_err(|why| error_page(409, "Conflict", why))?;
     if changes || !is_stored {
         let written = api
             .store()?
@@ -97,17 +99,19 @@ pub(super) async fn put(State(api): State<Arc<Api>>, request: Request) -> Answer
     let cluster = api.fresh_cluster().await?;
     let is_stored = cluster.config_revision.is_some();
     let before = cluster.config.map(|config| config.data);
+    let mut expect = Expect::Anything;
+    if let Some(before) = before.as_ref().filter(|it| it.contains_key(moving::KEY)) {
+        moving::check_change(before, &data).map_err(|why| error_page(409, "Conflict", why))?;
+        // The move's record must not be overwritten with an earlier one.
+        expect = Expect::unchanged(cluster.config_revision);
+    }
     let unchanged = before
         .as_ref()
         .is_some_and(|before| is_stored && value::same_map(before, &data));
     if !unchanged {
         let written = api
             .store()?
-            .put(
-                Document::Config,
-                &wire::config_text(&data),
-                Expect::Anything,
-            )
+            .put(Document::Config, &wire::config_text(&data), expect)
             .await;
         wake(&api);
         if !matches!(written, Write::Done(_)) {

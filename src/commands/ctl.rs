@@ -15,6 +15,7 @@ mod explain;
 mod interrupt;
 mod leader;
 mod members;
+mod moving;
 mod passfile;
 mod query;
 mod reindex;
@@ -164,6 +165,8 @@ enum Command {
     Extract(restore::Extract),
     /// Upgrade to a newer major version of PostgreSQL.
     Upgrade(upgrade::Upgrade),
+    /// Move a live database into a new cluster.
+    Move(moving::Moving),
     /// Rebuild indexes that were built with a different collation version.
     Reindex(ClusterArgument),
     /// List, add and remove the voters of the embedded store.
@@ -563,6 +566,7 @@ impl Session<'_> {
             Command::Restore(restore) => self.restore(restore).await,
             Command::Extract(extract) => self.extract(extract).await,
             Command::Upgrade(upgrade) => self.upgrade(upgrade).await,
+            Command::Move(moving) => Box::pin(self.moving(moving)).await,
             Command::Reindex(cluster) => self.reindex(cluster).await,
             Command::Voters(voters) => self.voters(voters).await,
             Command::ContinueAlone(alone) => self.continue_alone(alone).await,

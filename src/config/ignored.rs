@@ -17,7 +17,7 @@ use super::{names, variables};
 const DYNAMIC_KEY: &str = "bootstrap.dcs";
 
 /// Known keys that have no variable (spec/configuration.md §2.4, §3.3, §9).
-const KEYS_WITHOUT_VARIABLE: [&str; 21] = [
+const KEYS_WITHOUT_VARIABLE: [&str; 22] = [
     "restapi.auth",
     "ctl.auth",
     "etcd.ca_cert",
@@ -32,6 +32,7 @@ const KEYS_WITHOUT_VARIABLE: [&str; 21] = [
     "bootstrap.users",
     "bootstrap.dcs.master_start_timeout",
     "bootstrap.dcs.master_stop_timeout",
+    "bootstrap.dcs.move",
     "bootstrap.dcs.permanent_slots",
     "bootstrap.dcs.permanent_replication_slots",
     "postgresql.name",

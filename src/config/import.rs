@@ -2,8 +2,12 @@
 
 use std::fmt;
 
-use super::Secret;
+use sha2::{Digest as _, Sha256};
+
+use super::cluster_secret::{KeyUse, hexadecimal};
 use super::reader::Reader;
+use super::{Config, Secret, value};
+use crate::moving::Route;
 use crate::percent;
 
 /// The maximum number of parallel connections for an import. Each copies one table.
@@ -18,6 +22,10 @@ pub struct Import {
     pub databases: Vec<String>,
     /// The number of parallel connections, or `None` for one per processor.
     pub jobs: Option<u16>,
+    /// The route by which the cluster follows the server after the copy, until a cutover.
+    pub follow: Option<Route>,
+    /// How many bytes of WAL that may hold at the server.
+    pub wal_limit: u64,
 }
 
 /// A server, given as a libpq URI. `Display` shows only the host and port, without the user.
@@ -43,7 +51,9 @@ impl Address {
         ))
     }
 
-    fn parse(text: &str) -> Result<Address, &'static str> {
+    /// # Errors
+    /// Completes a sentence about the text, which it does not repeat.
+    pub fn parse(text: &str) -> Result<Address, &'static str> {
         let wanted = "is not a server URL such as postgresql://postgres:secret@db.example:5432";
         let (scheme, user, rest) = Address::parts(text).ok_or(wanted)?;
         if !["postgresql://", "postgres://"].contains(&scheme) || rest.is_empty() {
@@ -77,13 +87,31 @@ impl Address {
         (!path.is_empty()).then(|| percent::decoded(path))
     }
 
+    /// The user that the URI names before its host.
+    #[must_use]
+    pub fn user(&self) -> Option<String> {
+        let (_, user, _) = Address::parts(&self.uri)?;
+        user.filter(|it| !it.is_empty()).map(percent::decoded)
+    }
+
+    /// The names and values of the URI's libpq parameters.
+    #[must_use]
+    pub fn options(&self) -> Vec<(String, String)> {
+        let (_, query) = self.uri.split_once('?').unwrap_or_default();
+        let pairs = query.split('&').filter_map(|pair| pair.split_once('='));
+        pairs
+            .map(|(name, value)| (name.to_owned(), percent::decoded(value)))
+            .collect()
+    }
+
     /// The URI's libpq parameter `options`, which holds the settings that a session requests when it begins.
     #[must_use]
     pub fn session_options(&self) -> Option<String> {
-        let (_, query) = self.uri.split_once('?')?;
-        let mut pairs = query.split('&').filter_map(|pair| pair.split_once('='));
-        let last = pairs.rfind(|(name, _)| *name == "options");
-        last.map(|(_, value)| percent::decoded(value))
+        let last = self
+            .options()
+            .into_iter()
+            .rfind(|(name, _)| name == "options");
+        last.map(|(_, value)| value)
     }
 
     /// The connection string without the password, with further options of libpq that override those of the address.
@@ -106,13 +134,45 @@ impl fmt::Display for Address {
     }
 }
 
+impl Config {
+    /// The name that this cluster's move has at its source. All members arrive at the same one, and no other cluster does.
+    #[must_use]
+    pub fn move_name(&self) -> Option<String> {
+        let production = self.production.as_ref()?;
+        let mut members = production.members.clone();
+        members.sort();
+        let key = production.secret.key(KeyUse::Store);
+        let digest = Sha256::new()
+            .chain_update(key)
+            .chain_update(format!("move {} {members:?}", self.scope));
+        Some(format!(
+            "howdah_move_{}",
+            hexadecimal(&digest.finalize()[..4])
+        ))
+    }
+}
+
+fn wal_limit(reader: &mut Reader<'_>) -> u64 {
+    const KEY: &str = "import.wal_limit";
+    let megabytes = reader
+        .get(KEY)
+        .and_then(|given| value::parse_int(given, Some("MB")));
+    let megabytes = megabytes
+        .and_then(|it| u64::try_from(it).ok())
+        .filter(|it| *it > 0);
+    if megabytes.is_none() {
+        reader.fault(KEY, "is not a positive size");
+    }
+    megabytes.unwrap_or_default().saturating_mul(1 << 20)
+}
+
 /// Reads the section `import`. Returns `None` if a new cluster is made in another way.
 pub(super) fn section(reader: &mut Reader<'_>) -> Option<Import> {
     let databases = reader.texts("import.databases").unwrap_or_default();
     let jobs = reader.positive("import.jobs", MAX_JOBS);
     let text = reader.secret("import.from");
     let Some(text) = text else {
-        if let Some(key) = ["import.databases", "import.jobs"]
+        if let Some(key) = ["import.databases", "import.jobs", "import.follow"]
             .into_iter()
             .find(|key| reader.is_given(key))
         {
@@ -125,7 +185,13 @@ pub(super) fn section(reader: &mut Reader<'_>) -> Option<Import> {
         }
         return None;
     };
+    let follow = reader.word("import.follow", &Route::ALL.map(|it| (it.name(), it)));
+    if follow.is_some() && !reader.is_given("members") {
+        reader.fault("import.follow", "needs the production mode, which can keep clients out until the cutover; set PATRONI_MEMBERS");
+    }
     Some(Import {
+        follow,
+        wal_limit: wal_limit(reader),
         from: reader.accept("import.from", Address::parse(text.expose().trim()))?,
         databases,
         jobs,
@@ -186,6 +252,13 @@ mod tests {
             (
                 &[("PATRONI_IMPORT_FROM", "postgresql://db/?password=x")],
                 "PATRONI_IMPORT_FROM: has the password among its options",
+            ),
+            (
+                &[
+                    ("PATRONI_IMPORT_FROM", "postgresql://db"),
+                    ("PATRONI_IMPORT_FOLLOW", "logical"),
+                ],
+                "PATRONI_IMPORT_FOLLOW: needs the production mode",
             ),
             (
                 &[("PATRONI_IMPORT_JOBS", "4")],

@@ -157,7 +157,7 @@ impl JobContext {
         }
         let result = match job {
             Job::Bootstrap => self.bootstrap().await,
-            Job::Clone { from } => self.copy_from(&from, None, &reporter).await,
+            Job::Clone { from } => Box::pin(self.clone_server(&from, &reporter)).await,
             Job::StartPrimary { timeout } => {
                 self.recovering(&reporter, self.start_primary(timeout))
                     .await

@@ -211,7 +211,8 @@ impl Host {
         let has_configuration = obs.cluster().is_some_and(|it| it.config.is_some());
         let initial = || (self.loaded.config.clone(), self.dynamic.document.clone()).into();
         let work = JobContext {
-            initial: (job == Job::Bootstrap && !has_configuration).then(initial),
+            initial: (matches!(job, Job::Bootstrap | Job::Clone { .. }) && !has_configuration)
+                .then(initial),
             plan: self.instance.plan(),
             caller: self.instance.caller.clone(),
             server: self.instance.server.clone(),
@@ -373,6 +374,7 @@ impl Host {
         }
         if let Some(dynamic) = restored.filter(|_| self.applied.revision.is_none()) {
             self.dynamic = *dynamic;
+            super::settings::want_router(&self.guard, &self.loaded.config, &self.dynamic);
             self.apply_configuration(agent);
         }
     }

@@ -10,7 +10,9 @@ use crate::cluster::Cluster;
 use crate::config::dynamic::{Dynamic, SynchronousMode};
 use crate::config::{Config, Loaded, WatchdogMode, secrets};
 use crate::ha::observation::{Settings, Synchronous, Upstream};
+use crate::init::Guard;
 use crate::lease::stop_margin;
+use crate::moving::is_closed;
 use crate::postgres::directory::roles;
 use crate::postgres::ready;
 use crate::types::Role;
@@ -97,6 +99,14 @@ pub(super) fn core_settings(
     }
 }
 
+/// Tells init which router to run. During a move there is none, so that a client that lists several addresses finds the ports shut, and goes on to the source.
+pub(super) fn want_router(guard: &Guard, config: &Config, dynamic: &Dynamic) {
+    let router = crate::clients::router::fingerprint(config);
+    if let Err(error) = guard.router(router.as_deref().filter(|_| !is_closed(&dynamic.document))) {
+        tracing::error!("the router settings are unchanged: {error}");
+    }
+}
+
 impl Host {
     /// Accepts a changed dynamic configuration; one that cannot be processed leaves the previous one in force.
     pub(super) fn take_dynamic_configuration(&mut self, agent: &mut Agent, cluster: &Cluster) {
@@ -145,6 +155,9 @@ impl Host {
                 self.applied.warnings = warnings;
                 if dynamic == self.dynamic {
                     return;
+                }
+                if is_closed(&dynamic.document) != is_closed(&self.dynamic.document) {
+                    want_router(&self.guard, &self.loaded.config, &dynamic);
                 }
                 self.dynamic = dynamic;
                 self.apply_configuration(agent);
@@ -212,10 +225,7 @@ impl Host {
             .send_if_modified(|old| std::mem::replace(old, pooler.clone()) != pooler);
         self.store.reconfigure(&config.dcs);
         agent.tags = config.tags.clone();
-        let router = crate::clients::router::fingerprint(config);
-        if let Err(error) = self.guard.router(router.as_deref()) {
-            tracing::error!("the router settings are unchanged: {error}");
-        }
+        want_router(&self.guard, config, &self.dynamic);
         let log = crate::support::telemetry::Settings::from_config(&config.log);
         if let Err(error) = crate::support::telemetry::apply(&log) {
             tracing::error!("the log settings are unchanged: {error:#}");

@@ -15,7 +15,6 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::spawn_blocking;
 
 use crate::api;
-use crate::clients::router;
 use crate::clock;
 use crate::config::dynamic::Dynamic;
 use crate::config::{self, Config, Environment as _, Loaded};
@@ -49,8 +48,10 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
         tracing::warn!("{error}");
     }
 
-    if let Err(error) = guard.router(router::fingerprint(&loaded.config).as_deref()) {
-        tracing::warn!("{error}");
+    tasks::moving::prepare(&mut loaded.config)?;
+    // With a move, only the dynamic configuration says whether the router may run.
+    if !crate::moving::is_closed(&loaded.config.bootstrap.dcs) {
+        super::settings::want_router(&guard, &loaded.config, &Dynamic::default());
     }
 
     // One listener lasts until the agent exits, so that no signal is lost between two listeners.
@@ -121,6 +122,7 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
             Dynamic::default()
         }
     };
+    super::settings::want_router(&guard, &config, &dynamic);
     let identity = Identity {
         name: Some(config.name.clone()),
         base: config.base_path(),
@@ -243,6 +245,12 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
         commands: sender,
         client: client.clone(),
     };
+    let moves = tasks::moving::start(
+        context.clone(),
+        Arc::clone(&store),
+        &config,
+        pooler_password.clone(),
+    );
     tokio::task::spawn_local(tasks::pooler::provide(pooler_password, context.clone()));
     if config.production.is_some() {
         tokio::task::spawn_local(tasks::replication_role::provide(context.clone()));
@@ -271,6 +279,7 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
         next.live = Some(live);
         next.backups = Some(backups);
         next.upgrades = Some(upgrades);
+        next.moves = Some(moves);
         *view = Arc::new(next);
     });
     let watchdog = crate::host::watchdog::Watchdog::new(

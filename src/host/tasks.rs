@@ -5,6 +5,7 @@ pub(super) mod certificates;
 pub(super) mod citus;
 pub(super) mod custody;
 pub(super) mod live;
+pub(super) mod moving;
 pub(super) mod pooler;
 pub(super) mod prewarm;
 pub(super) mod readings;

@@ -397,6 +397,7 @@ async fn together<Error>(
 /// # Errors
 /// The server could not be queried, or has another system identifier than this node.
 pub async fn timeline_of(settings: &Settings, server: &Upstream) -> Result<Timeline, SqlError> {
+    let settings = &*settings.towards(server);
     let target = Target::remote(server, &settings.database, &settings.replication)
         .of_system(control::system_id(settings).await);
     let session = target.replication().connect().await?;
@@ -411,6 +412,7 @@ async fn connect_to_leader(
     leader: &Upstream,
     control: &ControlData,
 ) -> Result<Session, SqlError> {
+    let settings = &*settings.towards(leader);
     let session = Target::remote(leader, &settings.database, &settings.replication)
         .replication()
         .of_system(Some(control.system_id.clone()))

@@ -76,6 +76,7 @@ impl Loader<'_> {
         let mut create = self.as_superuser(self.other_database());
         create.arg("--create");
         if replaces {
+            Box::pin(self.evict()).await?;
             create.args(["--clean", "--if-exists"]);
         }
         self.restore(create, &Vec::from_iter(&is_of_database))
@@ -90,6 +91,19 @@ impl Loader<'_> {
         session.execute(&limited(-1)).await?;
         self.load_entries(&entries).await?;
         Ok(session.execute(&limited(limit)).await?)
+    }
+
+    /// Closes the database that is to be replaced. The agent's own session would keep it from being dropped.
+    async fn evict(&self) -> anyhow::Result<()> {
+        let session = self.session(self.other_database()).await?;
+        let close = format!(
+            "ALTER DATABASE {} ALLOW_CONNECTIONS false",
+            quote_identifier(self.database)
+        );
+        session.execute(&close).await?;
+        let end = "SELECT pg_catalog.pg_terminate_backend(pid) FROM pg_catalog.pg_stat_activity WHERE datname = $1::text";
+        session.query(end, &[&self.database]).await?;
+        Ok(())
     }
 
     /// A database that exists while the dump's own is created.
@@ -224,8 +238,51 @@ impl Loader<'_> {
     }
 }
 
+/// Opens a session that has the rights of `owner` and no more, and for which no ordinary trigger fires. The role that it logs in as stays until
+/// [`remove_leftover_roles`].
+///
+/// # Errors
+/// The role cannot be created, or cannot log in.
+pub async fn delegate(settings: &Settings, database: &str, owner: &str) -> anyhow::Result<Session> {
+    let session = provision::session(settings, database).await?;
+    session
+        .execute("SET session_replication_role = replica")
+        .await?;
+    let is_superuser = "SELECT FROM pg_catalog.pg_roles WHERE rolname = $1::text AND rolsuper";
+    if !session.query(is_superuser, &[&owner]).await?.is_empty() {
+        return Ok(session);
+    }
+    let name = format!("{}{:08x}", role::PREFIX, rand::random::<u32>());
+    let rights = Rights {
+        owner,
+        is_stand_in: false,
+        borrowed: Vec::new(),
+        grants: BTreeSet::new(),
+    };
+    let password = Secret::new(ClusterSecret::generate());
+    let role = Role {
+        session: &session,
+        name: &name,
+    };
+    role.create(&password, &rights).await?;
+    session
+        .execute(&format!(
+            "ALTER ROLE {name} SET session_replication_role = replica"
+        ))
+        .await?;
+    let mut login = settings.clone();
+    login.superuser.username = Some(name.clone());
+    login.superuser.password = Some(password);
+    let mut admission = Admission::default();
+    admission.ensure(&session, &login, &name, database).await?;
+    Ok(provision::session(&login, database).await?)
+}
+
 /// Removes the roles of loads that were interrupted. One that has privileges in another database stays, but cannot log in.
-async fn remove_leftover_roles(session: &Session) -> Result<(), SqlError> {
+///
+/// # Errors
+/// The roles cannot be listed.
+pub async fn remove_leftover_roles(session: &Session) -> Result<(), SqlError> {
     let query = "SELECT rolname::text FROM pg_catalog.pg_roles WHERE rolname ~ ('^' || $1::text || '[0-9a-f]{8}$')";
     for row in session.query(query, &[&role::PREFIX]).await? {
         let name = row.get(0);

@@ -40,6 +40,8 @@ pub struct Target {
     connect_limit: Duration,
     statement_limit: Option<Duration>,
     replication: bool,
+    /// The replication connection is to a database, and accepts SQL too.
+    is_logical: bool,
     writable: bool,
     /// The system identifier that the server must have, or `None` to accept any.
     system_id: Option<SystemId>,
@@ -114,6 +116,7 @@ impl Target {
             connect_limit: CONNECT_TIMEOUT,
             statement_limit: Some(STATEMENT_TIMEOUT),
             replication: false,
+            is_logical: false,
             writable: false,
             system_id: None,
             personal: false,
@@ -160,6 +163,13 @@ impl Target {
     pub fn replication(mut self) -> Target {
         self.replication = true;
         self
+    }
+
+    /// Makes this a replication connection to the database, which also accepts SQL without parameters.
+    #[must_use]
+    pub fn logical_replication(mut self) -> Target {
+        self.is_logical = true;
+        self.replication()
     }
 
     /// Accepts only a primary. It does not matter whether transactions there are read-only by default.
@@ -286,8 +296,9 @@ impl Target {
         {
             config.ssl_negotiation(tokio_postgres::config::SslNegotiation::Direct);
         }
+        let kind = if self.is_logical { "database" } else { "true" };
         let (heir, stream_after_driver) = self.replication.then(oneshot::channel).unzip();
-        let stream = Replication::new(address.connect().await?, heir);
+        let stream = Replication::new(address.connect().await?, heir.map(|heir| (kind, heir)));
         let (client, before_ten, driver) = match address {
             Address::Tcp(host, _) if mode != tokio_postgres::config::SslMode::Disable => {
                 let connector = Connector::new(&self.credentials, host)?;
@@ -322,8 +333,8 @@ impl Target {
             return String::new();
         }
         let limit = self.statement_limit.map_or(0, |limit| limit.as_millis());
-        // A replication connection has no database, so there are no settings of a database owner to override.
-        match self.replication {
+        // A physical replication connection has no database, so there are no settings of a database owner to override.
+        match self.replication && !self.is_logical {
             true => format!("-c statement_timeout={limit}"),
             false => session_settings::options(&[("statement_timeout", &limit.to_string())]),
         }

@@ -101,7 +101,7 @@ fn framed(body: &[u8]) -> Vec<u8> {
     [&length.to_be_bytes(), body].concat()
 }
 
-/// A stream that adds `replication=true` to the driver's startup message, because the driver has no option for it. Everything else passes unchanged,
+/// A stream that adds the parameter `replication` to the driver's startup message, because the driver has no option for it. Everything else passes unchanged,
 /// including a preceding TLS request.
 ///
 /// The driver cannot stream WAL either, so the connection is passed on when the driver lets go of it.
@@ -109,7 +109,8 @@ pub(super) struct Replication {
     inner: Box<dyn Stream>,
     /// The unsent part of the rewritten startup message.
     pending: Vec<u8>,
-    wanted: bool,
+    /// The parameter's value, until it has been sent.
+    wanted: Option<&'static str>,
     heir: Option<Heir>,
 }
 
@@ -117,19 +118,20 @@ pub(super) struct Replication {
 pub(super) type Heir = oneshot::Sender<Box<dyn Stream>>;
 
 impl Replication {
-    /// Wraps a stream. It is a replication connection only if there is an `heir`.
-    pub(super) fn new(inner: Box<dyn Stream>, heir: Option<Heir>) -> Self {
+    /// Wraps a stream. It is a replication connection only if there is a `replication`, with the parameter's value and an heir.
+    pub(super) fn new(inner: Box<dyn Stream>, replication: Option<(&'static str, Heir)>) -> Self {
+        let (wanted, heir) = replication.unzip();
         Replication {
             inner,
             pending: Vec::new(),
-            wanted: heir.is_some(),
+            wanted,
             heir,
         }
     }
 
     /// Takes the heir away, for a layer that encrypts this stream.
-    pub(super) fn take_heir(&mut self) -> Option<Heir> {
-        self.heir.take()
+    pub(super) fn take_heir(&mut self) -> Option<(&'static str, Heir)> {
+        self.wanted.zip(self.heir.take())
     }
 }
 
@@ -145,14 +147,16 @@ impl Drop for Replication {
 }
 
 /// The startup message with the parameter added; `None` if `bytes` is not exactly one startup message.
-fn with_replication(bytes: &[u8]) -> Option<Vec<u8>> {
+fn with_replication(bytes: &[u8], value: &str) -> Option<Vec<u8>> {
     let length = u32::from_be_bytes(bytes.get(..4)?.try_into().ok()?);
     let body = bytes.get(4..)?;
     if usize::try_from(length).ok()? != bytes.len() || !body.starts_with(&PROTOCOL) {
         return None;
     }
     let body = body.strip_suffix(b"\0")?;
-    Some(framed(&[body, b"replication\0true\0\0"].concat()))
+    Some(framed(
+        &[body, b"replication\0", value.as_bytes(), b"\0\0"].concat(),
+    ))
 }
 
 impl Replication {
@@ -185,10 +189,10 @@ impl AsyncWrite for Replication {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         ready!(self.poll_pending(context))?;
-        if self.wanted
-            && let Some(message) = with_replication(bytes)
+        if let Some(value) = self.wanted
+            && let Some(message) = with_replication(bytes, value)
         {
-            self.wanted = false;
+            self.wanted = None;
             self.pending = message;
             return Poll::Ready(Ok(bytes.len()));
         }
@@ -213,14 +217,14 @@ mod tests {
     #[test]
     fn only_a_startup_message_is_changed() {
         let before = startup(&[("user", "me")]);
-        let after = with_replication(&before).unwrap();
+        let after = with_replication(&before, "true").unwrap();
         assert_eq!(after, startup(&[("user", "me"), ("replication", "true")]));
         assert!(
-            with_replication(&[0, 0, 0, 8, 4, 210, 22, 47]).is_none(),
+            with_replication(&[0, 0, 0, 8, 4, 210, 22, 47], "true").is_none(),
             "TLS request"
         );
         assert!(
-            with_replication(b"\x16\x03\x01\x02\x00\x01\x00\x01").is_none(),
+            with_replication(b"\x16\x03\x01\x02\x00\x01\x00\x01", "true").is_none(),
             "TLS hello"
         );
     }

@@ -29,6 +29,7 @@ use crate::types::{
     Lsn, MemberName, Moment, PgState, PgVersion, ReplicationState, Role, SystemId, Timeline,
     WallTime,
 };
+use crate::view::moving::Moves;
 use crate::view::readings;
 use crate::view::restart::{RestartConditions, ScheduledRestart};
 use crate::view::upgrade::Upgrades;
@@ -121,6 +122,8 @@ pub struct NodeView {
     pub backups: Option<Backups>,
     /// The state of major upgrades, and the channel to their worker.
     pub upgrades: Option<Upgrades>,
+    /// The state of a move into this cluster, and the channel to its task.
+    pub moves: Option<Moves>,
     /// The server's system identifier, unless unknown or bootstrapping.
     pub system_id: Option<SystemId>,
 
@@ -350,6 +353,7 @@ impl NodeView {
             live: None,
             backups: None,
             upgrades: None,
+            moves: None,
             system_id: None,
             leader_until: None,
             snapshot: None,

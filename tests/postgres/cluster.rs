@@ -112,6 +112,7 @@ impl Cluster {
             replication: credentials,
             rewind: None,
             pgpass: directory.path().join("pgpass"),
+            source: None,
             shared_pgpass: None,
             krbsrvname: None,
             pg_ctl_timeout: Duration::from_secs(60),

@@ -254,7 +254,7 @@ fn data_is_deleted_in_one_place() {
         // Keys and certificates.
         ("src/host/tasks/backups/tls_identity.rs", 1),
         // Dumps that have been imported.
-        ("src/host/jobs/import.rs", 2),
+        ("src/host/jobs/import.rs", 1),
         // PgBouncer's configuration.
         ("src/clients/pooler/files.rs", 1),
         // The file layer, which offers it to `directory::remove`.

@@ -296,6 +296,7 @@ impl Session<'_> {
         let from_stdin = [&arguments.apply, &arguments.replace]
             .iter()
             .any(|source| source.as_deref() == Some("-"));
+        crate::moving::check_change(&current.data, &data).or_else(error)?;
         if current.data.get("postgresql") != data.get("postgresql") {
             let asking = refused_by_postgresql(&target, &members, &data);
             let refused = tokio::time::timeout(CONFIG_QUERY_TIMEOUT, asking).await;

@@ -113,4 +113,9 @@ pub(super) fn add(rows: &mut Rows) {
     rows.add("import.jobs", Integer)
         .computed("the number of processors")
         .about("Number of tables copied in parallel, each over its own connection.");
+    rows.add("import.follow", Choice(&["physical", "logical"]))
+        .about("Follows that server by this route until `patronictl move cutover`, so that it can take writes during the copy. `patronictl move check` names the route. Needs the production mode.");
+    rows.add("import.wal_limit", Amount("MB"))
+        .default("10240")
+        .about("The move is cancelled if it holds more WAL than this at that server.");
 }

@@ -14,9 +14,11 @@ use crate::config::dynamic::LOCAL_ONLY;
 use crate::config::{
     Callbacks, Config, Credentials, Dynamic, Raw, env, extensions, value, variables,
 };
+use crate::moving::{self, Move, Route};
 use crate::postgres::Settings;
 use crate::postgres::files::params::{Parameters, is_controlled};
 use crate::postgres::files::version_rules;
+use crate::postgres::moving::{CONTROL_DATABASE, Source};
 use crate::types::Role;
 
 use super::extensions::Extensions;
@@ -46,6 +48,7 @@ pub(crate) struct Effective {
     pub(crate) manages_awaited_slots: bool,
     /// Clients come through routers or poolers.
     pub(crate) is_routed: bool,
+    pub(crate) is_production: bool,
     /// Rejoin a former primary with pg_rewind.
     pub(crate) use_pg_rewind: bool,
     /// Options of pg_rewind, as configured; null = none.
@@ -101,7 +104,28 @@ impl Effective {
             || has_consumers)
             && dynamic.synchronous_mode != crate::config::dynamic::SynchronousMode::Off
             && effective.use_slots;
+        if moving::is_closed(&dynamic.document) {
+            effective.close(config, Move::of(&dynamic.document).map(|it| it.route));
+        }
         (effective, warnings)
+    }
+
+    /// Admits only the members, and runs no scheduled jobs, while a move's source takes the writes.
+    fn close(&mut self, config: &Config, route: Option<Route>) {
+        if self.is_production {
+            self.pg_hba = Some(member_access::hba(config, Some(Vec::new())));
+        }
+        let preloaded = self
+            .parameters
+            .get("shared_preload_libraries")
+            .unwrap_or_default();
+        if preloaded.contains("pg_cron") || self.extensions.libraries.contains(&"pg_cron") {
+            self.parameters.set("cron.launch_active_jobs", "off");
+        }
+        // The source's fence arrives with the WAL, and may close the agent's usual database.
+        if route == Some(Route::Physical) {
+            CONTROL_DATABASE.clone_into(&mut self.settings.database);
+        }
     }
 
     /// The section of a replica method: `postgresql.<method>`.
@@ -431,6 +455,9 @@ fn typed(config: &Config, section: Map<String, Value>, warnings: &mut Vec<String
         superuser: plain(&local.authentication.superuser),
         replication: plain(&local.authentication.replication),
         rewind: local.authentication.rewind.as_ref().map(plain),
+        source: (config.bootstrap.import.as_ref())
+            .filter(|import| import.follow == Some(Route::Physical))
+            .and_then(|import| Source::new(&import.from).ok().map(Box::new)),
         pgpass: local.pgpass.clone(),
         shared_pgpass: local.shared_pgpass.clone(),
         krbsrvname: read.text("krbsrvname"),
@@ -465,6 +492,7 @@ fn typed(config: &Config, section: Map<String, Value>, warnings: &mut Vec<String
         is_routed: config.router.is_wanted()
             || config.pooler.listen.is_some()
             || config.production.is_some(),
+        is_production: config.production.is_some(),
         use_pg_rewind: read.boolean("use_pg_rewind"),
         rewind: read.section.get("rewind").cloned().unwrap_or(Value::Null),
         remove_data_directory_on_rewind_failure: read

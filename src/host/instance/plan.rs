@@ -282,7 +282,7 @@ impl Plan {
             conninfo::primary_conninfo(
                 address,
                 &PrimaryConninfo {
-                    credentials: &self.effective.settings.replication,
+                    credentials: &self.effective.settings.towards(address).replication,
                     application_name: &self.me.application_name(),
                     database: &self.effective.settings.database,
                     krbsrvname: self.effective.settings.krbsrvname.as_deref(),

@@ -38,7 +38,9 @@ impl JobContext {
         because: Option<ReplaceReason>,
         reporter: &Reporter,
     ) -> anyhow::Result<Ended> {
-        let settings = self.settings();
+        let settings = &*self
+            .settings()
+            .towards(&address_of(from).unwrap_or_default());
         let effective = &self.plan.effective;
         let source_name = from.as_source(self.leader.as_ref());
         if because.is_some() {
@@ -125,6 +127,7 @@ impl JobContext {
         )
         .await?;
         tracing::info!("replica has been created using {method}");
+        Box::pin(self.adopt_remote(from)).await?;
         let layout = self
             .plan
             .layout(self.version, &StartAs::Standby(from), None);
@@ -152,7 +155,7 @@ impl JobContext {
         let Some(address) = address_of(source) else {
             return Ok(());
         };
-        let settings = self.settings();
+        let settings = &*self.settings().towards(&address);
         let wanted = match &self.system_id {
             Some(known) => Some(known.clone()),
             None => control::system_id(settings).await,

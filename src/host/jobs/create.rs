@@ -8,6 +8,7 @@ use std::time::Duration;
 use anyhow::{Context as _, anyhow, bail};
 use serde_json::Value;
 
+use super::import::Findings;
 use super::restore::DataOrigin;
 use crate::ha::observation::JobEnd;
 use crate::host::instance::plan::{Restored, StartAs};
@@ -58,13 +59,15 @@ impl JobContext {
         {
             return self.restore_cluster(restore).await;
         }
-        Ok(Ended {
-            raised: Some(self.create_empty().await?),
-            ..JobEnd::Done.into()
-        })
+        self.create_empty().await
     }
 
-    async fn create_empty(&self) -> anyhow::Result<PendingRestart> {
+    async fn create_empty(&self) -> anyhow::Result<Ended> {
+        let ended = |raised, dynamic| Ended {
+            raised: Some(raised),
+            dynamic,
+            ..JobEnd::Done.into()
+        };
         let settings = self.settings();
         match &self.plan.bootstrap.custom {
             Some(section) => {
@@ -82,7 +85,10 @@ impl JobContext {
         }
         write::copy_to_config_dir(settings)?;
         if let Some(section) = &self.plan.bootstrap.custom {
-            return self.finish_custom(section, DataOrigin::Method).await;
+            return Ok(ended(
+                self.finish_custom(section, DataOrigin::Method).await?,
+                None,
+            ));
         }
         let hba_is_ours = self.plan.effective.pg_hba.is_some()
             || self.plan.effective.parameters.get("hba_file").is_some();
@@ -107,10 +113,15 @@ impl JobContext {
         let bootstrap = &self.plan.bootstrap;
         let has_initial_contents =
             bootstrap.official || bootstrap.import.is_some() || !scripts.is_empty();
-        if has_initial_contents {
-            self.initialize_contents(&scripts, limit).await?;
-        }
-        let raised = self
+        let imported = match has_initial_contents {
+            true => self.initialize_contents(&scripts, limit).await?,
+            false => None,
+        };
+        let (configured, dynamic) = match &imported {
+            Some(findings) => self.with_findings(findings)?,
+            None => (self.clone(), None),
+        };
+        let raised = configured
             .with_server_files()?
             .start(&StartAs::Primary, limit)
             .await?;
@@ -138,7 +149,7 @@ impl JobContext {
                 .await
                 .with_context(|| format!("set up Citus in database {:?}", citus.database))?;
         }
-        Ok(raised)
+        Ok(ended(raised, dynamic))
     }
 
     /// A copy of this `JobContext` whose plan includes what scripts have written into the server's files.
@@ -176,7 +187,7 @@ impl JobContext {
         &self,
         scripts: &[PathBuf],
         limit: Duration,
-    ) -> anyhow::Result<()> {
+    ) -> anyhow::Result<Option<Findings>> {
         let closed = provision::PrivateServer::prepare(self.settings())?;
         let mut layout = self.layout_for_this_data(&StartAs::Primary, None);
         layout.arguments.extend(closed.arguments.iter().cloned());
@@ -184,9 +195,10 @@ impl JobContext {
         self.launch(&layout, limit).await?;
         let bootstrap = &self.plan.bootstrap;
         // Import first, so that the configured users and databases override the imported ones.
-        if let Some(import) = &bootstrap.import {
-            self.import(import, &closed.settings).await?;
-        }
+        let imported = match &bootstrap.import {
+            Some(import) => Some(Box::pin(self.import(import, &closed.settings)).await?),
+            None => None,
+        };
         let official = bootstrap.official;
         self.populate(&closed.settings, !official).await?;
         let database = bootstrap.database.as_deref();
@@ -203,7 +215,7 @@ impl JobContext {
         if let Err(error) = writeln!(std::io::stdout(), "{done}") {
             tracing::debug!(%error, "the standard output is not being read");
         }
-        Ok(())
+        Ok(imported)
     }
 
     /// Creates the replication user after the scripts, which may themselves create a role of that name. A lone member needs no replication user, and

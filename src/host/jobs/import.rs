@@ -1,8 +1,10 @@
 //! Fills a new cluster with the databases and roles of a running server of this or an older major version. Each database is copied with `pg_dump` in
 //! its directory format.
 //!
-//! Versions, extensions and locales are checked first, because they would otherwise fail after hours of copying.
+//! The source is checked first (`postgres::moving::check`), because much would otherwise fail after hours of copying, or be left behind in silence.
 
+mod configuration;
+mod moving;
 mod namesakes;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,65 +13,156 @@ use std::num::NonZero;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
 
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, ensure};
 use tokio::process::Command;
 
 use crate::clock;
-use crate::config::import::{Address, Import};
-use crate::postgres::Settings;
+use crate::config::import::Import;
+use crate::moving::Route;
 use crate::postgres::bootstrap::{quote_identifier, suppress_logging};
-use crate::postgres::files::conninfo::TCP_TIMEOUTS;
-use crate::postgres::files::locales::Locales;
 use crate::postgres::loader::{Destination, Dump, INHERITANCE_SQL, Loader};
+use crate::postgres::moving::check::{Database, Here, Survey};
+use crate::postgres::moving::slots::{self, Temporary};
+use crate::postgres::moving::subscription::{Pair, PasswordFile};
+use crate::postgres::moving::tools::Tools;
+use crate::postgres::moving::{Source, publication, texts};
 use crate::postgres::process::binaries;
-use crate::postgres::session_settings;
+use crate::postgres::{Settings, provision};
 use crate::types::PgVersion;
 
 use super::JobContext;
+pub(super) use configuration::Findings;
 
 /// The database that every new cluster has.
 const DEFAULT_DATABASE: &str = "postgres";
 /// The superuser's name if none is configured.
 const DEFAULT_SUPERUSER: &str = "postgres";
-/// Separates the columns of a result. It is unlikely to occur in a name.
-const FIELD_SEPARATOR: char = '\u{1f}';
 
-/// One database of the source.
-#[derive(Debug, PartialEq, Eq)]
-struct Database {
-    name: String,
-    /// `LC_COLLATE` and `LC_CTYPE`.
-    locales: [String; 2],
-    bytes: u64,
-    encoding: String,
-}
+/// The settings that limit the number of subscriptions, each with its default and with how much of that others may need.
+const SUBSCRIBER_LIMITS: [(&str, usize, usize); 4] = [
+    ("max_logical_replication_workers", 4, 0),
+    ("max_worker_processes", 8, 4),
+    ("max_replication_slots", 10, 0),
+    ("max_active_replication_origins", 10, 0),
+];
 
 impl JobContext {
     /// Copies the source's roles and databases into the new server. `inside` describes how to reach the new server.
-    pub(super) async fn import(&self, import: &Import, inside: &Settings) -> anyhow::Result<()> {
-        let mut copy = Importer {
-            from: &import.from,
-            takes_options: true,
-            inside,
-            version: self.version,
-            first: import
-                .from
-                .database()
-                .unwrap_or_else(|| DEFAULT_DATABASE.to_owned()),
-            jobs: import.jobs.map_or_else(processors, usize::from),
-        };
-        let begun = clock::now();
-        let databases = copy
-            .look(&import.databases)
-            .await
-            .with_context(|| format!("import from {}", import.from))?;
+    pub(super) async fn import(
+        &self,
+        import: &Import,
+        inside: &Settings,
+    ) -> anyhow::Result<Findings> {
+        let (begun, record) = (clock::now(), self.new_move());
+        ensure!(
+            import.follow == record.as_ref().map(|it| it.route)
+                && import.follow != Some(Route::Physical),
+            "a move needs a new cluster, and the store has the configuration of an earlier one; remove it with `patronictl remove`"
+        );
+        let name = record.as_ref().map(|it| it.name.as_str());
+        let checked = Box::pin(self.check(import, inside, name)).await;
+        let survey = checked.with_context(|| format!("import from {}", import.from))?;
+        let databases = survey.databases(import.follow);
         let bytes: u64 = databases.iter().map(|database| database.bytes).sum();
+        let later = if record.is_some() {
+            "follows"
+        } else {
+            "is not copied"
+        };
         tracing::info!(
-            "importing {} databases with {} MB from {}; what is written there from now on is not copied",
+            "importing {} databases with {} MB from {}; what is written there from now on {later}",
             databases.len(),
             bytes >> 20,
             import.from
         );
+        let mut findings = Findings {
+            parameters: Box::pin(usable(inside, &survey.parameters)).await?,
+            record,
+        };
+        match &mut findings.record {
+            None => drop(Box::pin(self.copy_all(import, &survey, inside, None)).await?),
+            Some(record) => {
+                let (source, name) = (Source::new(&import.from)?, &record.name);
+                let copy = async {
+                    let temporaries =
+                        Box::pin(self.copy_all(import, &survey, inside, Some((&source, name))))
+                            .await?;
+                    let file = PasswordFile::absent(self.settings());
+                    file.write(&source)?;
+                    for (number, (database, slot)) in databases.iter().zip(temporaries).enumerate()
+                    {
+                        let pair = Pair::open(&source, inside, &database.name).await?;
+                        let start = slot.start.as_ref().context("the slot has no snapshot")?;
+                        let subscribed = pair.subscribe(&source, name, start, &file).await;
+                        subscribed.with_context(|| {
+                            format!("subscribe to the database {}", database.name)
+                        })?;
+                        slot.keep_as(&slots::anchor(name, number)).await?;
+                    }
+                    Ok(())
+                };
+                self.guarding(&source, import, name, copy).await?;
+                record.databases = databases.iter().map(|it| it.name.clone()).collect();
+                for (setting, default, for_others) in SUBSCRIBER_LIMITS {
+                    let present = findings
+                        .parameters
+                        .get(setting)
+                        .and_then(|it| it.parse().ok());
+                    let needed = databases.len() + for_others;
+                    let exists =
+                        setting != "max_active_replication_origins" || self.version.at_least(18);
+                    if exists && needed > present.unwrap_or(default) {
+                        findings
+                            .parameters
+                            .insert(setting.to_owned(), needed.to_string());
+                    }
+                }
+            }
+        }
+        tracing::info!("imported in {} s", clock::now().since(begun).as_secs());
+        Ok(findings)
+    }
+
+    async fn check(
+        &self,
+        import: &Import,
+        inside: &Settings,
+        name: Option<&str>,
+    ) -> anyhow::Result<Survey> {
+        let session = provision::session(inside, &inside.database).await?;
+        let extensions = texts(
+            &session,
+            "SELECT name FROM pg_catalog.pg_available_extensions",
+        )
+        .await?;
+        let here = Here {
+            settings: inside,
+            version: self.version,
+            extensions: Some(extensions.into_iter().collect()),
+            is_production: self.plan.effective.is_production,
+            name,
+        };
+        let tools = Tools::connect(&import.from, inside).await?;
+        let survey = Survey::take(tools, &import.databases, &here, &[import.follow]).await?;
+        survey.approve(import.follow)?;
+        Ok(survey)
+    }
+
+    /// Copies the roles and the databases. With the source and the name of a move, each database is published, and copied as of a slot's beginning.
+    /// Returns those slots.
+    async fn copy_all(
+        &self,
+        import: &Import,
+        survey: &Survey,
+        inside: &Settings,
+        moving: Option<(&Source, &str)>,
+    ) -> anyhow::Result<Vec<Temporary>> {
+        let mut copy = Importer {
+            survey,
+            inside,
+            version: self.version,
+            jobs: import.jobs.map_or_else(processors, usize::from),
+        };
         // Keep the dumps on the volume that needs room for the data anyway. After a failure they are removed with the data directory.
         let dumps = inside.data_dir.join("import");
         let created = DirBuilder::new().mode(0o700).create(&dumps);
@@ -77,33 +170,89 @@ impl JobContext {
         let superuser = inside.superuser.username.as_deref();
         let superuser = superuser.unwrap_or(DEFAULT_SUPERUSER);
         let interim = match copy.has_ordinary_role(superuser).await? {
-            true => Some(namesakes::move_superuser_aside(inside, superuser).await?),
+            true => Some(Box::pin(namesakes::move_superuser_aside(inside, superuser)).await?),
             false => None,
         };
         copy.inside = interim.as_ref().unwrap_or(inside);
         copy.roles(&dumps.join("roles.sql")).await?;
+        let (databases, mut temporaries) = (survey.databases(import.follow), Vec::new());
         for (number, database) in databases.iter().enumerate() {
-            tracing::info!(
+            let activity = format!(
                 "importing the database {} ({} of {})",
                 database.name,
                 number + 1,
                 databases.len()
             );
+            tracing::info!("{activity}");
             let dump = dumps.join(number.to_string());
-            copy.database(database, &dump)
+            let copied = async {
+                if let Some((source, name)) = moving {
+                    let megabytes =
+                        |all: &[Database]| all.iter().map(|it| it.bytes).sum::<u64>() >> 20;
+                    let progress = format!(
+                        "{activity}, with {} of {} MB done",
+                        megabytes(&databases[..number]),
+                        megabytes(&databases)
+                    );
+                    self.report_move(|report| {
+                        report.activity = Some(format!(
+                            "{progress}: waiting for the source's locks and open transactions"
+                        ))
+                    });
+                    publication::create(&source.session(&database.name).await?, name).await?;
+                    temporaries.push(
+                        Temporary::logical(source, &database.name, format!("{name}_{number}_copy"))
+                            .await?,
+                    );
+                    self.report_move(|report| report.activity = Some(progress));
+                }
+                let snapshot = temporaries.last().and_then(|slot| slot.start.as_ref());
+                copy.database(
+                    database,
+                    &dump,
+                    snapshot.map(|(_, snapshot)| snapshot.as_str()),
+                )
+                .await
+            };
+            copied
                 .await
                 .with_context(|| format!("import the database {}", database.name))?;
-            fs::remove_dir_all(&dump).with_context(|| format!("remove {}", dump.display()))?;
+            remove_dumps(&dump)?;
         }
-        fs::remove_dir_all(&dumps).with_context(|| format!("remove {}", dumps.display()))?;
+        remove_dumps(&dumps)?;
+        Box::pin(copy.make_writable()).await?;
         copy.analyze().await?;
         if let Some(interim) = &interim {
-            namesakes::restore_superuser(interim, superuser).await?;
+            Box::pin(namesakes::restore_superuser(interim, superuser)).await?;
         }
-        namesakes::set_service_roles_apart(inside).await?;
-        tracing::info!("imported in {} s", clock::now().since(begun).as_secs());
-        Ok(())
+        Box::pin(namesakes::set_service_roles_apart(inside)).await?;
+        Ok(temporaries)
     }
+}
+
+/// Leaves out the settings that the new server has anyway, and those that it rejects, such as a time zone that it lacks.
+async fn usable(
+    inside: &Settings,
+    parameters: &BTreeMap<String, String>,
+) -> anyhow::Result<BTreeMap<String, String>> {
+    const DIFFERENT: &str = "SELECT CASE WHEN context = 'user' THEN pg_catalog.set_config(name, $2, true) END FROM pg_catalog.pg_settings
+        WHERE pg_catalog.lower(name) = $1 AND (setting <> $2 OR context <> 'user')";
+
+    let session = provision::session(inside, &inside.database).await?;
+    let mut usable = BTreeMap::new();
+    for (name, value) in parameters {
+        match session.query(DIFFERENT, &[name, value]).await {
+            Ok(rows) => usable.extend(rows.first().map(|_| (name.clone(), value.clone()))),
+            Err(error) => {
+                tracing::warn!("the source's {name} = {value} is not taken over: {error}")
+            }
+        }
+    }
+    Ok(usable)
+}
+
+fn remove_dumps(directory: &Path) -> anyhow::Result<()> {
+    fs::remove_dir_all(directory).with_context(|| format!("remove {}", directory.display()))
 }
 
 fn processors() -> usize {
@@ -112,152 +261,63 @@ fn processors() -> usize {
 
 /// An import from the source server into the new one.
 struct Importer<'a> {
-    from: &'a Address,
-    /// The source accepts the connection parameter `options`. A pooler may refuse connections that use it.
-    takes_options: bool,
+    survey: &'a Survey,
     inside: &'a Settings,
     /// The version of the new server and its tools.
     version: PgVersion,
-    /// A database that the source has.
-    first: String,
     jobs: usize,
 }
 
 impl Importer<'_> {
-    /// Builds the command for a tool that connects to the source.
-    fn outside(&self, tool: &str, database: &str) -> Command {
-        let mut options = vec![("dbname", database), ("connect_timeout", "10")];
-        options.extend(TCP_TIMEOUTS);
-        let given = self.from.session_options().unwrap_or_default();
-        let combined = format!("{given} {}", session_settings::options(&[]));
-        if self.takes_options {
-            options.push(("options", combined.trim_start()));
-        }
-        let mut command = self.inside.tool(tool);
-        command.arg(format!("--dbname={}", self.from.with(&options)));
-        if let Some(password) = &self.from.password {
-            command.env("PGPASSWORD", password.expose());
-        }
-        command
-    }
-
     /// Builds the command for a tool that connects to the new server.
     fn inside(&self, tool: &str, database: &str) -> Command {
         self.inside.client("dbname", tool, database, self.version)
     }
 
-    /// Returns the source's version, and finds out whether it accepts `options`. If it does not, queries still set what matters within their
-    /// transaction, and PostgreSQL's dump programs themselves make sure that they call only built-in functions.
-    async fn probe_source(&mut self) -> anyhow::Result<PgVersion> {
-        match self.source_version().await {
-            Ok(version) => Ok(version),
-            Err(error) => {
-                self.takes_options = false;
-                self.source_version().await.map_err(|_| error)
-            }
-        }
-    }
-
-    async fn source_version(&self) -> anyhow::Result<PgVersion> {
-        let version = rows(self.outside("psql", &self.first), "SHOW server_version_num").await?;
-        let version = version.first().and_then(|row| row.first()?.parse().ok());
-        Ok(PgVersion(
-            version.context("the source did not report its version")?,
-        ))
-    }
-
-    /// Checks the source and returns the databases to copy: the `wanted` ones, or all if that list is empty.
-    async fn look(&mut self, wanted: &[String]) -> anyhow::Result<Vec<Database>> {
-        let theirs = self.probe_source().await?;
-        if theirs.0 / 10_000 > self.version.0 / 10_000 {
-            bail!(
-                "it runs PostgreSQL {}, which this member's tools (version {}) cannot read: use an image or binaries of the newer version",
-                theirs.major(),
-                self.version.major()
-            );
-        }
-        let query = "SELECT datname, datcollate, datctype, pg_catalog.pg_database_size(oid), pg_catalog.pg_encoding_to_char(encoding) \
-                     FROM pg_catalog.pg_database WHERE datallowconn AND NOT datistemplate ORDER BY datname";
-        let found = rows(self.outside("psql", &self.first), query).await?;
-        let mut databases: Vec<Database> = found.into_iter().filter_map(Database::read).collect();
-        if let Some(absent) = wanted
+    async fn has_ordinary_role(&self, name: &str) -> anyhow::Result<bool> {
+        let (tools, query) = (
+            &self.survey.tools,
+            "SELECT rolname FROM pg_catalog.pg_roles WHERE NOT rolsuper",
+        );
+        Ok(tools
+            .column(&tools.first, query)
+            .await?
             .iter()
-            .find(|name| !databases.iter().any(|database| database.name == **name))
-        {
-            bail!("there is no database {absent}");
-        }
-        databases.retain(|database| wanted.is_empty() || wanted.contains(&database.name));
-        self.check_locales(&databases).await?;
-        self.check_extensions(&databases).await?;
-        Ok(databases)
+            .any(|role| role == name))
     }
 
-    async fn check_locales(&self, databases: &[Database]) -> anyhow::Result<()> {
-        let Some(there) = Locales::of_this_system().await else {
-            return Ok(());
-        };
-        for database in databases {
-            if let Some(locale) = database.locales.iter().find(|locale| !there.have(locale)) {
-                bail!(
-                    "its database {} has the locale {locale:?}, which this system lacks: add it to the image (`locale -a` lists the available ones)",
-                    database.name
-                );
-            }
+    /// Undoes the setting with which databases are usually kept from changing during an import.
+    async fn make_writable(&self) -> anyhow::Result<()> {
+        const READ_ONLY: &str = "SELECT datname FROM pg_catalog.pg_db_role_setting JOIN pg_catalog.pg_database d ON d.oid = setdatabase, pg_catalog.unnest(setconfig) it
+            WHERE setrole = 0 AND it ~* '^default_transaction_read_only=(on|t|y|1)'";
+
+        let session = provision::session(self.inside, DEFAULT_DATABASE).await?;
+        for name in texts(&session, READ_ONLY).await? {
+            let reset = format!(
+                "ALTER DATABASE {} RESET default_transaction_read_only",
+                quote_identifier(&name)
+            );
+            session.execute(&reset).await?;
+            tracing::warn!(
+                "the database {name} is read-only by default at the source, and takes writes here; to undo that, set its default_transaction_read_only again"
+            );
         }
         Ok(())
     }
 
-    async fn check_extensions(&self, databases: &[Database]) -> anyhow::Result<()> {
-        let there = rows(
-            self.inside("psql", DEFAULT_DATABASE),
-            "SELECT name FROM pg_catalog.pg_available_extensions",
-        )
-        .await?;
-        let mut lacking: BTreeMap<String, Vec<&str>> = BTreeMap::new();
-        for database in databases {
-            let query = "SELECT extname FROM pg_catalog.pg_extension";
-            for row in rows(self.outside("psql", &database.name), query).await? {
-                if !there.contains(&row) {
-                    let used_by = lacking.entry(row.concat()).or_default();
-                    used_by.push(&database.name);
-                }
-            }
-        }
-        if lacking.is_empty() {
-            return Ok(());
-        }
-        let list: Vec<String> = lacking
-            .iter()
-            .map(|(extension, databases)| format!("{extension} (in {})", databases.join(", ")))
-            .collect();
-        bail!(
-            "this member lacks extensions that it uses: {}; install them, or drop them there first",
-            list.join("; ")
-        )
-    }
-
-    async fn has_ordinary_role(&self, name: &str) -> anyhow::Result<bool> {
-        let query = "SELECT rolname FROM pg_catalog.pg_roles WHERE NOT rolsuper";
-        let roles = rows(self.outside("psql", &self.first), query).await?;
-        Ok(roles.iter().any(|role| *role == [name]))
-    }
-
     /// Copies all roles except the new server's own superuser, with their passwords and memberships.
     async fn roles(&self, script: &Path) -> anyhow::Result<()> {
-        let query = "SELECT rolsuper FROM pg_catalog.pg_roles WHERE rolname = current_user";
-        let may_read = rows(self.outside("psql", &self.first), query).await? == [["t"]];
-        let mut dump = self.outside("pg_dumpall", &self.first);
+        let tools = &self.survey.tools;
+        let mut dump = tools.command("pg_dumpall", &tools.first);
         dump.args(["--globals-only", "--no-tablespaces"]);
-        if !may_read {
-            tracing::warn!(
-                "the roles are imported without their passwords, which only a superuser of {} can read",
-                self.from
-            );
+        if !self.survey.is_superuser {
             dump.arg("--no-role-passwords");
         }
         let roles = binaries::run_checked(dump).await?;
         let superuser = self.inside.superuser.username.as_deref();
         let roles = without_role(&roles, superuser.unwrap_or(DEFAULT_SUPERUSER));
+        let first = "SELECT rolname FROM pg_catalog.pg_roles WHERE oid = 10";
+        let roles = without_grantor(&roles, &tools.column(&tools.first, first).await?.concat());
         fs::write(script, roles).with_context(|| format!("write {}", script.display()))?;
         let mut restore = self.inside("psql", DEFAULT_DATABASE);
         restore
@@ -272,16 +332,40 @@ impl Importer<'_> {
     }
 
     /// Copies one database. Tablespaces are not copied, so everything ends up in the data directory.
-    async fn database(&self, database: &Database, dump: &Path) -> anyhow::Result<()> {
-        let (name, jobs) = (&database.name, format!("--jobs={}", self.jobs));
-        let mut save = self.outside("pg_dump", name);
-        // The database's owner may have set a client encoding that lacks some of its characters.
-        save.arg(format!("--encoding={}", database.encoding))
-            .args(["--format=directory", "--no-tablespaces", &jobs, "--file"])
-            .arg(dump);
+    async fn database(
+        &self,
+        database: &Database,
+        dump: &Path,
+        snapshot: Option<&str>,
+    ) -> anyhow::Result<()> {
+        let name = &database.name;
+        let save = |jobs: usize| {
+            let mut save = self.survey.tools.command("pg_dump", name);
+            save.args(snapshot.map(|it| format!("--snapshot={it}")));
+            // The database's owner may have set a client encoding that lacks some of its characters.
+            save.arg(format!("--encoding={}", database.encoding))
+                .args([
+                    "--format=directory",
+                    "--no-tablespaces",
+                    &format!("--jobs={jobs}"),
+                    "--file",
+                ])
+                .arg(dump);
+            Box::pin(binaries::run_checked(save))
+        };
         // Ask before and after the dump, because a table in the dump may have been created or dropped in between.
         let mut inheritance = self.inheritance(name).await?;
-        binaries::run_checked(save).await?;
+        match save(self.jobs).await {
+            // A parallel dump gives up if a client asks for an exclusive lock, as TRUNCATE does.
+            Err(error) if error.to_string().contains("could not obtain lock") => {
+                tracing::warn!(
+                    "a client of the source has asked for an exclusive lock, so the database {name} is dumped again over one connection"
+                );
+                remove_dumps(dump)?;
+                save(1).await?
+            }
+            saved => saved?,
+        };
         inheritance.extend(self.inheritance(name).await?);
         let dump = Dump {
             directory: dump.to_owned(),
@@ -301,11 +385,11 @@ impl Importer<'_> {
             dump: &dump,
             jobs: self.jobs,
         };
-        loader.load().await
+        Box::pin(loader.load()).await
     }
 
     async fn inheritance(&self, database: &str) -> anyhow::Result<BTreeSet<(u32, u32)>> {
-        let found = rows(self.outside("psql", database), INHERITANCE_SQL).await?;
+        let found = self.survey.tools.rows(database, INHERITANCE_SQL).await?;
         let pair = |row: &Vec<String>| row.first()?.parse().ok().zip(row.get(1)?.parse().ok());
         Ok(found.iter().filter_map(pair).collect())
     }
@@ -321,38 +405,20 @@ impl Importer<'_> {
     }
 }
 
-impl Database {
-    fn read(row: Vec<String>) -> Option<Database> {
-        let [name, collate, ctype, bytes, encoding] = <[String; 5]>::try_from(row).ok()?;
-        Some(Database {
-            name,
-            locales: [collate, ctype],
-            bytes: bytes.parse().ok()?,
-            encoding,
-        })
-    }
-}
-
-/// Runs a query and returns its rows, unaffected by settings that the database's owner has made. Names may contain any character but NUL.
-async fn rows(mut psql: Command, query: &str) -> anyhow::Result<Vec<Vec<String>>> {
-    psql.args([
-        "--no-psqlrc",
-        "--quiet",
-        "--tuples-only",
-        "--no-align",
-        "--record-separator-zero",
-        "--set=ON_ERROR_STOP=1",
-    ])
-    .arg(format!("--field-separator={FIELD_SEPARATOR}"))
-    .arg(format!(
-        "--command={}",
-        session_settings::in_transaction(query)
-    ));
-    let answer = binaries::run_checked(psql).await?;
-    let records = answer.split_terminator('\0');
-    Ok(records
-        .map(|record| record.split(FIELD_SEPARATOR).map(str::to_owned).collect())
-        .collect())
+/// Makes the new server's first superuser the grantor of the memberships that the source's has granted. Any other would need the option ADMIN.
+fn without_grantor(script: &str, superuser: &str) -> String {
+    let endings =
+        [superuser, &quote_identifier(superuser)].map(|name| format!(" GRANTED BY {name};\n"));
+    let line = |line: &str| {
+        let membership = endings
+            .iter()
+            .find_map(|ending| line.strip_suffix(ending.as_str()));
+        match membership.filter(|_| line.starts_with("GRANT ")) {
+            Some(membership) => format!("{membership};\n"),
+            None => line.to_owned(),
+        }
+    };
+    script.split_inclusive('\n').map(line).collect()
 }
 
 /// Removes the statements that create this role and set its attributes from a `pg_dumpall` script. The role exists already, with another password.
@@ -373,6 +439,16 @@ fn without_role(script: &str, role: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_first_superuser_is_left_out_as_a_grantor() {
+        let script =
+            "GRANT a TO b WITH INHERIT TRUE GRANTED BY boss;\nGRANT a TO c GRANTED BY b;\n";
+        assert_eq!(
+            without_grantor(script, "boss"),
+            "GRANT a TO b WITH INHERIT TRUE;\nGRANT a TO c GRANTED BY b;\n"
+        );
+    }
 
     #[test]
     fn the_role_that_is_there_is_left_out() {

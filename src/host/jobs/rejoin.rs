@@ -139,8 +139,8 @@ impl JobContext {
         from: &Upstream,
         reporter: &Reporter,
     ) -> anyhow::Result<Ended> {
-        let settings = self.settings();
         let address = address_of(from).ok_or_else(|| anyhow!("no address to rewind from"))?;
+        let settings = &*self.settings().towards(&address);
         let credentials = settings.rewind_credentials(self.version);
         match rewind::source_is_ready(settings, self.version, &address).await {
             Ok(true) => {}

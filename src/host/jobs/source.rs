@@ -23,7 +23,7 @@ impl JobContext {
         let Some(address) = address_of(from) else {
             return Ok(None);
         };
-        let settings = self.settings();
+        let settings = self.settings().towards(&address);
         let target = Target::remote(&address, &settings.database, &settings.replication);
         let asked: Result<PgVersion, SqlError> = async {
             let session = target.replication().connect().await?;

@@ -67,7 +67,12 @@ pub(in crate::host) async fn provide(
         // The role is replicated with the data, so a new leader checks again and normally finds it.
         let leads = |view: &std::sync::Arc<crate::view::node::NodeView>| {
             let writes = view.postgres.as_ref().is_some_and(|it| it.is_writable());
-            writes && view.leader_until.is_some_and(|until| clock::now() < until)
+            // Until a move is over, the agent's database may not be the one that poolers use.
+            let is_closed = view
+                .configuration
+                .as_deref()
+                .is_some_and(crate::moving::is_closed);
+            writes && !is_closed && view.leader_until.is_some_and(|until| clock::now() < until)
         };
         if view.wait_for(leads).await.is_err() {
             return;

@@ -50,6 +50,7 @@ pub async fn look(
     let Some(at) = at else {
         return Ok(None);
     };
+    let settings = &*settings.towards(upstream);
     let credentials = settings.rewind_credentials(version);
     let there = Target::remote(upstream, &settings.database, credentials)
         .of_system(Some(here.system_id.clone()));

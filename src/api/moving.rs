@@ -1,0 +1,82 @@
+//! `POST /move` (not in Patroni): reports on a move of a live database into this cluster, or takes it a step further. The report is a POST too,
+//! because it is guarded.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::extract::{Extension, Request, State};
+use serde_json::{Value, json};
+
+use crate::moving::Wish;
+use crate::view::moving::MoveRequest;
+
+use super::actions::Answer;
+use super::{Api, BodyRequirement, Context, ask_through, read_object};
+
+const DEFAULT_MAX_PAUSE: Duration = Duration::from_secs(5);
+/// A cutover reads all data on both sides before it begins.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
+
+/// Takes `{"action": "status"}`, or the action `rehearse`, `cutover`, `cancel`, `finish` or `abandon`. `max_pause` is in seconds.
+pub(super) async fn post(
+    State(api): State<Arc<Api>>,
+    Extension(context): Extension<Context>,
+    request: Request,
+) -> Answer {
+    let body = read_object(request, BodyRequirement::Body).await?;
+    let view = api.view();
+    let moves = view
+        .moves
+        .as_ref()
+        .ok_or_else(|| api.text(503, "This member is starting"))?;
+    let wish = match body.get("action").and_then(Value::as_str) {
+        Some("status") => {
+            let report = moves.report.borrow().clone();
+            let copied = view.job.as_ref().and_then(|job| job.bytes);
+            return Ok(api.json(&json!({
+                "activity": report.activity,
+                "copied_bytes": copied.map(|(done, _)| done),
+                "total_bytes": copied.map(|(_, total)| total),
+                "lag_bytes": report.lag,
+                "held_bytes": report.held,
+                "rehearsed_seconds": report.rehearsed.map(|it| it.as_secs_f64()),
+                "problem": report.problem,
+            })));
+        }
+        Some("rehearse") => Wish::Rehearse,
+        Some("cutover") => Wish::Cutover,
+        Some("cancel") => Wish::Cancel,
+        Some("finish") => Wish::Finish,
+        Some("abandon") => Wish::Abandon,
+        Some(_) | None => {
+            return Err(api.text(
+                400,
+                "\"action\" should be status, rehearse, cutover, cancel, finish or abandon",
+            ));
+        }
+    };
+    let max_pause = body
+        .get("max_pause")
+        .map_or(Some(DEFAULT_MAX_PAUSE), |given| {
+            Duration::try_from_secs_f64(given.as_f64()?)
+                .ok()
+                .filter(|it| !it.is_zero() && *it <= REQUEST_TIMEOUT)
+        });
+    let max_pause = max_pause.ok_or_else(|| {
+        api.text(
+            400,
+            "\"max_pause\" should be a positive number of seconds, up to a day",
+        )
+    })?;
+    let _long = api.long_call(&context)?;
+    let request = |reply| MoveRequest {
+        wish,
+        max_pause,
+        reply,
+    };
+    match ask_through(&moves.requests, Some(REQUEST_TIMEOUT), request).await {
+        Some(Ok(lines)) => Ok(api.text(200, &lines.join("\n"))),
+        Some(Err(reason)) => Err(api.text(409, &reason)),
+        None => Err(api.text(503, "This member is no longer the leader")),
+    }
+}

@@ -1,0 +1,399 @@
+//! `move` (not in Patroni): moves a live server into a new cluster. `check` and `clean` talk to that server themselves. The leader does all the rest.
+
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use hyper::Method;
+use serde_json::{Value, json};
+
+use crate::config::import::Address;
+use crate::config::{Config, Dynamic, Secret};
+use crate::host::instance::effective::Effective;
+use crate::moving::{Move, Phase, Route};
+use crate::postgres::files::introspect;
+use crate::postgres::moving::check::{self, ALL_WAYS, Here, Survey, Way};
+use crate::postgres::moving::tools::Tools;
+use crate::postgres::moving::{PREFIX, Source, fence, listed};
+use crate::view::upgrade::Finding;
+
+use super::backups::Leader;
+use super::calls::{call, leader_first};
+use super::{ClusterArgument, Done, Failure, Session, Target, error, settings};
+
+const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
+/// A cutover reads all data on both sides before it begins.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
+/// How long a failed cutover is watched, until one side takes writes. That may need a failover.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(120);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+#[derive(Debug, Args)]
+pub(super) struct Moving {
+    #[command(subcommand)]
+    action: Action,
+}
+
+#[derive(Debug, Subcommand)]
+enum Action {
+    /// Say how a server can move in, and what would not move. It changes nothing, and needs no cluster.
+    Check(SourceArgument),
+    /// Show the phase, the progress, the lag, the WAL held at the source and the expected pause.
+    Status(ClusterArgument),
+    /// Verify the copy, close the source, and open this cluster.
+    Cutover(Cutover),
+    /// Give the move up, and leave the source as it was.
+    Cancel(Cancel),
+    /// End a move after its cutover.
+    Finish(Finish),
+    /// Take the objects of all moves off a server, if their cluster is gone. It opens no closed database.
+    Clean(SourceArgument),
+}
+
+#[derive(Debug, Args)]
+struct SourceArgument {
+    /// The server, such as postgresql://admin@old/app; PATRONI_IMPORT_FROM by default. PGPASSWORD may hold the password.
+    url: Option<String>,
+}
+
+#[derive(Debug, Args)]
+struct Cutover {
+    #[command(flatten)]
+    cluster: ClusterArgument,
+    /// Verify the copy and measure the pause, and leave the source open.
+    #[arg(long)]
+    check: bool,
+    /// Open the source again if its last changes have not arrived after this long.
+    #[arg(long, value_name = "SECONDS", default_value_t = 5.0)]
+    max_pause: f64,
+    /// Do not ask for confirmation.
+    #[arg(long)]
+    force: bool,
+}
+
+#[derive(Debug, Args)]
+struct Cancel {
+    #[command(flatten)]
+    cluster: ClusterArgument,
+    /// Do not ask for confirmation.
+    #[arg(long)]
+    force: bool,
+}
+
+#[derive(Debug, Args)]
+struct Finish {
+    #[command(flatten)]
+    cluster: ClusterArgument,
+    /// Do not try to clean up the source, because it is gone.
+    #[arg(long)]
+    without_source: bool,
+}
+
+impl Session<'_> {
+    pub(super) async fn moving(&mut self, arguments: Moving) -> Done {
+        match arguments.action {
+            Action::Check(source) => self.check_source(&source).await,
+            Action::Clean(source) => self.clean_source(&source).await,
+            Action::Status(cluster) => self.move_status(&cluster).await,
+            Action::Cutover(cutover) => self.cut_over(&cutover).await,
+            Action::Cancel(Cancel { cluster, force }) => {
+                let target = self.open_default(&cluster).await?;
+                if !force {
+                    let question = format!(
+                        "{} will stay closed, and another move has to copy everything again. Cancel the move?",
+                        target.name
+                    );
+                    self.screen.confirm_or(&question, "The move goes on")?;
+                }
+                self.wish(&target, &json!({"action": "cancel"})).await?;
+                self.screen
+                    .line("The move is cancelled, and the source is as it was")
+            }
+            Action::Finish(Finish {
+                cluster,
+                without_source,
+            }) => {
+                let target = self.open_default(&cluster).await?;
+                let action = if without_source { "abandon" } else { "finish" };
+                self.wish(&target, &json!({"action": action})).await?;
+                self.screen.line("The move is finished. Remove PATRONI_IMPORT_FROM and PATRONI_IMPORT_FOLLOW from the members, and take a backup")
+            }
+        }
+    }
+
+    fn source_address(&self, argument: &SourceArgument) -> Result<(Config, Address), Failure> {
+        let config = settings::load(&self.arguments, None, self.environment)?;
+        let mut address = match (&argument.url, &config.bootstrap.import) {
+            (Some(url), _) => {
+                Address::parse(url).map_err(|why| Failure::Error(format!("the URL {why}")))?
+            }
+            (None, Some(import)) => import.from.clone(),
+            (None, None) => {
+                return error(
+                    "give the server's URL, such as postgresql://admin@old/app, or set PATRONI_IMPORT_FROM",
+                );
+            }
+        };
+        let of_variable = self.environment.variables().remove("PGPASSWORD");
+        address.password = address.password.or(of_variable.map(Secret::new));
+        Ok((config, address))
+    }
+
+    async fn check_source(&mut self, argument: &SourceArgument) -> Done {
+        let (config, address) = self.source_address(argument)?;
+        let settings = Effective::build(&config, &Dynamic::default(), None)
+            .0
+            .settings;
+        let version = introspect::usable_programs(&settings).await?;
+        let name = config.move_name();
+        let here = Here {
+            settings: &settings,
+            version,
+            extensions: check::installed_extensions(&settings, version).await,
+            is_production: true,
+            name: name.as_deref(),
+        };
+        let wanted = match &config.bootstrap.import {
+            Some(import) => import.databases.clone(),
+            None => {
+                let given = self
+                    .environment
+                    .variables()
+                    .remove("PATRONI_IMPORT_DATABASES")
+                    .unwrap_or_default();
+                given
+                    .split(',')
+                    .map(str::trim)
+                    .filter(|it| !it.is_empty())
+                    .map(str::to_owned)
+                    .collect()
+            }
+        };
+        let survey = Survey::take(
+            Tools::connect(&address, &settings).await?,
+            &wanted,
+            &here,
+            ALL_WAYS,
+        )
+        .await?;
+        let obstacles = |way: Way| survey.findings(way).filter(|it| it.blocks).count();
+        let Some(best) = ALL_WAYS.iter().copied().min_by_key(|way| obstacles(*way)) else {
+            return Ok(());
+        };
+        let title = |way: Way| {
+            way.map_or("An import while nobody writes".to_owned(), |it| {
+                format!("The {} route", it.name())
+            })
+        };
+        self.screen.line(&format!(
+            "{address} runs PostgreSQL {}, and this member {}",
+            survey.tools.version.major(),
+            version.major()
+        ))?;
+        for way in ALL_WAYS.iter().copied().take_while(|way| *way != best) {
+            self.screen
+                .line(&format!("\n{} is not possible as things are:", title(way)))?;
+            self.show_remedies(survey.findings(way).filter(|it| it.blocks))?;
+        }
+        let verdict = match (obstacles(best), best) {
+            (0, Some(route)) => format!(
+                "is possible: set PATRONI_IMPORT_FROM and PATRONI_IMPORT_FOLLOW={}",
+                route.name()
+            ),
+            (0, None) => "is possible: set PATRONI_IMPORT_FROM".to_owned(),
+            (_, _) => "is not possible as things are:".to_owned(),
+        };
+        self.screen.line(&format!("\n{} {verdict}", title(best)))?;
+        let databases = survey.databases(best).into_iter();
+        let databases: Vec<String> = databases
+            .map(|it| format!("{} ({} MB)", it.name, it.bytes >> 20))
+            .collect();
+        let parameters: Vec<String> = survey
+            .parameters
+            .iter()
+            .map(|(name, value)| format!("{name} = {value}"))
+            .collect();
+        for (what, names) in [
+            ("Databases", databases),
+            ("Settings taken over", parameters),
+        ] {
+            if !names.is_empty() {
+                self.screen.line(&format!("{what}: {}", names.join(", ")))?;
+            }
+        }
+        self.show_remedies(survey.findings(best))?;
+        match obstacles(best) {
+            0 => Ok(()),
+            _ => error(format!("{address} cannot move in until that is done")),
+        }
+    }
+
+    fn show_remedies<'a>(&mut self, mut findings: impl Iterator<Item = &'a Finding>) -> Done {
+        findings.try_for_each(|it| {
+            self.screen.line(&format!(
+                "{}: {}",
+                if it.blocks { "To do" } else { "Note" },
+                it.text
+            ))
+        })
+    }
+
+    async fn clean_source(&mut self, argument: &SourceArgument) -> Done {
+        let (_, address) = self.source_address(argument)?;
+        let closed = fence::clean(&Source::new(&address)?, PREFIX, &[]).await?;
+        if !closed.is_empty() {
+            self.screen.line(&format!(
+                "Note: these databases accept no connections, and were not looked at: {}",
+                listed(&closed)
+            ))?;
+        }
+        self.screen.line(&format!("{address} is cleaned up"))
+    }
+
+    async fn move_status(&mut self, cluster: &ClusterArgument) -> Done {
+        let target = self.open_default(cluster).await?;
+        let view = target.load().await?;
+        let (cluster, peers) = (&view.cluster, target.peers(view.system_ids())?);
+        let record = cluster.config.as_ref().and_then(|it| Move::of(&it.data));
+        let mut report = Value::Null;
+        // Before the cluster has a leader, only the member that copies has something to say.
+        for member in leader_first(cluster) {
+            let answer = call(
+                &peers,
+                member,
+                Method::POST,
+                "move",
+                Some(&json!({"action": "status"})),
+                STATUS_TIMEOUT,
+            )
+            .await;
+            let theirs = answer
+                .ok()
+                .and_then(|it| serde_json::from_str::<Value>(&it.body).ok())
+                .unwrap_or_default();
+            if record.is_some() || theirs["activity"].is_string() {
+                report = theirs;
+                break;
+            }
+        }
+        let phase = match &record {
+            Some(record) => record.phase,
+            None if report.is_object() => Phase::Copying,
+            None => return error(format!("no move into {} is under way", target.name)),
+        };
+        let megabytes = |key: &str| {
+            report[key]
+                .as_f64()
+                .map(|bytes| format!("{:.1} MB", bytes / f64::from(1 << 20)))
+        };
+        let text = |key: &str| report[key].as_str().map(str::to_owned);
+        let copied = megabytes("copied_bytes").zip(megabytes("total_bytes"));
+        let rehearsed = report["rehearsed_seconds"]
+            .as_f64()
+            .filter(|_| phase == Phase::Following);
+        let is_physical = record
+            .as_ref()
+            .is_some_and(|it| it.route == Route::Physical);
+        let then = if is_physical {
+            "promote the leader and open the ports"
+        } else {
+            "open the ports"
+        };
+        let lines = [
+            ("Phase", Some(phase.name().to_owned())),
+            (
+                "Route",
+                record.as_ref().map(|it| it.route.name().to_owned()),
+            ),
+            (
+                "Databases",
+                record.as_ref().map(|it| it.databases.join(", ")),
+            ),
+            ("Doing", text("activity")),
+            (
+                "Copied",
+                copied.map(|(done, total)| format!("{done} of {total}")),
+            ),
+            ("Lag", megabytes("lag_bytes")),
+            ("WAL held at the source", megabytes("held_bytes")),
+            (
+                "Expected pause",
+                rehearsed
+                    .map(|it| format!("{it:.2} s for the last changes, and the time to {then}")),
+            ),
+            (
+                "Problem",
+                text("problem").or_else(|| {
+                    report
+                        .is_null()
+                        .then(|| "the leader does not answer".to_owned())
+                }),
+            ),
+            ("Note", record.and_then(|it| it.remark)),
+        ];
+        for (label, value) in lines {
+            if let Some(value) = value {
+                self.screen.line(&format!("{label}: {value}"))?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn cut_over(&mut self, arguments: &Cutover) -> Done {
+        let target = self.open_default(&arguments.cluster).await?;
+        let request = |action: &str| json!({"action": action, "max_pause": arguments.max_pause});
+        if arguments.check {
+            self.wish(&target, &request("rehearse")).await?;
+            return self.screen.line("Nothing speaks against the cutover");
+        }
+        if !arguments.force {
+            let question = format!(
+                "The source's databases will be closed for good, and {} will take the writes. Cut over?",
+                target.name
+            );
+            self.screen.confirm_or(&question, "Aborted cutover")?;
+        }
+        if let Err(failure) = self.wish(&target, &request("cutover")).await {
+            let Failure::Error(reason) = failure else {
+                return Err(failure);
+            };
+            match tokio::time::timeout(SETTLE_TIMEOUT, settled(&target)).await {
+                Ok(Some(phase)) if phase.is_open() => {
+                    self.screen.line(&format!("Note: {reason}"))?
+                }
+                Ok(Some(_)) => {
+                    return error(format!("{reason}. The source takes the writes, as before"));
+                }
+                Ok(None) => return error(reason),
+                Err(_) => {
+                    return error(format!(
+                        "{reason}. The source may be closed: see `patronictl move status`; `patronictl move cancel` opens it again"
+                    ));
+                }
+            }
+        }
+        self.screen.line(&format!(
+            "{} takes the writes, and the source is closed",
+            target.name
+        ))
+    }
+
+    /// Sends a request to the leader, and prints its answer.
+    async fn wish(&mut self, target: &Target, body: &Value) -> Done {
+        let leader = Leader::of(target, "can go on with the move").await?;
+        let answer = leader.post("move", body, REQUEST_TIMEOUT).await?;
+        answer.lines().try_for_each(|line| self.screen.line(line))
+    }
+}
+
+/// Waits for a phase in which one side takes writes. Returns `None` if there is no move.
+async fn settled(target: &Target) -> Option<Phase> {
+    loop {
+        if let Ok(view) = target.load().await {
+            let record = Move::of(&view.cluster.config?.data)?;
+            if record.phase.is_open() || record.cutover.is_none() {
+                return Some(record.phase);
+            }
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}

@@ -1,0 +1,177 @@
+//! The copy with which a move begins. It leaves slots at the source from which the leader goes on (`tasks::moving`).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context as _;
+
+use super::configuration::Findings;
+use crate::config::import::Import;
+use crate::ha::observation::Upstream;
+use crate::host::instance::plan::address_of;
+use crate::host::job::{Ended, Reporter};
+use crate::host::jobs::JobContext;
+use crate::moving::{Move, Route};
+use crate::postgres::moving::check::{self, Here, Survey};
+use crate::postgres::moving::slots::{self, Temporary};
+use crate::postgres::moving::tools::Tools;
+use crate::postgres::moving::{Broken, Source, fence, files};
+use crate::postgres::sql::Target;
+use crate::view::moving::Report;
+
+const WAL_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// How long the source may take to be cleaned up, which needs locks on its tables.
+const CLEAN_TIMEOUT: Duration = Duration::from_secs(300);
+
+impl JobContext {
+    /// Changes what `move status` shows.
+    pub(super) fn report_move(&self, change: impl FnOnce(&mut Report)) {
+        if let Some(moves) = &self.view.borrow().moves {
+            moves
+                .report
+                .send_modify(|report| change(Arc::make_mut(report)));
+        }
+    }
+
+    /// Runs a copy on a source without leftovers of an earlier attempt, within the limit on WAL. After a failure the source is as it was.
+    pub(super) async fn guarding<T>(
+        &self,
+        source: &Source,
+        import: &Import,
+        name: &str,
+        copy: impl Future<Output = anyhow::Result<T>>,
+    ) -> anyhow::Result<T> {
+        let clean = async || {
+            let cleaned =
+                tokio::time::timeout(CLEAN_TIMEOUT, fence::clean(source, name, &[])).await;
+            cleaned.context("the source does not answer")?
+        };
+        let watch = async {
+            loop {
+                tokio::time::sleep(WAL_CHECK_INTERVAL).await;
+                let held = async {
+                    slots::held(
+                        &source.session(&source.first).await?,
+                        name,
+                        import.wal_limit,
+                    )
+                    .await
+                };
+                match held.await {
+                    Ok(bytes) => self.report_move(|report| report.held = Some(bytes)),
+                    Err(error) if error.is::<Broken>() => return error,
+                    Err(error) => {
+                        tracing::debug!("cannot measure the WAL at the source: {error:#}")
+                    }
+                }
+            }
+        };
+        clean()
+            .await
+            .context("remove an earlier attempt's objects from the source")?;
+        let outcome = tokio::select! {
+            outcome = Box::pin(copy) => outcome,
+            error = watch => Err(error),
+        };
+        self.report_move(|report| *report = Report::default());
+        if outcome.is_err()
+            && let Err(error) = clean().await
+        {
+            tracing::error!(
+                "the source may keep objects of the move; `patronictl move clean` removes them: {error:#}"
+            );
+        }
+        outcome
+    }
+
+    /// Clones a server. If that begins a physical move, the source is checked and prepared first.
+    pub(in crate::host::jobs) async fn clone_server(
+        &self,
+        from: &Upstream,
+        reporter: &Reporter,
+    ) -> anyhow::Result<Ended> {
+        let (Some(mut record), Some(import), Upstream::Remote { .. }) =
+            (self.new_move(), &self.plan.bootstrap.import, from)
+        else {
+            return Box::pin(self.copy_from(from, None, reporter)).await;
+        };
+        let (settings, way) = (self.settings(), Some(Route::Physical));
+        let checked = async {
+            let here = Here {
+                settings,
+                version: self.version,
+                extensions: check::installed_extensions(settings, self.version).await,
+                is_production: true,
+                name: Some(&record.name),
+            };
+            let survey = Survey::take(
+                Tools::connect(&import.from, settings).await?,
+                &import.databases,
+                &here,
+                &[way],
+            )
+            .await?;
+            survey.approve(way)?;
+            anyhow::Ok(survey)
+        };
+        let survey = checked
+            .await
+            .with_context(|| format!("move from {} by the physical route", import.from))?;
+        let source = Source::new(&import.from)?;
+        record.databases = fence::all_databases(&source).await?;
+        let Move { name, .. } = &record;
+        let copy = async {
+            self.report_move(|report| {
+                report.activity = Some("copying the source's files".to_owned())
+            });
+            if let Some(role) = &settings.replication.username {
+                fence::provide_role(&source.session(&source.first).await?, role, name).await?;
+            }
+            let slot = Temporary::physical(&source, format!("{name}_copy")).await?;
+            let ended = Box::pin(self.copy_from(from, None, reporter)).await?;
+            // The copy is good without it, and the leader creates a slot that is missing.
+            if let Err(error) = slot.keep_as(name).await {
+                tracing::warn!("{error:#}");
+            }
+            Ok(ended)
+        };
+        let ended = self.guarding(&source, import, name, copy).await?;
+        let findings = Findings {
+            parameters: survey.parameters,
+            record: Some(record),
+        };
+        let (_, dynamic) = self.with_findings(&findings)?;
+        Ok(Ended { dynamic, ..ended })
+    }
+
+    /// Fits a fresh copy of another cluster's server to this host, before it is started. Without a move, it names what a promotion will not keep.
+    pub(in crate::host::jobs) async fn adopt_remote(&self, from: &Upstream) -> anyhow::Result<()> {
+        let (Upstream::Remote { .. }, Some(address)) = (from, address_of(from)) else {
+            return Ok(());
+        };
+        let settings = self.settings();
+        if settings.source_at(&address).is_some() {
+            return files::forget_host(settings);
+        }
+        if self.plan.effective.is_production {
+            files::forget_certificate(settings)?;
+        }
+        if files::has_unlogged(&settings.data_dir) {
+            tracing::warn!(
+                "the source has unlogged tables, which are empty here after a promotion; a move with PATRONI_IMPORT_FOLLOW brings their rows"
+            );
+        }
+        let target =
+            Target::remote(&address, &settings.database, &settings.replication).replication();
+        let level = async { target.connect().await?.simple("SHOW wal_level").await };
+        let is_logical = level
+            .await
+            .is_ok_and(|rows| rows.concat() == [Some("logical".to_owned())]);
+        if is_logical && self.plan.effective.parameters.get("wal_level") != Some("logical") {
+            tracing::warn!(
+                "the source has wal_level = logical, and this cluster does not; to keep it, set it with `patronictl edit-config` before the promotion"
+            );
+        }
+        Ok(())
+    }
+}

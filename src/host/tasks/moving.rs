@@ -1,0 +1,313 @@
+//! The leader's task that moves a live server into this cluster, from the end of the copy on. It takes the steps that [`crate::moving`] plans.
+//!
+//! Any of its work may be dropped at any await: when a request arrives, and when this member ceases to lead. The next plan begins from the record.
+
+mod cutover;
+mod following;
+mod run;
+mod steps;
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, bail, ensure};
+use serde_json::{Map, json};
+use tokio::sync::{mpsc, watch};
+
+use super::{Context, update_report};
+use crate::clock;
+use crate::cluster::wire;
+use crate::config::import::Import;
+use crate::config::{Config, Secret};
+use crate::moving::{self, Move, Phase, Route, Step, Wish};
+use crate::postgres::moving::subscription::PasswordFile;
+use crate::postgres::moving::{Broken, Source};
+use crate::stores::{Document, Expect, Freshness, Refusal, Store, Write};
+use crate::support::causes;
+use crate::view::moving::{MoveRequest, Moves, Report};
+use crate::view::node::{Command, NodeView};
+use run::Run;
+
+/// The delay before a retry after a failure.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// How often a write of the record is tried while others change the rest of the configuration.
+const WRITE_ATTEMPTS: u32 = 5;
+
+/// Makes the initial dynamic configuration that of a move, if one is configured. A cluster is thus closed before it has any data.
+pub(in crate::host) fn prepare(config: &mut Config) -> anyhow::Result<()> {
+    let (Some(import), Some(name)) = (&config.bootstrap.import, config.move_name()) else {
+        return Ok(());
+    };
+    let Some(route) = import.follow else {
+        return Ok(());
+    };
+    let source = Source::new(&import.from).context("PATRONI_IMPORT_FROM")?;
+    let initial = &mut config.bootstrap.dcs;
+    if route == Route::Physical {
+        let mut section = json!({"host": source.upstream.host, "primary_slot_name": name});
+        if !source.upstream.port.is_empty() {
+            section["port"] = source.upstream.port.into();
+        }
+        initial.insert("standby_cluster".to_owned(), section);
+    }
+    Move::new(route, name).write(initial);
+    Ok(())
+}
+
+/// Starts the task, which ends with the agent.
+pub(in crate::host) fn start(
+    context: Context,
+    store: Store,
+    config: &Config,
+    pooler_password: watch::Receiver<Option<Secret>>,
+) -> Moves {
+    let report = watch::Sender::new(Arc::default());
+    let (sender, requests) = mpsc::channel(4);
+    let mover = Mover {
+        password_file: PasswordFile::absent(&context.settings()),
+        context,
+        store,
+        import: config.bootstrap.import.clone(),
+        own_database: config.local_database(),
+        pooler_password,
+        report: report.clone(),
+    };
+    tokio::task::spawn_local(mover.run(requests));
+    Moves {
+        report,
+        requests: sender,
+    }
+}
+
+struct Mover {
+    context: Context,
+    store: Store,
+    import: Option<Import>,
+    /// The database that the agent uses once the cluster is open.
+    own_database: String,
+    pooler_password: watch::Receiver<Option<Secret>>,
+    password_file: PasswordFile,
+    report: watch::Sender<Arc<Report>>,
+}
+
+fn has_move(view: &NodeView) -> bool {
+    view.configuration
+        .as_ref()
+        .is_some_and(|it| it.contains_key(moving::KEY))
+}
+
+impl Mover {
+    async fn run(self, mut requests: mpsc::Receiver<MoveRequest>) {
+        let mut view = self.context.view.clone();
+        let leads = |view: &Arc<NodeView>| view.is_leader(clock::now());
+        loop {
+            let begins = async { view.wait_for(|it| leads(it) && has_move(it)).await.is_ok() };
+            tokio::select! {
+                begins = begins => if !begins { return },
+                Some(request) = requests.recv() => {
+                    let _gone = request.reply.send(Err("this member leads no move".to_owned())).is_err();
+                    continue;
+                }
+            }
+            let ends = async { view.wait_for(|it| !leads(it)).await.is_ok() };
+            tokio::select! {
+                never = Box::pin(self.lead(&mut requests)) => match never {},
+                _ = ends => {}
+            }
+            self.password_file.remove();
+            self.report.send_replace(Arc::default());
+        }
+    }
+
+    async fn lead(&self, requests: &mut mpsc::Receiver<MoveRequest>) -> Infallible {
+        loop {
+            self.doing(None);
+            let mut request = tokio::select! {
+                Some(request) = requests.recv() => request,
+                never = self.look_after() => match never {},
+            };
+            let served = self
+                .serve(&mut request)
+                .await
+                .map_err(|error| causes::line(&error));
+            if let Err(reason) = &served {
+                tracing::warn!("move: {reason}");
+            }
+            let _gone = request.reply.send(served).is_err();
+        }
+    }
+
+    /// Does what the move's phase asks for.
+    async fn look_after(&self) -> Infallible {
+        loop {
+            let attempt = async {
+                let Some(record) = self.read().await? else {
+                    return std::future::pending().await;
+                };
+                match (moving::duty(record.phase), record.phase) {
+                    ([], Phase::Following) => {
+                        let Err(error) = self.follow_and_rehearse(&record).await;
+                        Err(self.cancel_if_broken(error).await)
+                    }
+                    ([], _) => {
+                        self.report.send_replace(Arc::default());
+                        std::future::pending().await
+                    }
+                    (steps, phase) => {
+                        let mut run = Run::new(record, Duration::ZERO);
+                        if phase == Phase::Copying {
+                            run.record.remark = Some(
+                                "the member that made the copy ended before it had recorded it"
+                                    .to_owned(),
+                            );
+                        }
+                        self.take(&mut run, steps).await
+                    }
+                }
+            };
+            let outcome = attempt.await;
+            self.doing(None);
+            if let Err(error) = outcome {
+                self.note_problem(&error);
+                tokio::time::sleep(RETRY_DELAY).await;
+            }
+        }
+    }
+
+    async fn serve(&self, request: &mut MoveRequest) -> anyhow::Result<Vec<String>> {
+        ensure!(!request.reply.is_closed(), "the request was withdrawn");
+        let record = self.read().await?.context("no move is under way")?;
+        let steps = moving::plan(record.phase, request.wish).map_err(anyhow::Error::msg)?;
+        let mut run = Run::new(record, request.max_pause);
+        let taken = async {
+            let (before, after) = steps.split_at(usize::from(steps.first() == Some(&Step::Verify)));
+            // A user who interrupts the long verification must not get a cutover later.
+            tokio::select! {
+                biased;
+                taken = self.take(&mut run, before) => taken?,
+                () = request.reply.closed() => bail!("the request was withdrawn"),
+            }
+            self.take(&mut run, after).await
+        };
+        if let Err(error) = taken.await {
+            drop(run);
+            return Err(self.cancel_if_broken(error).await);
+        }
+        let remark = run.record.remark.filter(|_| request.wish != Wish::Cancel);
+        run.lines.extend(remark.map(|it| format!("Note: {it}")));
+        Ok(run.lines)
+    }
+
+    /// Records that the move is to be cancelled if the error is one that no retry can mend. Returns the error.
+    async fn cancel_if_broken(&self, error: anyhow::Error) -> anyhow::Error {
+        let Some(Broken(reason)) = error.downcast_ref() else {
+            return error;
+        };
+        let cancelling = async {
+            let record = self.read().await?.context("no move is under way")?;
+            let steps = moving::plan(record.phase, Wish::Cancel).map_err(anyhow::Error::msg)?;
+            let mut run = Run::new(record, Duration::ZERO);
+            run.record.remark = Some(reason.clone());
+            // The rest is the duty of that phase.
+            self.take(&mut run, steps.get(..1).unwrap_or_default())
+                .await
+        };
+        match cancelling.await {
+            Ok(()) => tracing::error!("the move is cancelled: {reason}"),
+            Err(error) => self.note_problem(&error),
+        }
+        error
+    }
+
+    fn source(&self) -> anyhow::Result<Source> {
+        let import = self.import.as_ref();
+        Source::new(
+            &import
+                .context(
+                    "this member does not know the source; set PATRONI_IMPORT_FROM, and restart it",
+                )?
+                .from,
+        )
+    }
+
+    async fn read(&self) -> anyhow::Result<Option<Move>> {
+        let cluster = self.store.load(Freshness::Latest).await?;
+        let data = cluster
+            .config
+            .context("the store has no configuration")?
+            .data;
+        let record = Move::of(&data);
+        ensure!(
+            record.is_some() || !data.contains_key(moving::KEY),
+            "the key `move` of the dynamic configuration cannot be understood"
+        );
+        Ok(record)
+    }
+
+    /// Replaces the record `before`, or removes it.
+    async fn write(&self, before: &Move, after: Option<&Move>) -> anyhow::Result<()> {
+        let me = self.context.view.borrow().name.clone();
+        for _ in 0..WRITE_ATTEMPTS {
+            let cluster = self.store.load(Freshness::Latest).await?;
+            ensure!(
+                cluster.leader.is_some_and(|it| it.name == me),
+                "this member is no longer the leader"
+            );
+            let config = cluster.config.context("the store has no configuration")?;
+            let mut data: Map<_, _> = config.data;
+            ensure!(
+                Move::of(&data).is_some_and(|it| it.serial == before.serial),
+                "another leader has gone on with the move"
+            );
+            match after {
+                Some(record) => record.write(&mut data),
+                None => drop(data.shift_remove(moving::KEY)),
+            }
+            let text = wire::config_text(&data);
+            let written = self
+                .store
+                .put(Document::Config, &text, Expect::At(config.revision))
+                .await;
+            self.wake();
+            match written {
+                Write::Done(_) => return Ok(()),
+                Write::Refused(Refusal::Precondition) => {}
+                Write::Refused(Refusal::Rejected(why)) => {
+                    bail!("the store refuses the move's record: {why}")
+                }
+                Write::Unknown(error) => {
+                    bail!("the store did not confirm the move's record: {error}")
+                }
+            }
+        }
+        bail!("the dynamic configuration keeps changing")
+    }
+
+    fn wake(&self) {
+        // If the queue is full, the loop wakes up anyway.
+        let _full = self.context.commands.try_send(Command::Wake).is_err();
+    }
+
+    fn doing(&self, activity: Option<String>) {
+        update_report(&self.report, |report| report.activity = activity);
+    }
+
+    fn note_problem(&self, error: &anyhow::Error) {
+        let problem = causes::line(error);
+        if self.report.borrow().problem.as_ref() != Some(&problem) {
+            tracing::warn!("move: {problem}");
+        }
+        update_report(&self.report, |report| report.problem = Some(problem));
+    }
+}
+
+/// Limits a wait for the source or for other members. `what` completes "… took too long".
+async fn within<T>(
+    limit: Duration,
+    what: &str,
+    work: impl Future<Output = anyhow::Result<T>>,
+) -> anyhow::Result<T> {
+    let outcome = tokio::time::timeout(limit, work).await.ok();
+    outcome.with_context(|| format!("{what} took more than {:.1} s", limit.as_secs_f64()))?
+}

@@ -1,0 +1,335 @@
+//! The steps of a cutover that work on the data.
+
+use std::time::Duration;
+
+use anyhow::{bail, ensure};
+use futures_util::future::try_join_all;
+
+use super::following::{FLUSHED_SQL, REPLAYED_SQL};
+use super::run::{Run, Side};
+use super::{Mover, update_report, within};
+use crate::clock;
+use crate::moving::{Move, Route};
+use crate::postgres::moving::late::{self, Owners};
+use crate::postgres::moving::relations;
+use crate::postgres::moving::subscription::{self, Pair};
+use crate::postgres::moving::verify::{self, CATCH_UP_TIMEOUT};
+use crate::postgres::moving::{
+    self, CONTROL_DATABASE, POLL_INTERVAL, await_position, catalog, emit_marker, fence, listed,
+    position, texts,
+};
+use crate::postgres::sql::Session;
+use crate::postgres::{Settings, bootstrap, pooler};
+use crate::view::node::SynchronousMode;
+
+/// How long the members may take for a promotion, or to catch up.
+const MEMBERS_TIMEOUT: Duration = Duration::from_secs(60);
+/// How often the loop is woken while clients wait for it.
+const WAKE_INTERVAL: Duration = Duration::from_millis(25);
+
+/// What marks the data that has all commits of the present cutover.
+fn mark(record: &Move) -> String {
+    format!(
+        "{} cutover {}",
+        record.name,
+        record.cutover.unwrap_or_default()
+    )
+}
+
+impl Mover {
+    /// Opens the sessions of a cutover. On the physical route it brings the record's list of databases up to date.
+    pub(super) async fn open_sides(&self, record: &mut Move) -> anyhow::Result<Vec<Side>> {
+        let (source, settings) = (self.source()?, self.context.settings());
+        if record.route == Route::Physical {
+            record.databases = fence::all_databases(&source).await?;
+            let (theirs, ours) = (
+                source.session(&source.first).await?,
+                moving::local(&settings, CONTROL_DATABASE).await?,
+            );
+            ensure!(
+                ours.is_in_recovery().await?,
+                "this member is not a standby of the source"
+            );
+            ensure!(
+                theirs.system_id().await? == ours.system_id().await?,
+                "the source's address leads to another server than the one that was copied"
+            );
+            within(
+                CATCH_UP_TIMEOUT,
+                "catching up with the source",
+                self.replay_all(&theirs, &ours),
+            )
+            .await?;
+        }
+        let mut sides = Vec::new();
+        for database in &record.databases {
+            let pair = Pair::open(&source, &settings, database).await?;
+            sides.push(Side {
+                pid: pair
+                    .source
+                    .query_one("SELECT pg_backend_pid()", &[])
+                    .await?
+                    .get(0),
+                relations: match record.route {
+                    Route::Physical => Vec::new(),
+                    Route::Logical => relations::list(&pair.local).await?,
+                },
+                owners: Owners::new(&settings, database),
+                pair,
+            });
+        }
+        Ok(sides)
+    }
+
+    /// Waits until this standby has replayed all that the source has acknowledged so far, and a majority has received it.
+    async fn replay_all(&self, source: &Session, local: &Session) -> anyhow::Result<()> {
+        let marker = emit_marker(source).await?;
+        await_position(local, REPLAYED_SQL, marker).await?;
+        self.await_majority(local, marker).await
+    }
+
+    /// Measures the work that needs the fence.
+    pub(super) async fn rehearse(
+        &self,
+        record: &Move,
+        sides: &mut [Side],
+    ) -> anyhow::Result<Duration> {
+        let begun = clock::now();
+        try_join_all(
+            sides
+                .iter_mut()
+                .map(|side| side.copy_rest(record.route, None)),
+        )
+        .await?;
+        let took = clock::now().since(begun);
+        update_report(&self.report, |report| report.rehearsed = Some(took));
+        Ok(took)
+    }
+
+    pub(super) async fn verify(&self, run: &mut Run) -> anyhow::Result<()> {
+        ensure!(
+            !self.context.view.borrow().settings.pause,
+            "the cluster is paused; run `patronictl resume` first"
+        );
+        self.doing(Some("catching up with the source".to_owned()));
+        run.sides = self.open_sides(&mut run.record).await?;
+        let (source, route) = (self.source()?, run.record.route);
+        for Side {
+            pair,
+            relations,
+            owners,
+            ..
+        } in &mut run.sides
+        {
+            self.doing(Some(format!("verifying the database {}", pair.database)));
+            fence::check(&pair.source, std::slice::from_ref(&pair.database)).await?;
+            if route == Route::Physical {
+                verify::collations(pair).await?;
+                continue;
+            }
+            catalog::check(&pair.source, &pair.local, &pair.database).await?;
+            verify::tables(&source, pair, relations, owners).await?;
+            late::refresh_views(&pair.source, &pair.local, owners).await?;
+        }
+        self.doing(Some("rehearsing the cutover".to_owned()));
+        let took = self
+            .rehearse(&run.record, &mut run.sides)
+            .await?
+            .as_secs_f64();
+        let allowed = run.max_pause.as_secs_f64();
+        if took > allowed {
+            bail!(
+                "copying what no stream carries takes {took:.2} s, and --max-pause allows {allowed} s; `patronictl move check` lists it"
+            );
+        }
+        run.lines.push(format!(
+            "The copy is verified. What no stream carries took {took:.2} s in a rehearsal"
+        ));
+        let Some(Side { pair, .. }) = run.sides.first() else {
+            bail!("the source has no database to move");
+        };
+        // The stream and the standbys catch up before the fence, so that clients do not wait for that.
+        match route {
+            Route::Physical => {
+                within(
+                    CATCH_UP_TIMEOUT,
+                    "catching up with the source",
+                    self.replay_all(&pair.source, &pair.local),
+                )
+                .await
+            }
+            Route::Logical => {
+                run.lines.extend(notes_on_roles(pair).await?);
+                let all = "SELECT datname FROM pg_database WHERE datallowconn AND datname <> 'template1' ORDER BY 1";
+                let mut staying = texts(&pair.source, all).await?;
+                staying.retain(|it| !run.record.databases.contains(it));
+                if !staying.is_empty() {
+                    run.lines.push(format!(
+                        "Note: these databases do not move, and stay open at the source: {}",
+                        listed(&staying)
+                    ));
+                }
+                self.spread(&pair.local).await?;
+                try_join_all(
+                    run.sides
+                        .iter()
+                        .map(|side| verify::await_stream(&side.pair)),
+                )
+                .await?;
+                Ok(())
+            }
+        }
+    }
+
+    /// Waits until a majority has all that this primary has committed.
+    async fn spread(&self, local: &Session) -> anyhow::Result<()> {
+        let flushed = position(local, FLUSHED_SQL).await?;
+        within(
+            MEMBERS_TIMEOUT,
+            "waiting for a majority of the members to catch up",
+            self.await_majority(local, flushed),
+        )
+        .await
+    }
+
+    pub(super) async fn drain(&self, run: &mut Run) -> anyhow::Result<()> {
+        let (route, mark) = (run.record.route, mark(&run.record));
+        try_join_all(
+            run.sides
+                .iter_mut()
+                .map(|side| side.copy_rest(route, Some(&mark))),
+        )
+        .await?;
+        match (run.sides.first(), route) {
+            (Some(Side { pair, .. }), Route::Physical) => {
+                self.replay_all(&pair.source, &pair.local).await
+            }
+            (Some(Side { pair, .. }), Route::Logical) => self.spread(&pair.local).await,
+            (None, _) => bail!("the source has no database to move"),
+        }
+    }
+
+    /// Needs no source, so that any leader can do it, and can be repeated.
+    pub(super) async fn open(&self, record: &Move) -> anyhow::Result<()> {
+        let settings = self.context.settings();
+        let control = moving::local(&settings, &settings.database).await?;
+        let promoted = async {
+            while control.is_in_recovery().await? {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+            Ok(())
+        };
+        within(MEMBERS_TIMEOUT, "the promotion", promoted).await?;
+        if record.route == Route::Physical {
+            // The fence has arrived with the WAL.
+            fence::allow_connections(&control, &record.databases, true).await?;
+        }
+        try_join_all(
+            record
+                .databases
+                .iter()
+                .map(|database| open_database(&settings, record, database)),
+        )
+        .await?;
+        if record.route == Route::Physical {
+            Box::pin(self.provide_roles(&settings, &control)).await?;
+        }
+        self.spread(&control).await?;
+        within(
+            MEMBERS_TIMEOUT,
+            "choosing a synchronous standby",
+            self.await_synchronous(&control),
+        )
+        .await
+    }
+
+    /// Gives a physical copy the roles that a new cluster gets.
+    async fn provide_roles(&self, settings: &Settings, control: &Session) -> anyhow::Result<()> {
+        let settings = Settings {
+            database: self.own_database.clone(),
+            ..settings.clone()
+        };
+        let own = moving::local(&settings, &settings.database).await?;
+        bootstrap::create_users(own.client(), &settings, control.version().await?).await?;
+        fence::adopt_role(&own).await?;
+        let password = self.pooler_password.borrow().clone();
+        if let Some(password) = password {
+            pooler::provide_role(&settings, &password).await?;
+        }
+        Ok(())
+    }
+
+    /// Waits until commits are as safe as the cluster's mode promises. A standby cluster has had no synchronous standby.
+    async fn await_synchronous(&self, local: &Session) -> anyhow::Result<()> {
+        loop {
+            let confirming = texts(
+                local,
+                "SELECT 1 FROM pg_stat_replication WHERE sync_state IN ('sync', 'quorum')",
+            )
+            .await?;
+            let may_confirm = self
+                .standbys()
+                .iter()
+                .any(|it| it.tags.nosync != Some(true) && !it.tags.never_leads());
+            let view = self.context.view.borrow().clone();
+            let is_recorded = view
+                .snapshot
+                .as_ref()
+                .is_some_and(|it| !it.cluster.sync.standbys.is_empty());
+            let is_needed = may_confirm && view.settings.synchronous_mode != SynchronousMode::Off;
+            if view.takes_writes(clock::now())
+                && (!is_needed || (is_recorded && !confirming.is_empty()))
+            {
+                return Ok(());
+            }
+            self.wake();
+            tokio::time::sleep(WAKE_INTERVAL).await;
+        }
+    }
+}
+
+async fn open_database(settings: &Settings, record: &Move, database: &str) -> anyhow::Result<()> {
+    let local = moving::local(settings, database).await?;
+    ensure!(
+        late::mark_of(&local).await? == Some(mark(record)),
+        "this leader lacks the source's last changes to the database {database}, so the cluster stays closed; `patronictl move cancel` opens the source again"
+    );
+    match record.route {
+        Route::Physical => late::unstash(&local, &mut Owners::new(settings, database)).await,
+        Route::Logical => {
+            subscription::disable(&local).await?;
+            Ok(relations::resume(&local).await?)
+        }
+    }
+}
+
+/// Names the source's roles that could not log in here.
+async fn notes_on_roles(pair: &Pair) -> anyhow::Result<Vec<String>> {
+    let theirs = texts(
+        &pair.source,
+        "SELECT rolname FROM pg_roles WHERE rolcanlogin ORDER BY 1",
+    )
+    .await?;
+    let ours = texts(&pair.local, "SELECT rolname FROM pg_authid").await?;
+    let with_password = texts(
+        &pair.local,
+        "SELECT rolname FROM pg_authid WHERE rolpassword LIKE 'SCRAM%'",
+    )
+    .await?;
+    let (absent, present): (Vec<_>, Vec<_>) = theirs.into_iter().partition(|it| !ours.contains(it));
+    let locked: Vec<_> = present
+        .into_iter()
+        .filter(|it| !with_password.contains(it))
+        .collect();
+    let notes = [
+        (
+            absent,
+            "were created at the source after the copy, and do not exist here",
+        ),
+        (locked, "have no SCRAM password here"),
+    ];
+    let notes = notes.into_iter().filter(|(roles, _)| !roles.is_empty());
+    Ok(notes
+        .map(|(roles, what)| format!("Note: these roles {what}: {}", listed(&roles)))
+        .collect())
+}

@@ -1,0 +1,173 @@
+//! Carries out the steps of a plan.
+
+use std::time::Duration;
+
+use anyhow::Context as _;
+
+use super::run::Run;
+use super::{Mover, update_report, within};
+use crate::clock;
+use crate::moving::{Move, Phase, Route, Step};
+use crate::postgres::loader;
+use crate::postgres::moving::fence::{self, Control};
+use crate::postgres::moving::{self, late, listed, relations, subscription};
+
+/// How long the source may take for a few short statements.
+const SOURCE_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long the source may take to be cleaned up, which needs locks on its tables.
+const CLEAN_TIMEOUT: Duration = Duration::from_secs(300);
+
+impl Mover {
+    pub(super) async fn take(&self, run: &mut Run, steps: &[Step]) -> anyhow::Result<()> {
+        for step in steps {
+            let begun = clock::now();
+            Box::pin(self.take_step(run, *step)).await?;
+            tracing::debug!(
+                "move: {step:?} took {} ms",
+                clock::now().since(begun).as_millis()
+            );
+        }
+        Ok(())
+    }
+
+    async fn take_step(&self, run: &mut Run, step: Step) -> anyhow::Result<()> {
+        match step {
+            Step::Verify => {
+                let record = run.record.clone();
+                tokio::select! {
+                    verified = self.verify(run) => verified?,
+                    failed = self.follow(&record) => match failed? {},
+                }
+            }
+            Step::Lock => {
+                let source = self.source()?;
+                let taking = Control::take(&source, &run.record.name);
+                run.control = Some(within(SOURCE_TIMEOUT, "reaching the source", taking).await?);
+            }
+            Step::Record(phase) => {
+                let next = run.record.entering(phase);
+                self.write(&run.record, Some(&next)).await?;
+                if run.record.phase != phase {
+                    tracing::info!("move: the phase is {}", phase.name());
+                    update_report(&self.report, |report| report.problem = None);
+                }
+                run.record = next;
+                if let (Phase::Moved, Some(since)) = (phase, run.fenced_at) {
+                    let pause = clock::now().since(since).as_secs_f64();
+                    run.lines.push(format!(
+                        "The ports began to open {pause:.2} s after the source was closed"
+                    ));
+                }
+            }
+            Step::Fence => {
+                self.doing(Some("closing the source".to_owned()));
+                run.fenced_at = Some(clock::now());
+                let spared: Vec<i32> = run.sides.iter().map(|it| it.pid).collect();
+                let fencing = async {
+                    let control = run.control()?;
+                    control.fence(&run.record.databases, &spared).await?;
+                    match run.record.route {
+                        Route::Physical => control.refuse_open().await,
+                        Route::Logical => Ok(()),
+                    }
+                };
+                within(run.max_pause, "ending the source's sessions", fencing).await?;
+            }
+            Step::Drain => {
+                self.doing(Some("waiting for the source's last changes".to_owned()));
+                let spent = run
+                    .fenced_at
+                    .map_or(Duration::ZERO, |at| clock::now().since(at));
+                let left = run.max_pause.saturating_sub(spent);
+                let drained = tokio::time::timeout(left, self.drain(run)).await.ok();
+                drained.context("the source's last changes did not reach a majority of the members within --max-pause")??;
+            }
+            Step::Open => {
+                self.doing(Some("preparing for clients".to_owned()));
+                self.open(&run.record).await?;
+            }
+            Step::Lift if run.record.cutover.is_none() => {}
+            Step::Lift => {
+                let lifting = async { Ok(run.control()?.lift(&run.record.databases).await?) };
+                within(SOURCE_TIMEOUT, "opening the source", lifting).await?;
+                tracing::warn!("move: the cutover is given up, and the source is open again");
+                if let Err(error) = within(
+                    SOURCE_TIMEOUT,
+                    "a query at the source",
+                    self.remove_stashes(&run.record),
+                )
+                .await
+                {
+                    tracing::warn!(
+                        "move: the schema howdah_move may stay at the source until the move ends: {error:#}"
+                    );
+                }
+            }
+            Step::Clean => {
+                self.doing(Some("cleaning up".to_owned()));
+                run.control = None;
+                self.password_file.remove();
+                // Neither side's trouble keeps the other from being cleaned up.
+                let here = self.clean_here(&run.record).await;
+                within(
+                    CLEAN_TIMEOUT,
+                    "cleaning up the source",
+                    self.clean_source(run),
+                )
+                .await?;
+                here?;
+            }
+            Step::Forget => self.write(&run.record, None).await?,
+        }
+        Ok(())
+    }
+
+    /// A stash depends on the source's unlogged tables, and would keep them from being dropped.
+    async fn remove_stashes(&self, record: &Move) -> anyhow::Result<()> {
+        for database in record
+            .databases
+            .iter()
+            .filter(|_| record.route == Route::Physical)
+        {
+            late::remove_stash(&self.source()?.session(database).await?, &record.name).await?;
+        }
+        Ok(())
+    }
+
+    async fn clean_here(&self, record: &Move) -> anyhow::Result<()> {
+        if record.route == Route::Physical && !record.phase.is_open() {
+            return Ok(());
+        }
+        let settings = self.context.settings();
+        let own = moving::local(&settings, &self.own_database).await?;
+        let open =
+            moving::texts(&own, "SELECT datname FROM pg_database WHERE datallowconn").await?;
+        for database in record.databases.iter().filter(|it| open.contains(it)) {
+            let local = moving::local(&settings, database).await?;
+            if late::mark_of(&local).await?.is_some() {
+                subscription::remove(&local).await?;
+                relations::resume(&local).await?;
+                loader::remove_leftover_roles(&local).await?;
+                local.execute("DROP SCHEMA howdah_move CASCADE").await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn clean_source(&self, run: &mut Run) -> anyhow::Result<()> {
+        let open: Vec<_> = run
+            .sides
+            .iter()
+            .map(|it| (it.pair.database.as_str(), &it.pair.source))
+            .collect();
+        let mut closed = fence::clean(&self.source()?, &run.record.name, &open).await?;
+        closed.retain(|it| run.record.databases.contains(it));
+        if run.record.phase.is_open() && !closed.is_empty() {
+            run.record.remark = Some(format!(
+                "these closed databases of the source may keep objects of the move, which hold no WAL: {}; if you open them again, run `patronictl move clean`",
+                listed(&closed)
+            ));
+        }
+        Ok(())
+    }
+}

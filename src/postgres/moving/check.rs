@@ -1,0 +1,427 @@
+//! Looks at a source before anything is copied, and changes nothing. It finds what would fail after hours of copying, and what would be missing or
+//! different afterwards.
+
+mod live;
+mod settings;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+
+use anyhow::{Context as _, bail};
+
+use super::listed;
+use super::relations::{IS_USERS, has_contents_sql};
+use super::tools::Tools;
+use crate::moving::Route;
+use crate::postgres::Settings;
+use crate::postgres::files::locales::Locales;
+use crate::postgres::process::binaries;
+use crate::types::PgVersion;
+use crate::view::upgrade::Finding;
+
+/// A route, or `None` for an import while nobody writes.
+pub type Way = Option<Route>;
+
+const IMPORT: Way = None;
+const PHYSICAL: Way = Some(Route::Physical);
+const LOGICAL: Way = Some(Route::Logical);
+pub const ALL_WAYS: &[Way] = &[PHYSICAL, LOGICAL, IMPORT];
+const DUMPS: &[Way] = &[LOGICAL, IMPORT];
+const LIVE: &[Way] = &[PHYSICAL, LOGICAL];
+
+/// The member that would take the copy.
+#[derive(Debug)]
+pub struct Here<'a> {
+    pub settings: &'a Settings,
+    pub version: PgVersion,
+    /// The extensions that are installed, if that is known.
+    pub extensions: Option<BTreeSet<String>>,
+    pub is_production: bool,
+    /// The name of the move, whose own leftovers at the source are no obstacle.
+    pub name: Option<&'a str>,
+}
+
+/// Lists the extensions that belong to these programs, without a server. Returns `None` if their directory is in none of the usual places.
+pub async fn installed_extensions(
+    settings: &Settings,
+    version: PgVersion,
+) -> Option<BTreeSet<String>> {
+    let mut ask = settings.tool("pg_config");
+    ask.arg("--sharedir");
+    let asked = binaries::run_checked(ask).await.ok();
+    let places = asked.map(|it| it.trim().to_owned()).into_iter();
+    let mut places = places.chain([format!("/usr/share/postgresql/{}", version.major())]);
+    let files =
+        places.find_map(|place| std::fs::read_dir(Path::new(&place).join("extension")).ok())?;
+    let names = files.flatten().filter_map(|file| {
+        Some(
+            file.file_name()
+                .to_str()?
+                .strip_suffix(".control")?
+                .to_owned(),
+        )
+    });
+    Some(names.collect())
+}
+
+/// One database of the source that can be copied.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Database {
+    pub name: String,
+    /// `LC_COLLATE` and `LC_CTYPE`.
+    locales: [String; 2],
+    pub bytes: u64,
+    pub encoding: String,
+    /// The login has the rights of the owner.
+    is_owned: bool,
+    is_empty: bool,
+}
+
+impl Database {
+    /// A logical move leaves `postgres` alone while it is empty, because the source's own agent may need it. It could not fence another's database.
+    fn is_followed(&self) -> bool {
+        !self.is_empty || (self.is_owned && self.name != "postgres")
+    }
+}
+
+/// What was found at the source.
+#[derive(Debug)]
+pub struct Survey {
+    pub tools: Tools,
+    databases: Vec<Database>,
+    pub is_superuser: bool,
+    /// The source's settings that the new cluster takes over.
+    pub parameters: BTreeMap<String, String>,
+    findings: Vec<(&'static [Way], Finding)>,
+}
+
+impl Survey {
+    /// Examines the source for these ways. `wanted` are the databases to copy, or all if it is empty.
+    ///
+    /// # Errors
+    /// The source cannot be queried.
+    pub async fn take(
+        tools: Tools,
+        wanted: &[String],
+        here: &Here<'_>,
+        ways: &[Way],
+    ) -> anyhow::Result<Survey> {
+        let is_superuser = tools.column(&tools.first, "SHOW is_superuser").await? == ["on"];
+        let mut survey = Survey {
+            tools,
+            databases: Vec::new(),
+            is_superuser,
+            parameters: BTreeMap::new(),
+            findings: Vec::new(),
+        };
+        let theirs = survey.tools.version;
+        if theirs.first_of_major() > here.version.first_of_major() {
+            survey.block(
+                ALL_WAYS,
+                format!(
+                    "it runs PostgreSQL {}, which this member's tools (version {}) cannot read: use an image or binaries of the newer version",
+                    theirs.major(),
+                    here.version.major()
+                ),
+            );
+            return Ok(survey);
+        }
+        survey.find_databases(wanted).await?;
+        survey.check_locales().await;
+        survey.check_contents(here).await?;
+        // A provider may hide the catalogs that these read, and the copy does not need them.
+        let looks = [
+            ("roles", survey.check_roles(here).await),
+            ("slots and subscriptions", survey.check_neighbours().await),
+            ("settings", survey.check_settings().await),
+        ];
+        for (what, outcome) in looks {
+            if let Err(error) = outcome {
+                survey.note(
+                    ALL_WAYS,
+                    format!("the source's {what} could not be checked: {error:#}"),
+                );
+            }
+        }
+        survey.check_space(&here.settings.data_dir);
+        if ways.iter().any(Option::is_some) {
+            survey.check_routes(here, wanted, ways).await?;
+        }
+        Ok(survey)
+    }
+
+    /// The databases that this way copies.
+    #[must_use]
+    pub fn databases(&self, way: Way) -> Vec<Database> {
+        let copied = self
+            .databases
+            .iter()
+            .filter(|it| way != LOGICAL || it.is_followed());
+        copied.cloned().collect()
+    }
+
+    pub fn findings(&self, way: Way) -> impl Iterator<Item = &Finding> {
+        let applying = self
+            .findings
+            .iter()
+            .filter(move |(ways, _)| ways.contains(&way));
+        applying.map(|(_, finding)| finding)
+    }
+
+    /// Logs what will be missing or different.
+    ///
+    /// # Errors
+    /// Lists all that stands in this way.
+    pub fn approve(&self, way: Way) -> anyhow::Result<()> {
+        let (blocking, notes): (Vec<_>, Vec<_>) = self.findings(way).partition(|it| it.blocks);
+        if !blocking.is_empty() {
+            bail!(
+                blocking
+                    .iter()
+                    .map(|it| it.text.as_str())
+                    .collect::<Vec<_>>()
+                    .join(". Also, ")
+            );
+        }
+        for note in notes {
+            tracing::warn!("import from {}: {}", self.tools.from, note.text);
+        }
+        Ok(())
+    }
+
+    fn block(&mut self, ways: &'static [Way], text: impl Into<String>) {
+        self.findings.push((
+            ways,
+            Finding {
+                text: text.into(),
+                blocks: true,
+            },
+        ));
+    }
+
+    fn note(&mut self, ways: &'static [Way], text: impl Into<String>) {
+        self.findings.push((
+            ways,
+            Finding {
+                text: text.into(),
+                blocks: false,
+            },
+        ));
+    }
+
+    /// Runs a query about the whole server, and returns its column.
+    async fn ask(&self, query: &str) -> anyhow::Result<Vec<String>> {
+        self.tools.column(&self.tools.first, query).await
+    }
+
+    /// Like [`Survey::ask`], and joins the names for a message. Returns `None` if there are none.
+    async fn names(&self, query: &str) -> anyhow::Result<Option<String>> {
+        self.names_in(&self.tools.first, query).await
+    }
+
+    async fn names_in(&self, database: &str, query: &str) -> anyhow::Result<Option<String>> {
+        let names = self.tools.column(database, query).await?;
+        Ok((!names.is_empty()).then(|| listed(&names)))
+    }
+
+    async fn find_databases(&mut self, wanted: &[String]) -> anyhow::Result<()> {
+        let query = "SELECT datname, datcollate, datctype, pg_encoding_to_char(encoding), pg_has_role(datdba, 'USAGE'), datallowconn AND datconnlimit <> -2,
+                has_database_privilege(oid, 'CONNECT') FROM pg_database WHERE datname <> 'template0' ORDER BY datname";
+        let found = self.tools.rows(&self.tools.first, query).await?;
+        let is_there = |name: &&String| {
+            *name != "template1" && found.iter().any(|row| row.first() == Some(name))
+        };
+        for absent in wanted.iter().filter(|name| !is_there(name)) {
+            self.block(ALL_WAYS, format!("there is no database {absent}"));
+        }
+        for row in found {
+            let [
+                name,
+                collate,
+                ctype,
+                encoding,
+                is_owned,
+                is_open,
+                may_connect,
+            ] = <[String; 7]>::try_from(row)
+                .ok()
+                .context("the source's list of databases is malformed")?;
+            let (is_owned, is_wanted) = (is_owned == "t", wanted.contains(&name));
+            if !wanted.is_empty() && !is_wanted {
+                continue;
+            }
+            let look = format!(
+                "SELECT pg_database_size(current_database()), EXISTS ({})",
+                has_contents_sql()
+            );
+            let looked = match (&*is_open, &*may_connect) {
+                ("t", "t") => match self.tools.column(&name, &look).await {
+                    Ok(looked) => Ok(looked),
+                    Err(error) if error.to_string().contains("pg_hba.conf") => {
+                        Err("the source's pg_hba.conf refuses the login there")
+                    }
+                    // Nothing depends on the template, and a pooler may not offer it.
+                    Err(_) if name == "template1" => continue,
+                    Err(error) => return Err(error.context(format!("look at the database {name}"))),
+                },
+                ("t", _) => Err("the login may not connect to it"),
+                (_, _) => Err("it accepts no connections"),
+            };
+            let is_empty = looked
+                .as_ref()
+                .is_ok_and(|it| it.last().is_some_and(|it| it == "f"));
+            match looked {
+                Ok(_) if name == "template1" && !is_empty => {
+                    self.note(DUMPS, "what has been added to template1 is not copied; create it there again");
+                }
+                _ if name == "template1" => {}
+                Ok(looked) => self.databases.push(Database {
+                    bytes: looked.first().and_then(|it| it.parse().ok()).unwrap_or(0),
+                    locales: [collate, ctype],
+                    name,
+                    encoding,
+                    is_owned,
+                    is_empty,
+                }),
+                Err(why) if is_wanted || (is_owned && is_open == "t") => self.block(
+                    ALL_WAYS,
+                    format!("the database {name} cannot be copied, because {why}; change that, or name the others in PATRONI_IMPORT_DATABASES"),
+                ),
+                Err(why) => self.note(DUMPS, format!("the database {name} is left out, because {why}")),
+            }
+        }
+        Ok(())
+    }
+
+    async fn check_locales(&mut self) {
+        let Some(there) = Locales::of_this_system().await else {
+            return;
+        };
+        for Database { name, locales, .. } in self.databases.clone() {
+            if let Some(locale) = locales.iter().find(|locale| !there.have(locale)) {
+                self.block(
+                    ALL_WAYS,
+                    format!("its database {name} has the locale {locale:?}, which this system lacks: add it to the image (`locale -a` lists the available ones)"),
+                );
+            }
+        }
+    }
+
+    async fn check_contents(&mut self, here: &Here<'_>) -> anyhow::Result<()> {
+        let unreadable = format!(
+            "SELECT c.oid::regclass FROM pg_class c WHERE {IS_USERS} AND CASE WHEN relkind IN ('r', 'S')
+                THEN NOT has_table_privilege(c.oid, 'SELECT') OR NOT has_schema_privilege(relnamespace, 'USAGE') OR row_security_active(c.oid) END ORDER BY 1"
+        );
+        let mut lacking: BTreeMap<String, Vec<String>> = BTreeMap::new();
+        for Database { name, .. } in self.databases.clone() {
+            for extension in self
+                .tools
+                .column(&name, "SELECT extname FROM pg_extension")
+                .await?
+            {
+                if extension == "pg_cron" {
+                    self.note(ALL_WAYS, format!("the database {name} has jobs of pg_cron; they run here once the cluster admits clients, so make sure that the source stops running them"));
+                }
+                if here
+                    .extensions
+                    .as_ref()
+                    .is_some_and(|it| !it.contains(&extension))
+                {
+                    lacking.entry(extension).or_default().push(name.clone());
+                }
+            }
+            if !self.is_superuser
+                && self.tools.version >= PgVersion(90_500)
+                && let Some(tables) = self.names_in(&name, &unreadable).await?
+            {
+                self.block(DUMPS, format!("the login cannot read all rows of these in the database {name}: {tables}; make it a member of their owners, and give it BYPASSRLS for row security"));
+            }
+        }
+        if here.extensions.is_none() {
+            self.note(ALL_WAYS, "the extensions were not checked, because this system's directory of extensions was not found");
+        }
+        if !lacking.is_empty() {
+            let list: Vec<String> = lacking
+                .iter()
+                .map(|(extension, databases)| format!("{extension} (in {})", databases.join(", ")))
+                .collect();
+            self.block(ALL_WAYS, format!("this member lacks extensions that it uses: {}; install them, or drop them there first", list.join("; ")));
+        }
+        Ok(())
+    }
+
+    async fn check_roles(&mut self, here: &Here<'_>) -> anyhow::Result<()> {
+        let logins = self
+            .ask("SELECT rolname FROM pg_roles WHERE rolcanlogin ORDER BY 1")
+            .await?;
+        if !self.is_superuser {
+            let logins = listed(&logins);
+            self.note(DUMPS, format!("the roles are imported without their passwords, which only a superuser can read: {logins}; set them with ALTER ROLE on the new leader"));
+        }
+        let with_md5 = "SELECT rolname FROM pg_authid WHERE rolcanlogin AND rolpassword LIKE 'md5%' ORDER BY 1";
+        // Some providers hide the table even from their superusers.
+        if self.is_superuser
+            && let Ok(Some(roles)) = self.names(with_md5).await
+        {
+            self.note(ALL_WAYS, format!("these roles have MD5 passwords, which the usual rules of a new cluster refuse: {roles}; set them again with password_encryption = 'scram-sha-256'"));
+        }
+        let own =
+            [&here.settings.superuser, &here.settings.replication].map(|it| it.username.as_ref());
+        let shared: Vec<String> = logins
+            .into_iter()
+            .filter(|it| own.contains(&Some(it)))
+            .collect();
+        if here.is_production && !shared.is_empty() {
+            let shared = listed(&shared);
+            self.note(ALL_WAYS, format!("in the production mode only the members can log in as {shared}; give applications a role of their own"));
+        }
+        let read_only =
+            "SELECT DISTINCT pg_get_userbyid(setrole) FROM pg_db_role_setting, unnest(setconfig) it
+            WHERE setrole <> 0 AND it ~* '^default_transaction_read_only=(on|t|y|1)' ORDER BY 1";
+        if let Some(roles) = self.names(read_only).await? {
+            self.note(ALL_WAYS, format!("these roles are read-only by default, and stay so: {roles}; ALTER ROLE … RESET default_transaction_read_only lets one write"));
+        }
+        Ok(())
+    }
+
+    /// Names the source's ties to other servers and to its disks.
+    async fn check_neighbours(&mut self) -> anyhow::Result<()> {
+        if let Some(spaces) = self
+            .names("SELECT spcname FROM pg_tablespace WHERE spcname !~ '^pg_' ORDER BY 1")
+            .await?
+        {
+            self.note(
+                DUMPS,
+                format!("the contents of these tablespaces move into the data directory: {spaces}"),
+            );
+            self.note(&[PHYSICAL], format!("every member needs an empty directory at the path of each of these tablespaces: {spaces}"));
+        }
+        if !self.tools.version.at_least(10) {
+            return Ok(());
+        }
+        let slots = "SELECT slot_name FROM pg_replication_slots WHERE NOT temporary AND slot_name !~ '^howdah_move' ORDER BY 1";
+        if let Some(slots) = self.names(slots).await? {
+            self.note(ALL_WAYS, format!("these replication slots do not move: {slots}; their consumers have to begin anew here"));
+        }
+        if let Some(subscriptions) = self
+            .names("SELECT subname FROM pg_subscription ORDER BY 1")
+            .await?
+        {
+            self.note(DUMPS, format!("these subscriptions of the source do not run here: {subscriptions}; set them up again afterwards"));
+            self.note(&[PHYSICAL], format!("these subscriptions go on here after the cutover: {subscriptions}; their publishers must admit the members"));
+        }
+        Ok(())
+    }
+
+    fn check_space(&mut self, data_dir: &Path) {
+        let needed: u64 = self.databases.iter().map(|it| it.bytes).sum();
+        let volume = data_dir
+            .ancestors()
+            .find_map(|it| rustix::fs::statvfs(it).ok());
+        let free = volume.map(|it| it.f_bavail.saturating_mul(it.f_frsize));
+        if let Some(free) = free.filter(|free| *free < needed) {
+            let (needed, free) = (needed >> 20, free >> 20);
+            self.note(ALL_WAYS, format!("the databases take {needed} MB at the source, and only {free} MB are free here; use a larger volume"));
+        }
+    }
+}

@@ -1,0 +1,225 @@
+//! Copies what no stream carries, behind the fence: sequences, and the tables that are unlogged or cannot be published.
+//!
+//! A standby cannot take rows, and after its promotion the source admits no new session. So on the physical route the rows are put into a *stash* at
+//! the source, and arrive with the WAL. It consists of materialized views, which no publication of the source's own picks up.
+
+use std::collections::BTreeMap;
+
+use anyhow::Context as _;
+
+use super::relations::{self, Relation};
+use super::{SESSION_SQL, pipe, texts};
+use crate::postgres::bootstrap::quote_literal;
+use crate::postgres::sql::{Session, SqlError};
+use crate::postgres::{Settings, loader};
+
+/// How many sequences one statement reads.
+const SEQUENCE_BATCH: usize = 200;
+
+/// Sessions in one local database, each with the rights of one owner.
+pub struct Owners {
+    settings: Settings,
+    database: String,
+    sessions: BTreeMap<String, Session>,
+}
+
+impl Owners {
+    #[must_use]
+    pub fn new(settings: &Settings, database: &str) -> Owners {
+        Owners {
+            settings: settings.clone(),
+            database: database.to_owned(),
+            sessions: BTreeMap::new(),
+        }
+    }
+
+    pub(super) async fn session(&mut self, owner: &str) -> anyhow::Result<&Session> {
+        if !self.sessions.contains_key(owner) {
+            let session = Box::pin(loader::delegate(&self.settings, &self.database, owner)).await?;
+            session.execute(SESSION_SQL).await?;
+            self.sessions.insert(owner.to_owned(), session);
+        }
+        Ok(&self.sessions[owner])
+    }
+}
+
+/// Makes the local relations equal to what `from` has under the name that `origin` gives for each.
+async fn copy(
+    from: &Session,
+    origin: fn(&Relation) -> String,
+    relations: &[&Relation],
+    local: &Session,
+    owners: &mut Owners,
+) -> anyhow::Result<()> {
+    let (sequences, tables): (Vec<&Relation>, Vec<&Relation>) =
+        relations.iter().partition(|it| it.is_sequence);
+    for table in tables {
+        let (name, columns) = (&table.name, &table.columns);
+        let session = owners.session(&table.owner).await?;
+        let into = match columns.is_empty() {
+            true => name.clone(),
+            false => format!("{name} ({columns})"),
+        };
+        let copied = async {
+            session
+                .execute(&format!("BEGIN; DELETE FROM ONLY {name}"))
+                .await?;
+            pipe(
+                from,
+                &format!("SELECT {columns} FROM ONLY {}", origin(table)),
+                session,
+                &into,
+            )
+            .await?;
+            session.execute("COMMIT").await
+        };
+        copied
+            .await
+            .with_context(|| format!("copy the table {name}"))?;
+    }
+    for batch in sequences.chunks(SEQUENCE_BATCH) {
+        let reads = batch.iter().map(|it| {
+            format!(
+                "SELECT {}::oid, last_value, is_called FROM {}",
+                it.oid,
+                origin(it)
+            )
+        });
+        let rows = from
+            .query(&reads.collect::<Vec<_>>().join(" UNION ALL "), &[])
+            .await?;
+        let sets = rows.iter().map(|row| {
+            let (oid, value, is_called): (u32, i64, bool) = (row.get(0), row.get(1), row.get(2));
+            format!("SELECT setval({oid}::oid::regclass, '{value}'::bigint, {is_called});")
+        });
+        local.execute(&sets.collect::<String>()).await?;
+    }
+    Ok(())
+}
+
+/// Copies all relations that the subscription does not carry.
+///
+/// # Errors
+/// A statement fails.
+pub async fn copy_unstreamed(
+    source: &Session,
+    relations: &[Relation],
+    local: &Session,
+    owners: &mut Owners,
+) -> anyhow::Result<()> {
+    let late: Vec<_> = relations.iter().filter(|it| !it.is_streamed).collect();
+    copy(source, |it| it.name.clone(), &late, local, owners).await
+}
+
+fn stashed(relation: &Relation) -> String {
+    format!("howdah_move.copy_of_{}", relation.oid)
+}
+
+/// Stashes the unlogged relations under the mark `mark`. Without `keeps`, the work is only rehearsed.
+///
+/// # Errors
+/// A statement fails.
+pub async fn stash(source: &Session, mark: &str, keeps: bool) -> anyhow::Result<()> {
+    let mut statements =
+        "BEGIN; DROP SCHEMA IF EXISTS howdah_move CASCADE; CREATE SCHEMA howdah_move;".to_owned();
+    let unlogged: Vec<_> = relations::list(source)
+        .await?
+        .into_iter()
+        .filter(|it| it.is_unlogged)
+        .collect();
+    if !unlogged.is_empty() {
+        relations::refuse_exposed(source, true).await?;
+    }
+    for relation in &unlogged {
+        let (stash, columns, name) = (stashed(relation), &relation.columns, &relation.name);
+        statements.push_str(&format!(
+            "CREATE MATERIALIZED VIEW {stash} AS SELECT {columns} FROM ONLY {name};"
+        ));
+    }
+    statements.push_str(&mark_sql(mark));
+    statements.push_str(if keeps { "; COMMIT" } else { "; ROLLBACK" });
+    source
+        .execute(&statements)
+        .await
+        .context("put the source's unlogged rows aside")
+}
+
+/// Fills the unlogged relations of a promoted server from the stash.
+///
+/// # Errors
+/// A statement fails. The call can be repeated.
+pub async fn unstash(local: &Session, owners: &mut Owners) -> anyhow::Result<()> {
+    let all = relations::list(local).await?;
+    let unlogged: Vec<_> = all.iter().filter(|it| it.is_unlogged).collect();
+    if unlogged.is_empty() {
+        return Ok(());
+    }
+    relations::suspend(local, true).await?;
+    copy(local, stashed, &unlogged, local, owners).await?;
+    Ok(relations::resume(local).await?)
+}
+
+/// Drops the stash of a move whose name begins with `prefix`.
+///
+/// # Errors
+/// A statement fails.
+pub async fn remove_stash(source: &Session, prefix: &str) -> Result<(), SqlError> {
+    match mark_of(source)
+        .await?
+        .is_some_and(|mark| mark.starts_with(prefix))
+    {
+        true => source.execute("DROP SCHEMA howdah_move CASCADE").await,
+        false => Ok(()),
+    }
+}
+
+/// The statement that marks a database as having all that the source had at one cutover.
+#[must_use]
+pub fn mark_sql(mark: &str) -> String {
+    format!("COMMENT ON SCHEMA howdah_move IS {}", quote_literal(mark))
+}
+
+/// Returns a database's mark, which is empty before the first cutover. Returns `None` if the database has none of a move's objects.
+///
+/// # Errors
+/// The query fails.
+pub async fn mark_of(session: &Session) -> Result<Option<String>, SqlError> {
+    let query = "SELECT coalesce(obj_description(oid, 'pg_namespace'), '') FROM pg_namespace WHERE nspname = 'howdah_move'";
+    Ok(texts(session, query).await?.pop())
+}
+
+/// Refreshes the materialized views that are filled at the source. That is left out where row security is suspended, because a view would then get
+/// rows that its owner must not see.
+///
+/// # Errors
+/// A statement fails.
+pub async fn refresh_views(
+    source: &Session,
+    local: &Session,
+    owners: &mut Owners,
+) -> anyhow::Result<()> {
+    let suspended =
+        "SELECT 1 FROM howdah_move.undo WHERE statement LIKE '% FORCE ROW LEVEL SECURITY'";
+    if !texts(local, suspended).await?.is_empty() {
+        return Ok(());
+    }
+    // The dump has created each view after those that it reads.
+    let views = format!(
+        "SELECT format('%s.%s', to_json(nspname), to_json(relname)), c.oid::regclass::text, pg_get_userbyid(relowner)::text, relispopulated
+        FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace WHERE relkind = 'm' AND {} ORDER BY c.oid",
+        relations::IS_USERS
+    );
+    let theirs = source.query(&views, &[]).await?;
+    for view in local.query(&views, &[]).await? {
+        let [key, name, owner] = [0, 1, 2].map(|at| view.get::<_, &str>(at));
+        if theirs
+            .iter()
+            .any(|it| it.get::<_, &str>(0) == key && it.get(3))
+        {
+            let refresh = format!("SET LOCAL row_security = on; REFRESH MATERIALIZED VIEW {name}");
+            let refreshed = owners.session(owner).await?.execute(&refresh).await;
+            refreshed.with_context(|| format!("refresh the materialized view {name}"))?;
+        }
+    }
+    Ok(())
+}

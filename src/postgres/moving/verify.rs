@@ -1,0 +1,135 @@
+//! Compares the two sides of a move while the source takes writes.
+
+use std::time::Duration;
+
+use anyhow::{Context as _, bail};
+
+use super::late::Owners;
+use super::publication::{LOCK_RETRY_DELAY, LOCK_TIMEOUT, is_busy};
+use super::relations::Relation;
+use super::subscription::{APPLIED_SQL, Pair};
+use super::{Source, await_position, emit_marker, texts};
+use crate::postgres::sql::Session;
+
+/// How long a table's writers may be held while its last changes arrive. After twice as long the source ends the session, in case this member hangs.
+const HOLD_TIMEOUT: Duration = Duration::from_millis(700);
+const ATTEMPTS: u32 = 40;
+/// How long the stream may take to catch up before a comparison.
+pub const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Waits until all that the source has acknowledged so far has been applied. The caller limits the wait.
+///
+/// # Errors
+/// A statement fails.
+pub async fn catch_up(pair: &Pair) -> anyhow::Result<()> {
+    await_position(&pair.local, APPLIED_SQL, emit_marker(&pair.source).await?).await
+}
+
+/// Like [`catch_up`], with a time limit.
+///
+/// # Errors
+/// The stream does not catch up.
+pub async fn await_stream(pair: &Pair) -> anyhow::Result<()> {
+    let caught_up = tokio::time::timeout(CATCH_UP_TIMEOUT, catch_up(pair)).await;
+    caught_up.ok().with_context(|| {
+        format!("the database {} does not catch up with the source; PostgreSQL's log on the leader says why if it is stuck", pair.database)
+    })?
+}
+
+/// Compares the number of rows and the sum of their hashes, for each table that the subscription carries.
+///
+/// # Errors
+/// A table differs, or is never free of writers for long enough.
+pub async fn tables(
+    source: &Source,
+    pair: &Pair,
+    relations: &[Relation],
+    owners: &mut Owners,
+) -> anyhow::Result<()> {
+    let theirs = source.session(&pair.database).await?;
+    for table in relations.iter().filter(|it| it.is_streamed) {
+        let (name, columns, database) = (&table.name, &table.columns, &pair.database);
+        let ours = owners.session(&table.owner).await?;
+        let mut attempt = 1;
+        while !open_snapshots(pair, &theirs, ours, name)
+            .await
+            .with_context(|| format!("compare the table {name}"))?
+        {
+            if attempt == ATTEMPTS {
+                bail!(
+                    "the table {name} of the database {database} cannot be compared, because long transactions keep writing to it; try again without them"
+                );
+            }
+            attempt += 1;
+            tokio::time::sleep(LOCK_RETRY_DELAY).await;
+        }
+        let sums = format!(
+            "SELECT concat(count(*), ' rows with the checksum ', sum(hashtextextended(ROW({columns})::text COLLATE \"C\", 0))) FROM ONLY {name}; COMMIT"
+        );
+        let (expected, found) = tokio::try_join!(texts(&theirs, &sums), texts(ours, &sums))?;
+        if expected != found {
+            let (expected, found) = (expected.concat(), found.concat());
+            bail!(
+                "the table {name} of the database {database} has {expected} at the source, but {found} here; cancel the move, and begin it again"
+            );
+        }
+    }
+    Ok(())
+}
+
+/// Opens a transaction on each side, in which the table must have the same rows. Returns `false` if that would hold the source's writers for too long.
+async fn open_snapshots(
+    pair: &Pair,
+    theirs: &Session,
+    ours: &Session,
+    table: &str,
+) -> anyhow::Result<bool> {
+    await_stream(pair).await?;
+    let begin = format!(
+        "BEGIN ISOLATION LEVEL REPEATABLE READ; LOCK TABLE ONLY {table} IN ACCESS SHARE MODE"
+    );
+    let hold = format!(
+        "{begin}; SAVEPOINT held; SET LOCAL lock_timeout = '{LOCK_TIMEOUT}'; SET LOCAL idle_in_transaction_session_timeout = {};
+        LOCK TABLE ONLY {table} IN SHARE MODE",
+        2 * HOLD_TIMEOUT.as_millis()
+    );
+    let is_equal = match theirs.execute(&hold).await {
+        Ok(()) => tokio::time::timeout(HOLD_TIMEOUT, catch_up(pair))
+            .await
+            .ok()
+            .transpose()?
+            .is_some(),
+        Err(error) if is_busy(&error) => false,
+        Err(error) => return Err(error.into()),
+    };
+    if !is_equal {
+        theirs.execute("ROLLBACK").await?;
+        return Ok(false);
+    }
+    // The first query takes the snapshot, which outlasts the savepoint and its lock.
+    ours.execute(&format!("{begin}; SELECT")).await?;
+    theirs.execute("SELECT; ROLLBACK TO held").await?;
+    Ok(true)
+}
+
+/// Checks that this member sorts text as the source does, because a physical copy takes over its indexes.
+///
+/// # Errors
+/// A collation that the database uses has another version here.
+pub async fn collations(pair: &Pair) -> anyhow::Result<()> {
+    let mut query =
+        "SELECT concat(collname, ' ', pg_collation_actual_version(oid)) FROM pg_collation
+        WHERE oid <> 100 AND oid IN (SELECT unnest(indcollation::oid[]) FROM pg_index)"
+            .to_owned();
+    if pair.local.version().await?.at_least(15) {
+        query.push_str(" UNION SELECT concat('default ', pg_database_collation_actual_version(oid)) FROM pg_database WHERE datname = current_database()");
+    }
+    let (theirs, ours) = tokio::try_join!(texts(&pair.source, &query), texts(&pair.local, &query))?;
+    match theirs.iter().find(|it| !ours.contains(it)) {
+        Some(collation) => bail!(
+            "the source's database {} sorts by the collation {collation}, which has another version here, so its indexes would be wrong; cancel the move, and take the logical route",
+            pair.database
+        ),
+        None => Ok(()),
+    }
+}

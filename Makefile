@@ -68,6 +68,7 @@ kubelet: binary ## Test the manifests on real Kubernetes nodes, with faults in t
 bench: images ## Measure failover, size and speed; ONLY=takeover,router selects parts, IMAGE=NAME selects another image
 	@case ",$(ONLY)," in ,,|*,lease,*|*,requests,*) $(MAKE) --no-print-directory stores ;; esac
 	@case ",$(ONLY)," in ,,|*,images,*) for major in 13 15 18; do PG_MAJOR=$$major docker/image.sh howdah || exit 1; done ;; esac
+	@case ",$(ONLY)," in *,move,*) PG_MAJOR=15 docker/image.sh howdah ;; esac
 	@case ",$(ONLY)," in ,,|*,upgrade,*) PG_MAJOR=15 docker/image.sh howdah && PG_OLDER=15 docker/image.sh howdah howdah:pg17-upgrade ;; esac
 	@HOWDAH_IMAGE=$(IMAGE) ONLY=$(ONLY) cargo bench --profile fast --bench cluster
 

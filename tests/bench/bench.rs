@@ -25,6 +25,7 @@ mod idle;
 mod images;
 mod lease;
 mod loaded;
+mod moving;
 mod outage;
 mod processes;
 mod report;
@@ -47,7 +48,7 @@ use report::Report;
 /// The name of a part of the benchmark, and the function that measures its rows. The `usize` is the number of repetitions.
 type Part = (&'static str, fn(&mut Report, usize));
 
-const PARTS: [Part; 17] = [
+const PARTS: [Part; 18] = [
     ("images", images::measure),
     ("startup", startup::measure),
     ("failover", failover::measure),
@@ -65,6 +66,7 @@ const PARTS: [Part; 17] = [
     ("router", router::measure),
     ("cluster", test_cluster::measure),
     ("upgrade", upgrade::measure),
+    ("move", moving::measure),
 ];
 
 fn main() {

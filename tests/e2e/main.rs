@@ -24,6 +24,7 @@ mod full_disk;
 mod hosts;
 mod majors;
 mod manual;
+mod moving;
 mod official;
 mod one_volume;
 mod other_images;

@@ -77,7 +77,7 @@ fn postgresql_19() {
     lives(19);
 }
 
-/// Follows the steps in `docs/upgrade.md`.
+/// Follows the steps in `docs/move-in.md`.
 #[test]
 fn a_cluster_of_the_oldest_moves_to_the_newest_by_an_import() {
     let lab = Lab::new("import");

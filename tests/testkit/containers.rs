@@ -5,4 +5,5 @@ pub mod cluster;
 pub mod docker;
 pub mod judge;
 pub mod kubernetes;
+pub mod moving;
 pub mod recorder;

@@ -34,7 +34,7 @@ pub async fn query(session: &Session) -> Result<Hazards, SqlError> {
             'unwaiting_subscriptions', (SELECT coalesce(json_agg(json_build_object(
                     'name', quote_ident(subname), 'database', quote_ident(datname)) ORDER BY datname, subname), '[]')
                 FROM pg_subscription JOIN pg_database AS d ON d.oid = subdbid
-                WHERE subenabled AND lower(subsynccommit) IN {UNWAITING}),
+                WHERE subname <> 'howdah_move' AND subenabled AND lower(subsynccommit) IN {UNWAITING}),
             'unwaiting_sessions', (SELECT coalesce(json_agg(json_build_object(
                     'role', quote_ident(rolname), 'database', quote_ident(datname)) ORDER BY datname, rolname), '[]')
                 FROM pg_db_role_setting CROSS JOIN unnest(setconfig) AS setting

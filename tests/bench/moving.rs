@@ -43,7 +43,7 @@ fn moved(route: &str, major: u32, scale: u32) -> (f64, f64, f64) {
         pass(Duration::from_secs(3));
         let list = scene.ctl(&["list"]).unwrap_or_default();
         list.lines()
-            .filter(|it| it.contains("Replica") && it.contains("streaming"))
+            .filter(|it| it.contains("streaming") && !it.contains("Leader"))
             .count()
             == 2
     });

@@ -487,6 +487,7 @@ pub(in crate::postgres) mod tests {
             rewind: None,
             pgpass: root.join("pgpass"),
             shared_pgpass: None,
+            source: None,
             krbsrvname: None,
             pg_ctl_timeout: Duration::from_secs(60),
         }

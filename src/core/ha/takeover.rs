@@ -52,7 +52,9 @@ pub(super) fn watched(obs: &Observation) -> Option<&Member> {
     let takes_part = leader.wal_link != WalLink::Unknown;
     let owns_the_state = cluster.sync.leader.as_ref() == Some(&leader.name);
     let idle = obs.lease.is_none() && !obs.settings.pause;
-    (idle && leader.name != obs.me && takes_part && owns_the_state).then_some(leader)
+    // A member without data has no vote, and its probes would keep a slow leader from serving its clone.
+    let has_data = !matches!(obs.postgres.directory, Directory::Empty);
+    (idle && has_data && leader.name != obs.me && takes_part && owns_the_state).then_some(leader)
 }
 
 /// Updates the state of the WAL link and the suspected leader that this member reports to others.

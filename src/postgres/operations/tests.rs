@@ -54,6 +54,21 @@ crash_tests! {
     clone_an_undone_upgrade: CloneUndo,
 }
 
+#[test]
+#[tokio::main(flavor = "current_thread", start_paused = true)]
+async fn planted_upgrade_without_its_sync_is_found() {
+    let Some(root) = std::env::var_os(ROOT_VARIABLE) else {
+        return run_in_namespace("planted_upgrade_without_its_sync_is_found");
+    };
+    let machine = Machine::mount(root.as_ref(), Layout::Plain);
+    programs::install(&machine);
+    power::SKIPS_FILE_SYSTEMS.set(true);
+    let member = Member::new(&machine, Operation::Upgrade);
+    let after_the_end = |fault| member.live_through(Some((fault, usize::MAX)));
+    after_the_end(Fault::Kill).await.unwrap();
+    after_the_end(Fault::PowerCut).await.unwrap_err();
+}
+
 fn run_in_namespace(name: &str) {
     let root = tempfile::tempdir().unwrap();
     let mut unshare = Command::new("unshare");

@@ -3,7 +3,7 @@
 //! This is what ext4 and XFS do: changes to directories reach the journal in order, and a file's content only when it is synced. Losing the last
 //! changes to directories leaves the same names as an earlier cut, so they all stay.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
@@ -20,6 +20,8 @@ struct Disks {
 
 thread_local! {
     static DISKS: RefCell<Disks> = RefCell::default();
+    /// A planted fault: the sync of a whole file system does nothing.
+    pub(super) static SKIPS_FILE_SYSTEMS: Cell<bool> = const { Cell::new(false) };
 }
 
 fn identity(file: &Path) -> Option<(u64, u64)> {
@@ -58,6 +60,9 @@ pub(super) fn sync(file: &Path) {
 }
 
 pub(super) fn sync_file_system(path: &Path) {
+    if SKIPS_FILE_SYSTEMS.get() {
+        return;
+    }
     let device = path.metadata().unwrap().dev();
     for file in files_below(&DISKS.with_borrow(|it| it.root.clone())) {
         if identity(&file).is_some_and(|(it, _)| it == device) {

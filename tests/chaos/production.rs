@@ -21,7 +21,7 @@ use machines::{MEMBERS, Machines, PASSWORD};
 use writers::Writers;
 
 /// The longest time without a commit that docs/guarantees.md allows.
-const OUTAGE_LIMIT: Duration = Duration::from_secs(120);
+const OUTAGE_LIMIT: Duration = Duration::from_secs(90);
 /// How long commits must go on without a pause before a fault counts as survived. It is longer than the lease, at whose end much happens.
 const STEADY: Duration = Duration::from_secs(35);
 const REPAIR_LIMIT: Duration = Duration::from_secs(240);

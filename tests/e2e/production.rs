@@ -138,6 +138,28 @@ impl Client<'_> {
         );
     }
 
+    /// Stops the client. It must have seen no error, `url` must have all its rows, and the network must have shown nothing that is private.
+    fn finish(&self, url: &str, secrets: &[&str]) {
+        let switch = self.switch;
+        let folder = switch.folder.path().display();
+        shell(&format!("touch {folder}/client/stop")).unwrap();
+        wait_until("the client stops", PATIENCE, || {
+            self.file("stopped").is_some()
+        });
+        assert_eq!(self.file("errors").unwrap(), "");
+        let rows = self.psql(url, PASSWORD, "SELECT count(DISTINCT n) FROM rows");
+        assert_eq!(rows.unwrap(), self.written().to_string());
+        // This shows that the capture works.
+        assert!(switch.has_seen("patroni_postgres_running"));
+        let private = [PASSWORD, ROW, "SCRAM-SHA-256$", "conn_url"];
+        for hidden in private.iter().chain(secrets).map(|it| it.trim()) {
+            assert!(
+                !switch.has_seen(hidden),
+                "{hidden} crossed the network in the clear"
+            );
+        }
+    }
+
     /// Replaces `root.crt` in one step, as a deployment would.
     fn trust(&self, host: &Host) -> String {
         let command = step("Connect applications")[0].replace(">root.crt", ">next.crt");
@@ -200,16 +222,11 @@ fn opens_the_store(switch: &Switch, secret: &str) -> bool {
         .is_ok()
 }
 
-#[test]
-fn the_page_leads_from_three_empty_hosts_to_production() {
-    let lab = Lab::new("production");
-    let switch = Switch::new(&lab);
-    let mut hosts = start_three(&lab, &switch);
+/// Follows the page until a client writes, and checks what is open and what `check` finds.
+fn go_live<'a>(lab: &'a Lab, switch: &'a Switch) -> (Vec<Host<'a>>, Client<'a>) {
+    let hosts = start_three(lab, switch);
     let url = step("Connect applications")[1].trim().to_owned();
-    let client = Client {
-        switch: &switch,
-        url,
-    };
+    let client = Client { switch, url };
     let printed = client.trust(&hosts[0]);
     assert!(printed.contains(&client.url), "{printed}");
     nothing_is_open(&client);
@@ -229,12 +246,29 @@ fn the_page_leads_from_three_empty_hosts_to_production() {
         let check = hosts[0].try_run(&step("Check the cluster")[0]).unwrap_err();
         check.contains("no restore has been tried") && check.contains(" 1 finding ")
     });
+    (hosts, client)
+}
 
-    // The image is updated.
+fn secret(host: &Host) -> String {
+    std::fs::read_to_string(host.settings.join("secret")).unwrap()
+}
+
+#[test]
+fn the_page_leads_from_three_empty_hosts_to_an_update() {
+    let lab = Lab::new("production-short");
+    let switch = Switch::new(&lab);
+    let (hosts, client) = go_live(&lab, &switch);
     restart(&hosts, &client);
+    client.finish(&client.url, &[&secret(&hosts[0])]);
+}
 
-    let secret = || std::fs::read_to_string(hosts[0].settings.join("secret")).unwrap();
-    let old = secret();
+#[test]
+fn the_page_rotates_the_secret_and_replaces_a_dead_member() {
+    let lab = Lab::new("production");
+    let switch = Switch::new(&lab);
+    let (mut hosts, client) = go_live(&lab, &switch);
+
+    let old = secret(&hosts[0]);
     assert!(opens_the_store(&switch, &old));
     for round in step("Rotate the secret") {
         hosts[0].run(&round);
@@ -242,7 +276,7 @@ fn the_page_leads_from_three_empty_hosts_to_production() {
         restart(&hosts, &client);
         client.trust(&hosts[0]);
     }
-    let new = secret();
+    let new = secret(&hosts[0]);
     assert!(opens_the_store(&switch, &new) && !opens_the_store(&switch, &old));
 
     // The dead member is one that holds no connection of the client, because nothing can save those.
@@ -271,33 +305,5 @@ fn the_page_leads_from_three_empty_hosts_to_production() {
         "{voters}"
     );
 
-    shell(&format!(
-        "touch {}/client/stop",
-        switch.folder.path().display()
-    ))
-    .unwrap();
-    wait_until("the client stops", PATIENCE, || {
-        client.file("stopped").is_some()
-    });
-    assert_eq!(client.file("errors").unwrap(), "");
-    let url = client.url.replace("db1.", "db4.");
-    let rows = client
-        .psql(&url, PASSWORD, "SELECT count(DISTINCT n) FROM rows")
-        .unwrap();
-    assert_eq!(rows, client.written().to_string());
-    // The first of these shows that the capture works.
-    assert!(switch.has_seen("patroni_postgres_running"));
-    for hidden in [
-        PASSWORD,
-        ROW,
-        old.trim(),
-        new.trim(),
-        "SCRAM-SHA-256$",
-        "conn_url",
-    ] {
-        assert!(
-            !switch.has_seen(hidden),
-            "{hidden} crossed the network in the clear"
-        );
-    }
+    client.finish(&client.url.replace("db1.", "db4."), &[&old, &new]);
 }

@@ -546,6 +546,7 @@ pub fn failsafe_text(ping: &FailsafePing) -> String {
         "api_url": ping.api_url,
         "slots": slots,
         "refused": ping.refused,
+        "cannot_serve": ping.cannot_serve,
         "leadership": ping.leadership,
         "ttl": ping.ttl.map(|ttl| ttl.as_secs()),
     })

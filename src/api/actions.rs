@@ -595,6 +595,7 @@ pub(super) async fn failsafe(State(api): State<Arc<Api>>, request: Request) -> A
         api_url: api_url.to_owned(),
         slots,
         refused: body.get("refused") == Some(&Value::Bool(true)),
+        cannot_serve: body.get("cannot_serve") == Some(&Value::Bool(true)),
         leadership: text("leadership").map(str::to_owned),
     };
     match ask(&api, Some(AGENT_TIMEOUT), |reply| Command::FailsafePing {
@@ -619,6 +620,13 @@ pub(super) async fn failsafe(State(api): State<Arc<Api>>, request: Request) -> A
         FailsafeOutcome::Refused => {
             let text = "The store is reachable from here and refuses the caller: this member may become the leader";
             Err(api.text(500, text))
+        }
+        FailsafeOutcome::CannotServe => {
+            let text = "The store is reachable from here and the caller cannot serve: this member may become the leader";
+            Err(api.text(500, text))
+        }
+        FailsafeOutcome::FailoverRequested => {
+            Err(api.text(500, "A failover to this member has been requested"))
         }
         FailsafeOutcome::Removed => {
             let text = "The store says that the caller has been removed from the cluster";

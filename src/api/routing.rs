@@ -15,11 +15,14 @@ use axum::http::Response;
 use serde_json::Value;
 
 use crate::clients::router::counters::RouterCounters;
-use crate::clients::router::report::{self, Availability, ClusterSnapshot, HeldSessions, Report};
+use crate::clients::router::report::{
+    self, Availability, ClusterSnapshot, HeldSessions, ListedMember, Report,
+};
 use crate::clock;
 use crate::mutex::lock;
-use crate::types::Moment;
+use crate::types::{MemberName, Moment};
 use crate::view::node::{Command, NodeView};
+use crate::view::topology;
 
 use super::actions::{Answer, ask};
 use super::health::{self, Query};
@@ -128,5 +131,27 @@ fn report(view: &NodeView, now: Moment) -> Report {
             lag: health::lag(view, cluster.map(AsRef::as_ref)),
         },
         cluster: cluster.map(|cluster| ClusterSnapshot::of(cluster)),
+        failsafe: known_by_failsafe(view, now),
     }
+}
+
+/// See [`Report::failsafe`].
+fn known_by_failsafe(view: &NodeView, now: Moment) -> Vec<ListedMember> {
+    let listed = |name: &MemberName, api_url: &str, address| ListedMember {
+        name: name.clone(),
+        address,
+        api_url: Some(api_url.to_owned()),
+        availability: Availability::default(),
+    };
+    if !view.failsafe_active(now) {
+        return Vec::new();
+    }
+    if let Some(promise) = &view.failsafe_promise {
+        let address = topology::postgres_address(&promise.conn_url);
+        return vec![listed(&promise.leader, &promise.api_url, address)];
+    }
+    let members = view.failsafe_topology.iter().flat_map(|it| it.iter());
+    members
+        .map(|(name, api_url)| listed(name, api_url, None))
+        .collect()
 }

@@ -61,7 +61,7 @@ mod wording;
 mod work;
 
 pub use best_copy::holdings;
-pub use consent::{FailsafeRequest, Objection, Recipient, objection};
+pub use consent::{FailsafeRequest, Objection, Recipient, is_failover_requested, objection};
 pub use death::lacks_sessions;
 pub use decision::{Decision, Step, Why};
 pub use facts::lease::lease_term;
@@ -237,6 +237,15 @@ pub fn shares_history(
     cluster: &crate::cluster::Cluster,
 ) -> bool {
     facts::histories::are_shared(observation, memory, cluster)
+}
+
+/// Whether a synchronous mode may make this member confirm commits, so that an election may need its WAL.
+#[must_use]
+pub fn may_confirm_commits(observation: &Observation) -> bool {
+    let settings = &observation.settings;
+    settings.synchronous != observation::Synchronous::Off
+        && !settings.pause
+        && !observation.tags.never_sync()
 }
 
 /// The leader that this standby monitors, because it could replace that leader before its lease ends.

@@ -39,6 +39,8 @@ pub struct SlotInputs<'a> {
     pub leader: Option<&'a MemberName>,
     /// Tag `nofailover` of this node.
     pub nofailover: bool,
+    /// This node may confirm commits in a synchronous mode. It may then be the only one with their WAL, which the next leader has to fetch.
+    pub may_confirm: bool,
     /// All members of the cluster.
     pub members: &'a [SlotMember],
     pub use_slots: bool,
@@ -80,6 +82,7 @@ pub fn desired(inputs: &SlotInputs<'_>) -> DesiredSlots {
         return desired;
     }
     let everywhere = inputs.retain && inputs.version.at_least(11);
+    let may_be_source = !inputs.nofailover || inputs.may_confirm;
     let mut owners: BTreeMap<String, Vec<MemberName>> = BTreeMap::new();
     for member in inputs
         .members
@@ -89,9 +92,11 @@ pub fn desired(inputs: &SlotInputs<'_>) -> DesiredSlots {
         let expected_active = streams_from_me(member, inputs);
         let wanted = if everywhere {
             let replicates_from_me = member.replicatefrom.as_ref() == Some(inputs.me);
-            !inputs.nofailover || replicates_from_me || expected_active
+            may_be_source || replicates_from_me || expected_active
         } else {
+            // Without a leader, a member may have to fetch this node's WAL (`ha::catch_up`), and it streams only through its slot.
             expected_active
+                || (inputs.may_confirm && inputs.leader.is_none() && inputs.version.at_least(11))
         };
         let slot = member.slot.clone();
         // Skip a member whose slot has the name of this node's own slot.
@@ -111,7 +116,7 @@ pub fn desired(inputs: &SlotInputs<'_>) -> DesiredSlots {
         entry.expected_active |= expected_active;
         entry.advance_to = entry.advance_to.max(advance_to);
     }
-    if everywhere && !inputs.nofailover {
+    if everywhere && may_be_source {
         for name in inputs
             .retained
             .iter()
@@ -449,6 +454,7 @@ mod tests {
                 is_leader: self.me == self.leader,
                 leader: Some(&self.leader),
                 nofailover: false,
+                may_confirm: false,
                 members: &self.members,
                 use_slots: true,
                 retain: true,

@@ -16,10 +16,15 @@ use super::{Agent, FILE_IO_TIMEOUT, Host};
 /// The most characters of a failure's message that are published. Every member reads them, and the log has the rest.
 const MAX_MESSAGE_CHARS: usize = 600;
 
+/// Longer than the longest pause between two starts.
+const RELAPSE_TIME: std::time::Duration = std::time::Duration::from_secs(120);
+
 pub(super) struct Health {
     pub(super) logins: LoginCheck,
     replay: ReplayWatch,
     job: Option<JobWatch>,
+    /// When the standby was last started after it had ended by itself.
+    revived_at: Option<Moment>,
     pub(super) last_failure: Option<Failure>,
     pub(super) checksum_failures: super::damage::ChecksumFailures,
 }
@@ -30,9 +35,17 @@ impl Health {
             logins: LoginCheck::start(),
             replay: ReplayWatch::default(),
             job: None,
+            revived_at: None,
             last_failure: None,
             checksum_failures: Default::default(),
         }
+    }
+
+    /// Records a start of the standby, and returns whether it has ended by itself twice in short succession.
+    pub(super) fn note_standby_start(&mut self, has_ended: bool) -> bool {
+        let now = clock::now();
+        let before = std::mem::replace(&mut self.revived_at, has_ended.then_some(now));
+        has_ended && before.is_some_and(|at| now.since(at) < RELAPSE_TIME)
     }
 
     /// Keeps a job's failure until the same step succeeds.

@@ -98,6 +98,8 @@ pub(super) struct JobContext {
     pub(super) is_caught_up: bool,
     /// The last start has failed, so the next one listens to the log for the reason.
     pub(super) has_failed_to_start: bool,
+    /// The standby has ended by itself after each of its last starts.
+    pub(super) keeps_ending: bool,
     /// The upstream in the configuration on disk, which a restart keeps.
     pub(super) restart_upstream: Option<Upstream>,
     /// The newest timeline that a standby started here may follow on its own, or `None` for any.

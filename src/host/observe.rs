@@ -208,6 +208,10 @@ impl Host {
             Job::Stop { .. } | Job::CheckDivergence { .. } | Job::CrashRecovery => {}
         }
         self.expect_callback(agent, &job);
+        let has_ended = obs.postgres.process == (Process::Down { crashed: true })
+            || self.instance.lifecycle.start_failed;
+        let keeps_ending =
+            matches!(job, Job::StartStandby { .. }) && self.health.note_standby_start(has_ended);
         let has_configuration = obs.cluster().is_some_and(|it| it.config.is_some());
         let initial = || (self.loaded.config.clone(), self.dynamic.document.clone()).into();
         let work = JobContext {
@@ -240,6 +244,7 @@ impl Host {
             logical_slots: self.logical_slots(),
             is_caught_up,
             has_failed_to_start: self.instance.lifecycle.start_failed,
+            keeps_ending,
             restart_upstream: self.instance.follows.clone(),
             newest_history: self.newest_history(agent),
             was_primary_on: agent.memory.was_primary_on(),

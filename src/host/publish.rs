@@ -150,6 +150,11 @@ impl Host {
         next.system_id = self.instance.system_id();
         next.leader_until = agent.leader_until(obs);
         next.failsafe_until = agent.failsafe_until(clock::now());
+        next.failsafe_promise = agent
+            .failsafe
+            .promise_lock
+            .given(clock::now())
+            .map(|it| it.promise);
         next.failsafe_topology = agent
             .last_cluster
             .as_ref()

@@ -93,6 +93,8 @@ pub struct FailsafePing {
     pub slots: BTreeMap<String, Lsn>,
     /// The store answers the primary, but refuses its reads.
     pub refused: bool,
+    /// The primary fails its clients.
+    pub cannot_serve: bool,
     /// Identifies the primary's term as leader. Only a release for the same term ends the member's promise.
     pub leadership: Option<String>,
     /// The time by which the primary extends its lease. A member without the store may not know that `ttl` has changed. Patroni sends none.
@@ -118,6 +120,10 @@ pub enum FailsafeOutcome {
     AnotherLeads(MemberName),
     /// 500: the store refuses the caller but answers this member, which is eligible to lead.
     Refused,
+    /// 500: the caller fails its clients, and this member could serve them.
+    CannotServe,
+    /// 500: an operator has asked for a failover to this member.
+    FailoverRequested,
     /// 500: the store shows that the caller has been removed from the cluster.
     Removed,
     /// 500: the caller is not a member of this cluster.

@@ -2,7 +2,7 @@
 
 use super::Settings;
 use super::sql::{Session, SqlError, Target};
-use crate::view::production::hazards::Hazards;
+use crate::view::production::hazards::{BrokenDatabase, Hazards};
 
 /// The values of `synchronous_commit` with which a commit waits for no standby.
 const UNWAITING: &str = "('local', 'off', 'false', 'no', '0')";
@@ -13,6 +13,10 @@ const DATABASES_SQL: &str = "SELECT datname::text FROM pg_database WHERE datallo
     AND (EXISTS (SELECT FROM pg_tablespace WHERE spcname NOT IN ('pg_default', 'pg_global'))
         OR EXISTS (SELECT FROM pg_ls_dir('base/' || oid, true, false) AS file WHERE right(file, 5) = '_init'))
     ORDER BY 1";
+
+/// A server may have thousands of databases, and each costs a connection.
+const BUSIEST_DATABASES_SQL: &str = "SELECT datname::text FROM pg_database WHERE datallowconn AND datconnlimit <> -2 AND NOT datistemplate
+    ORDER BY pg_stat_get_db_xact_commit(oid) DESC, 1 LIMIT 20";
 
 /// A sequence that belongs to a table is covered by that table's name.
 const UNLOGGED_SQL: &str = "SELECT format('%I.%I.%I', current_database(), nspname, relname)
@@ -29,6 +33,9 @@ pub async fn query(session: &Session) -> Result<Hazards, SqlError> {
     if !session.version().await?.at_least(10) {
         return Ok(Hazards::default());
     }
+    // The server refuses new transactions at an age of about 2.1 billion, and `autovacuum_freeze_max_age` may be up to 2 billion.
+    const DANGEROUS_AGE: &str =
+        "greatest(1600000000, current_setting('autovacuum_freeze_max_age')::bigint + 50000000)";
     let statement = format!(
         "SELECT json_build_object(
             'unwaiting_subscriptions', (SELECT coalesce(json_agg(json_build_object(
@@ -40,11 +47,50 @@ pub async fn query(session: &Session) -> Result<Hazards, SqlError> {
                 FROM pg_db_role_setting CROSS JOIN unnest(setconfig) AS setting
                 LEFT JOIN pg_roles AS r ON r.oid = setrole LEFT JOIN pg_database AS d ON d.oid = setdatabase
                 WHERE split_part(setting, '=', 1) = 'synchronous_commit' AND lower(split_part(setting, '=', 2)) IN {UNWAITING}),
+            'closed_databases', (SELECT coalesce(json_agg(quote_ident(datname) ORDER BY datname), '[]') FROM pg_database
+                WHERE NOT datistemplate AND (NOT datallowconn OR datconnlimit IN (0, -2))),
+            'aged_databases', (SELECT coalesce(json_agg(quote_ident(datname) ORDER BY datname), '[]') FROM pg_database
+                WHERE datconnlimit <> -2 AND greatest(age(datfrozenxid), mxid_age(datminmxid)) > {DANGEROUS_AGE}),
             'cancelled_queries', (SELECT coalesce(sum(confl_snapshot), 0) FROM pg_stat_database_conflicts
                 WHERE pg_is_in_recovery() AND NOT current_setting('hot_standby_feedback')::bool))::text"
     );
     let text: String = session.query_one(&statement, &[]).await?.try_get(0)?;
     serde_json::from_str(&text).map_err(|error| SqlError::Unexpected(error.to_string()))
+}
+
+/// The databases that fail their clients on this server although it runs.
+///
+/// # Errors
+/// A query fails, or a connection for a reason that is not the database's.
+pub async fn broken_databases(
+    settings: &Settings,
+    session: &Session,
+) -> Result<Vec<BrokenDatabase>, SqlError> {
+    const MISSING_EXTENSIONS_SQL: &str = "SELECT extname::text FROM pg_extension EXCEPT SELECT name::text FROM pg_available_extensions ORDER BY 1";
+    let mut broken = Vec::new();
+    for row in session.query(BUSIEST_DATABASES_SQL, &[]).await? {
+        let database: String = row.try_get(0)?;
+        match Target::local(settings).database(&database).connect().await {
+            Ok(session) => {
+                for row in session.query(MISSING_EXTENSIONS_SQL, &[]).await? {
+                    let (database, extension) = (database.clone(), row.try_get(0)?);
+                    broken.push(BrokenDatabase::LacksExtension {
+                        database,
+                        extension,
+                    });
+                }
+            }
+            // PostgreSQL reports missing files of a database as 3D000 or 22023.
+            Err(error)
+                if error.is_server_failure() || matches!(error.code(), Some("3D000" | "22023")) =>
+            {
+                let error = error.to_string();
+                broken.push(BrokenDatabase::CannotBeOpened { database, error });
+            }
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(broken)
 }
 
 /// The qualified names of a primary's unlogged tables and sequences. A standby has none to lose.

@@ -288,6 +288,7 @@ impl Observer {
             sample.streams_by_title =
                 sample.version < PgVersion(90_600) && streams_by_title(settings);
         }
+        self.connection.take_if(|it| it.session.is_stopgap);
         Ok(sample)
     }
 
@@ -360,6 +361,7 @@ impl Observer {
         }
         let session = Target::local(settings)
             .named("Patroni heartbeat")
+            .any_database()
             .connect()
             .await?;
         if let Some(error) = session.refused() {

@@ -11,7 +11,7 @@ use crate::view::production::Server;
 use crate::view::production::access::{Exposure, Rule};
 
 /// Many databases must not keep the other facts from arriving in time.
-const UNLOGGED_TIMEOUT: Duration = Duration::from_secs(4);
+const DATABASES_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// `synchronous_commit` comes from the files, because the agent's own sessions may override it.
 const FACTS_SQL: &str = "
@@ -46,10 +46,10 @@ pub async fn facts(settings: &Settings) -> anyhow::Result<Server> {
     let rows = session.simple(FACTS_SQL).await?;
     let text = rows.into_iter().flatten().flatten().next();
     let answer: Answer = serde_json::from_str(&text.context("the query returned no row")?)?;
-    let unlogged =
-        tokio::time::timeout(UNLOGGED_TIMEOUT, hazards::unlogged(settings, &session)).await;
-    let unlogged = unlogged.unwrap_or(Err(SqlError::Timeout("asking each database")));
-    let unlogged = unlogged.map_err(|error| error.to_string());
+    let (unlogged, broken_databases) = tokio::join!(
+        in_each_database(hazards::unlogged(settings, &session)),
+        in_each_database(hazards::broken_databases(settings, &session)),
+    );
     Ok(Server {
         ssl: answer.ssl,
         access: Exposure::of(
@@ -61,5 +61,14 @@ pub async fn facts(settings: &Settings) -> anyhow::Result<Server> {
         index_build_memory: answer.index_build_memory,
         hazards: hazards::query(&session).await?,
         unlogged: Some(unlogged),
+        broken_databases: Some(broken_databases),
     })
+}
+
+async fn in_each_database<T>(
+    asking: impl Future<Output = Result<T, SqlError>>,
+) -> Result<T, String> {
+    let answer = tokio::time::timeout(DATABASES_TIMEOUT, asking).await;
+    let answer = answer.unwrap_or(Err(SqlError::Timeout("asking each database")));
+    answer.map_err(|error| error.to_string())
 }

@@ -3,6 +3,8 @@
 //! Every wait has a limit: connecting, and each statement both in the server (`statement_timeout`) and here, so that a server
 //! that has stopped answering cannot hold the agent up. Nothing is retried here.
 
+mod blocked;
+
 use std::fmt;
 use std::time::Duration;
 
@@ -45,6 +47,8 @@ pub struct Target {
     system_id: Option<SystemId>,
     /// The session runs a user's own statements, with the server's settings for that user.
     personal: bool,
+    /// Any database will do ([`Target::any_database`]).
+    is_flexible: bool,
 }
 
 impl fmt::Debug for Target {
@@ -117,6 +121,7 @@ impl Target {
             writable: false,
             system_id: None,
             personal: false,
+            is_flexible: false,
         }
     }
 
@@ -138,6 +143,13 @@ impl Target {
     #[must_use]
     pub fn database(mut self, database: &str) -> Target {
         database.clone_into(&mut self.database);
+        self
+    }
+
+    /// Connects to `template1` while a lock keeps new sessions out of the database. Such a session is [`Session::is_stopgap`].
+    #[must_use]
+    pub fn any_database(mut self) -> Target {
+        self.is_flexible = true;
         self
     }
 
@@ -181,6 +193,10 @@ impl Target {
     /// # Errors
     /// No address accepts the connection. The error is that of the last address.
     pub async fn connect(&self) -> Result<Session, SqlError> {
+        blocked::connect(self).await
+    }
+
+    async fn connect_to_any_address(&self) -> Result<Session, SqlError> {
         let mut last = SqlError::Timeout("connecting");
         for address in &self.addresses {
             let attempt = self.connect_to(address);
@@ -307,6 +323,7 @@ impl Target {
         };
         Ok(Session {
             refused: None,
+            is_stopgap: false,
             client,
             before_ten,
             driver,
@@ -507,6 +524,8 @@ impl SqlError {
 pub struct Session {
     /// Why the server refused the configured address, if this session uses the fallback.
     refused: Option<SqlError>,
+    /// The session is in `template1`, where it makes CREATE DATABASE wait, so it must not be kept.
+    pub is_stopgap: bool,
     client: Client,
     /// The version that a server before 10 has announced. Such a server knows no `SHOW` on a replication connection.
     before_ten: Option<PgVersion>,

@@ -8,6 +8,7 @@ pub mod content;
 pub mod history;
 pub mod inherited;
 pub mod logical;
+pub mod logical_slot_files;
 pub mod missing_wal;
 pub mod older_wal;
 pub mod records;

@@ -139,6 +139,8 @@ pub struct NodeView {
     pub configuration: Option<Arc<Map<String, Value>>>,
     /// Until when failsafe mode counts as active here. A member sets this when it accepts a ping, and the leader when all members have agreed.
     pub failsafe_until: Option<Moment>,
+    /// This member's promise to a leader in failsafe mode.
+    pub failsafe_promise: Option<crate::ha::observation::Promise>,
 
     /// Where this member runs.
     pub site: Option<String>,
@@ -358,6 +360,7 @@ impl NodeView {
             settings: ViewSettings::default(),
             configuration: None,
             failsafe_until: None,
+            failsafe_promise: None,
             tags: Tags::default(),
             configured_tags: Map::new(),
             effective_tags: Map::new(),

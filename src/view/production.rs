@@ -44,6 +44,9 @@ pub struct Server {
     /// A primary's unlogged tables, or why they could not be listed. A released version reports neither.
     #[serde(default)]
     pub unlogged: Option<Result<Vec<String>, String>>,
+    /// The databases that fail their clients here, or why they could not be checked. A released version reports neither.
+    #[serde(default)]
+    pub broken_databases: Option<Result<Vec<hazards::BrokenDatabase>, String>>,
 }
 
 impl Facts {

@@ -707,3 +707,58 @@ async fn the_program_says_which_settings_it_refuses_without_a_server() {
         "invalid value for parameter \"log_timezone\": \"Europe/Berln\""
     );
 }
+
+#[tokio::test]
+async fn a_lock_on_a_catalog_neither_hides_the_server_nor_uses_up_its_connections() {
+    drop_root();
+    let cluster = Cluster::create();
+    cluster.start().await;
+    let target = || Target::local(&cluster.settings);
+    let holder = target().connect().await.unwrap();
+    let witness = target().database("template1").connect().await.unwrap();
+    holder.simple("BEGIN; LOCK pg_class").await.unwrap();
+    let mut observer = Observer::new();
+    for _ in 0..3 {
+        observer
+            .observe(&cluster.settings, SampleOptions::default())
+            .await
+            .unwrap();
+        assert!(observer.session().is_none());
+    }
+    let waiting = witness
+        .simple("SELECT count(*) FROM pg_locks WHERE NOT granted")
+        .await;
+    assert_eq!(waiting.unwrap(), [[Some("1".to_owned())]]);
+    drop(holder);
+    eventually("the observer keeps its session again", async || {
+        let sample = observer
+            .observe(&cluster.settings, SampleOptions::default())
+            .await;
+        sample.is_ok() && observer.session().is_some()
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn the_files_show_a_logical_slot_and_the_catalogs_a_closed_database() {
+    use howdah::postgres::wal::logical_slot_files;
+    drop_root();
+    let mut cluster = Cluster::create();
+    cluster.arguments.push("--wal_level=logical".to_owned());
+    cluster.start().await;
+    cluster.psql("SELECT pg_create_physical_replication_slot('a_standby', true)");
+    assert_eq!(logical_slot_files::first(&cluster.settings.data_dir), None);
+    cluster.psql("SELECT pg_create_logical_replication_slot('feed', 'pgoutput')");
+    assert_eq!(
+        logical_slot_files::first(&cluster.settings.data_dir).as_deref(),
+        Some("feed")
+    );
+
+    cluster.psql("CREATE DATABASE closed ALLOW_CONNECTIONS false");
+    let session = Target::local(&cluster.settings).connect().await.unwrap();
+    let hazards = howdah::postgres::hazards::query(&session).await.unwrap();
+    assert_eq!(
+        (hazards.closed_databases, hazards.aged_databases),
+        (vec!["closed".to_owned()], vec![])
+    );
+}

@@ -25,6 +25,9 @@ pub struct Report {
     pub spared_ports: Option<Vec<u16>>,
     /// The member's last snapshot of the store, or `None` if the store does not answer.
     pub cluster: Option<ClusterSnapshot>,
+    /// The members that failsafe mode has made known, and that the store may not list: the leader that has this member's promise, or the members
+    /// whose promises this leader has.
+    pub failsafe: Vec<ListedMember>,
 }
 
 /// Which connections a member can take.
@@ -127,6 +130,8 @@ struct Document {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     spared_ports: Option<Vec<u16>>,
     cluster: Option<SeenDocument>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    failsafe: Vec<ListedDocument>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -167,6 +172,7 @@ impl Report {
             system_id: self.system_id.as_ref().map(SystemId::to_string),
             itself: self.itself,
             spared_ports: self.spared_ports.clone(),
+            failsafe: self.failsafe.iter().map(listed).collect(),
             cluster: self.cluster.as_ref().map(|seen| SeenDocument {
                 leader: seen.leader.as_ref().map(|(name, _)| name.to_string()),
                 revision: seen.leader.as_ref().map_or(0, |(_, revision)| revision.0),
@@ -197,6 +203,7 @@ impl Report {
             system_id: document.system_id.and_then(|id| id.parse().ok()),
             itself: document.itself,
             spared_ports: document.spared_ports,
+            failsafe: document.failsafe.into_iter().filter_map(listed).collect(),
             cluster: document.cluster.map(|seen| ClusterSnapshot {
                 leader: (seen.leader.and_then(|name| MemberName::new(name).ok()))
                     .map(|name| (name, Revision(seen.revision))),
@@ -261,6 +268,7 @@ mod tests {
             lag: 7,
         };
         let mut report = Report {
+            failsafe: Vec::new(),
             spared_ports: None,
             scope: "demo".to_owned(),
             member: name("a"),

@@ -156,6 +156,8 @@ struct ReceivedReport {
     itself: Option<(MemberName, Availability)>,
     /// See [`Report::spared_ports`].
     spared_ports: Option<Vec<u16>>,
+    /// See [`Report::failsafe`].
+    failsafe: Vec<ListedMember>,
     cluster_id: ClusterIdentity,
     /// The source's last snapshot of the store.
     seen: Option<ClusterSnapshot>,
@@ -198,6 +200,7 @@ impl RoutingState {
         self.take(url, itself, cluster_id, report.cluster);
         if let Some(received) = self.reports.get_mut(url) {
             received.spared_ports = report.spared_ports;
+            received.failsafe = report.failsafe;
         }
     }
 
@@ -233,6 +236,7 @@ impl RoutingState {
         let received = ReceivedReport {
             itself,
             spared_ports: None,
+            failsafe: Vec::new(),
             cluster_id,
             is_current: cluster.is_some(),
             seen: cluster.or(before.and_then(|before| before.seen)),
@@ -251,14 +255,17 @@ impl RoutingState {
         }
     }
 
-    /// The members in the store, and the last leader until there is another.
+    /// The members in the store. Until another member has the key, that includes the last leader and those that failsafe mode has made known.
     fn members(&self) -> impl Iterator<Item = &ListedMember> {
         let seen = self.latest();
         let listed = seen.map_or(&[][..], |seen| &seen.members);
-        let is_vacant = seen.is_some_and(|seen| seen.leader.is_none());
-        let last_leader = self.last_leader.iter();
-        let unlisted = last_leader
-            .filter(move |last| is_vacant && listed.iter().all(|it| it.name != last.name));
+        let is_vacant = seen.is_none_or(|seen| seen.leader.is_none());
+        let reported = self
+            .ours()
+            .filter(|it| it.is_connected)
+            .flat_map(|it| &it.failsafe);
+        let unlisted = (self.last_leader.iter().chain(reported))
+            .filter(move |known| is_vacant && listed.iter().all(|it| it.name != known.name));
         listed.iter().chain(unlisted)
     }
 
@@ -490,8 +497,10 @@ impl RoutingState {
             Some((name, _)) => find(name),
             // In a paused cluster and in failsafe mode, the primary keeps running without the key.
             None => self.members().find(|member| {
-                self.self_reported_availability(&member.name)
-                    .is_some_and(|own| own.primary)
+                member.address.is_some()
+                    && self
+                        .self_reported_availability(&member.name)
+                        .is_some_and(|own| own.primary)
             }),
         };
         let primary = holder.filter(|member| availability(member).primary);

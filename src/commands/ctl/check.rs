@@ -153,6 +153,7 @@ async fn of_member(
 ) -> Result<Vec<Finding>, String> {
     let facts = facts_of(peers, member).await?;
     let mut found = findings::of_member(member.api_url.as_deref().unwrap_or_default(), &facts);
+    found.extend(hazards::of_databases(&facts));
     found.extend(hazards::of_leader_change(&facts).filter(|_| has_others));
     Ok(found)
 }

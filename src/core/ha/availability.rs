@@ -134,13 +134,9 @@ pub(super) fn replace_primary(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice 
         None if turn.memory.health.has_relapsed => "PostgreSQL keeps crashing".to_owned(),
         None => return PASS,
     };
-    // Failsafe promises would keep the members from taking the key.
-    let able = match turn.obs.failsafe.bound_until {
-        Some(_) => Vec::new(),
-        None => match turn.able_to_lead(cluster, turn.candidates(cluster, None), None) {
-            Err(targets) => return Some((Step::AskPeers { targets }, Why::AskingCandidates)),
-            Ok(able) => able,
-        },
+    let able = match turn.able_to_lead(cluster, turn.candidates(cluster, None), None) {
+        Err(targets) => return Some((Step::AskPeers { targets }, Why::AskingCandidates)),
+        Ok(able) => able,
     };
     turn.memory.health.has_relapsed = false;
     if let Some(choice) = switchover::begin(turn, able, Why::CannotKeepLeading { because }) {

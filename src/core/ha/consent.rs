@@ -3,10 +3,11 @@
 //! Refusing is always safe, because the leader then stops before its lease ends, as it does without failsafe mode. So the only question is which
 //! member should lead. A leader that merely cannot reach the store keeps its place, since its clients still reach it. A leader that the store
 //! contradicts does not: its pod was deleted, its token withdrawn or its user removed, so clients are not routed to it and it is not trusted. The
-//! store that shows this to a member can also make another member the leader.
+//! store that shows this to a member can also make another member the leader. Nor does a leader keep its place that fails its clients, or that an
+//! operator wants replaced. It would step down if it had the store.
 
 use crate::cluster::{Cluster, Tags};
-use crate::types::MemberName;
+use crate::types::{MemberName, PgState};
 
 /// A leader's request for this member's promise.
 #[derive(Debug, Clone, Copy)]
@@ -16,6 +17,8 @@ pub struct FailsafeRequest<'a> {
     pub api_url: &'a str,
     /// The store answers the leader but refuses all its reads.
     pub refused: bool,
+    /// The leader fails its clients.
+    pub cannot_serve: bool,
 }
 
 /// The member that receives the request, and its own view of the store.
@@ -29,6 +32,8 @@ pub struct Recipient<'a> {
     pub answers: bool,
     /// The store lists a member for as long as it exists, however long it is silent.
     pub lists_silent_members: bool,
+    /// The cluster uses quorum commits, where a member that is no voter can be elected with the voters' help.
+    pub is_quorum_mode: bool,
 }
 
 /// The evidence in the store against the leader that asks for a promise.
@@ -40,6 +45,10 @@ pub enum Objection {
     Removed,
     /// The store refuses the leader but answers this member, which may lead instead.
     Refused,
+    /// The leader fails its clients, and this member could serve them.
+    CannotServe,
+    /// An operator has asked for a failover to this member.
+    FailoverRequested,
 }
 
 /// Returns why this member refuses its promise, or `None` if its view of the store shows nothing against the leader.
@@ -62,20 +71,45 @@ pub fn objection(request: &FailsafeRequest<'_>, recipient: &Recipient<'_>) -> Op
     if recipient.lists_silent_members && !is_listed() {
         return Some(Objection::Removed);
     }
-    (request.refused && recipient.answers && may_lead(recipient)).then_some(Objection::Refused)
+    if !recipient.answers {
+        return None;
+    }
+    if is_failover_requested(cluster, recipient.me) && could_serve(recipient) {
+        return Some(Objection::FailoverRequested);
+    }
+    if request.cannot_serve && could_serve(recipient) && may_lead(recipient) {
+        return Some(Objection::CannotServe);
+    }
+    (request.refused && may_lead(recipient)).then_some(Objection::Refused)
+}
+
+/// Whether an operator has asked for a failover to this member. A switchover does not count, because only the leader can make it lossless.
+#[must_use]
+pub fn is_failover_requested(cluster: &Cluster, to: &MemberName) -> bool {
+    cluster.failover.as_ref().is_some_and(|it| {
+        it.leader.is_none() && it.scheduled_at.is_none() && it.candidate.as_ref() == Some(to)
+    })
+}
+
+fn could_serve(recipient: &Recipient<'_>) -> bool {
+    let mine = recipient.cluster.members.get(recipient.me);
+    !recipient.tags.never_leads()
+        && mine.is_some_and(|it| it.state == Some(PgState::Running) && it.cannot_serve.is_none())
 }
 
 /// Whether this member could replace the leader. Only then does it object, because a leader that the store refuses is better than none.
 fn may_lead(recipient: &Recipient<'_>) -> bool {
     let sync = &recipient.cluster.sync;
-    let is_electable = sync.leader.is_none() || sync.standbys.contains(recipient.me);
+    let is_electable = sync.leader.is_none()
+        || sync.standbys.contains(recipient.me)
+        || (recipient.is_quorum_mode && !sync.standbys.is_empty());
     is_electable && !recipient.tags.never_leads()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::{Leader, SyncState};
+    use crate::cluster::{Leader, Member, SyncState};
     use crate::types::Revision;
 
     fn name(text: &str) -> MemberName {
@@ -101,6 +135,7 @@ mod tests {
     ) -> Option<Objection> {
         let (leader, me, tags) = (name("a"), name("b"), Tags::default());
         let request = FailsafeRequest {
+            cannot_serve: false,
             leader: &leader,
             api_url: "http://a/patroni",
             refused,
@@ -111,6 +146,7 @@ mod tests {
             cluster,
             answers: true,
             lists_silent_members: false,
+            is_quorum_mode: false,
         };
         change(&mut recipient);
         objection(&request, &recipient)
@@ -130,6 +166,69 @@ mod tests {
     }
 
     #[test]
+    fn a_leader_that_fails_its_clients_is_refused_only_by_a_member_that_could_serve_them() {
+        let (leader, me, tags) = (name("a"), name("b"), Tags::default());
+        let said = |answers, cannot_serve: Option<&str>| {
+            let mine = Member {
+                state: Some(PgState::Running),
+                cannot_serve: cannot_serve.map(str::to_owned),
+                ..Member::unknown(me.clone())
+            };
+            let cluster = Cluster {
+                members: [(me.clone(), mine)].into(),
+                ..Cluster::default()
+            };
+            let request = FailsafeRequest {
+                leader: &leader,
+                api_url: "http://a/patroni",
+                refused: false,
+                cannot_serve: true,
+            };
+            objection(
+                &request,
+                &Recipient {
+                    me: &me,
+                    tags: &tags,
+                    cluster: &cluster,
+                    answers,
+                    lists_silent_members: false,
+                    is_quorum_mode: false,
+                },
+            )
+        };
+        assert_eq!(said(true, None), Some(Objection::CannotServe));
+        assert_eq!(said(false, None), None);
+        assert_eq!(said(true, Some("no space")), None);
+    }
+
+    #[test]
+    fn a_requested_failover_ends_the_promises_and_a_switchover_does_not() {
+        let asked = |leader| Cluster {
+            members: [(
+                name("b"),
+                Member {
+                    state: Some(PgState::Running),
+                    ..Member::unknown(name("b"))
+                },
+            )]
+            .into(),
+            failover: Some(crate::cluster::FailoverRequest {
+                revision: Revision(1),
+                leader,
+                candidate: Some(name("b")),
+                scheduled_at: None,
+                site: None,
+            }),
+            ..Cluster::default()
+        };
+        assert_eq!(
+            said(&asked(None), false, |_| {}),
+            Some(Objection::FailoverRequested)
+        );
+        assert_eq!(said(&asked(Some(name("a"))), false, |_| {}), None);
+    }
+
+    #[test]
     fn who_cannot_take_its_place_does_not_object() {
         let never = Tags {
             failover_priority: Some(0),
@@ -138,6 +237,7 @@ mod tests {
         let (me, cluster) = (name("b"), led_by("a"));
         let leader = name("a");
         let request = FailsafeRequest {
+            cannot_serve: false,
             leader: &leader,
             api_url: "http://a/patroni",
             refused: true,
@@ -148,6 +248,7 @@ mod tests {
             cluster: &cluster,
             answers: true,
             lists_silent_members: false,
+            is_quorum_mode: false,
         };
         assert_eq!(objection(&request, &recipient), None);
         let synchronous = |standby: &str| Cluster {

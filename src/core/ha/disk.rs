@@ -35,8 +35,7 @@ fn hang_duration(turn: &mut Turn<'_>) -> Option<Duration> {
 /// Kills PostgreSQL and releases the key on a leader whose disk hangs, if another member can lead.
 pub(super) fn give_up(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let after = turn.memory.health.disk_hangs?;
-    // Failsafe promises would keep the members from taking the key.
-    if !turn.leads || turn.obs.failsafe.bound_until.is_some() {
+    if !turn.leads {
         return PASS;
     }
     match turn.obs.tried.killed {

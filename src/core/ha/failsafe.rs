@@ -5,9 +5,10 @@
 //! `sent + ttl`. A member outside the topology tries only after every member in it has reported that it is not a primary.
 //!
 //! The store may refuse a leader because its token was withdrawn, or its user or its pod was removed. The leader reports that to the members. A
-//! member that can reach the store and may lead then refuses its promise (`consent`). There is still only one writer at a time: without the promise
-//! the leader keeps its current lease and stops before it ends, and no member gets the key before then. Withdrawing a promise would be unsafe, so a
-//! member never does it.
+//! member that can reach the store and may lead then refuses its promise (`consent`). So it does if the leader reports that it fails its clients,
+//! because such a leader cannot begin a switchover without the store. There is still only one writer at a time: without the promise the leader keeps
+//! its current lease and stops before it ends, and no member gets the key before then. Withdrawing a promise would be unsafe, so a member never
+//! does it.
 //!
 //! Only the leader releases members from their promises ([`release_promises`]), once its PostgreSQL is down and cannot be started as a primary without the key.
 //! The release names the leadership that has ended, and a later leadership uses another name, so a delayed release cannot end a later promise. A
@@ -22,10 +23,12 @@ use crate::types::{MemberName, Moment, PgState, Revision, Role};
 use super::decision::{Job, PeerTarget, Step, Why, Write};
 use super::facts::peers::{MEMBER_TIMEOUT, limitation};
 use super::facts::{election, histories, lease};
-use super::isolation;
-use super::memory::FailsafeOff;
-use super::observation::{JobView, Outcome, Peer, Process, Promise, StoreView};
+use super::memory::{FailsafeOff, LostTime};
+use super::observation::{
+    JobView, Outcome, Peer, Position, Process, Promise, StoreView, Synchronous,
+};
 use super::turn::{Choice, PASS, Turn};
+use super::{isolation, sync};
 
 /// How often a member is asked for its promise before it counts as silent (spec/rest-api.md §15). Each attempt has the timeout `time_limit`.
 pub const ATTEMPTS: u32 = 2;
@@ -35,6 +38,13 @@ const ISOLATED_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Maps each member's name to its `api_url`.
 type Topology = BTreeMap<MemberName, String>;
+
+/// Updates what failsafe mode remembers. It needs the memory's health to be up to date.
+pub(super) fn note(turn: &mut Turn<'_>) {
+    note_mode(turn);
+    note_commits(turn);
+    turn.memory.failsafe.should_be_replaced = turn.obs.lease.is_some() && fails_clients(turn);
+}
 
 // --- the leader ---------------------------------------------------------------------------------------------------------------
 
@@ -144,6 +154,47 @@ pub(super) fn ask(turn: &mut Turn<'_>) -> Choice {
         return Some((Step::RereadStore, Why::RenewalRejected));
     }
     Some((Step::AskFailsafe { targets }, Why::AskingFailsafe))
+}
+
+/// Records since when commits have waited for standbys that confirm nothing. Only a leader with the store may stop waiting for them.
+fn note_commits(turn: &mut Turn<'_>) {
+    let obs = turn.obs;
+    let before = turn.memory.failsafe.commits_stalled.take();
+    let waits = obs.settings.synchronous != Synchronous::Off
+        && obs.settings.synchronous_commit
+        && !isolation::is_held(obs);
+    if let (Some(Position::Primary { lsn, .. }), Some(running), true) =
+        (&obs.postgres.position, &obs.postgres.replication, waits)
+    {
+        let acknowledged = sync::acknowledged(running, *lsn);
+        let unmoved = before.filter(|(before, _)| acknowledged <= *before);
+        turn.memory.failsafe.commits_stalled =
+            (acknowledged < Some(*lsn)).then(|| unmoved.unwrap_or((acknowledged, obs.now)));
+    }
+}
+
+/// Whether this leader has failed its clients for so long that one more promise would carry it past the limit that applies with the store.
+fn fails_clients(turn: &Turn<'_>) -> bool {
+    let (obs, settings, health) = (turn.obs, &turn.obs.settings, &turn.memory.health);
+    let is_due = |lasted: Option<Duration>, limit: Duration| {
+        let due = limit.saturating_sub(settings.ttl).max(settings.loop_wait);
+        !limit.is_zero() && lasted >= Some(due.min(limit))
+    };
+    let since = |at: Option<Moment>| at.map(|at| obs.now.since(at));
+    let impairment = health.impairment.as_ref();
+    let impairment = impairment.filter(|_| obs.serving_problem.is_some());
+    let stalled = turn.memory.failsafe.commits_stalled;
+    let lost = |time: Option<LostTime>| time.map(|it| it.total);
+    is_due(
+        since(obs.disk_hangs_since),
+        settings.disk_timeout.unwrap_or_default(),
+    ) || is_due(since(impairment.map(|it| it.since)), settings.ttl)
+        || is_due(since(stalled.map(|(_, since)| since)), settings.ttl)
+        || is_due(
+            lost(health.lost_to_silence),
+            settings.primary_answer_timeout,
+        )
+        || is_due(lost(health.lost_to_crashes), settings.start_time_limit())
 }
 
 /// Releases the members from their promises once this member takes no writes and will take none without the key. Until they are released, none of
@@ -313,7 +364,7 @@ pub(super) fn explain(turn: &Turn<'_>, step: &Step, why: Why) -> Why {
 
 /// Records whether a leader may still be unaware that the mode is off. A leader that has kept its key for two `ttl` since then, while the store
 /// answered, has renewed the key and seen the change.
-pub(super) fn note(turn: &mut Turn<'_>) {
+fn note_mode(turn: &mut Turn<'_>) {
     let (now, ttl) = (turn.obs.now, turn.obs.settings.ttl);
     let off = &mut turn.memory.failsafe.off;
     *off = match (&turn.obs.store, *off) {

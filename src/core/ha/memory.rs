@@ -235,6 +235,10 @@ pub(super) struct SyncMemory {
     pub(super) unmoved: BTreeMap<MemberName, (Lsn, Moment)>,
     /// A stalled standby that commits wait for, because no other can replace it.
     pub(super) holds_up_commits: Option<MemberName>,
+    /// The standbys that this new primary waits for, each with the WAL that it had left to replay at that time.
+    pub(super) backlogs: BTreeMap<MemberName, (u64, Moment)>,
+    /// Those among them that will not connect soon.
+    pub(super) held_up: BTreeSet<MemberName>,
 }
 
 /// What failsafe mode keeps across leases. The rest is in [`CurrentLeaseMemory`].
@@ -244,6 +248,10 @@ pub(super) struct FailsafeMemory {
     pub(super) off: FailsafeOff,
     /// While the store was unreachable, some members answered but not all in time. The next requests therefore get the full timeout.
     pub(super) uses_full_timeout: bool,
+    /// The position up to which this primary has acknowledged commits, and since when later ones have waited for its standbys.
+    pub(super) commits_stalled: Option<(Option<Lsn>, Moment)>,
+    /// See [`Memory::should_be_replaced`].
+    pub(super) should_be_replaced: bool,
 }
 
 /// Conditions that keep this member from serving, and how long they have lasted.
@@ -440,6 +448,12 @@ impl Memory {
     #[must_use]
     pub fn resignation(&self) -> Option<&str> {
         self.causes.resignation.as_deref()
+    }
+
+    /// Whether this leader fails its clients, so that a member which reaches the store should refuse it a failsafe promise.
+    #[must_use]
+    pub fn should_be_replaced(&self) -> bool {
+        self.failsafe.should_be_replaced
     }
 
     /// Describes why the clients of this member's running server are not served. Its health checks fail meanwhile.

@@ -174,7 +174,7 @@ fn unfit(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     }
     if request.is_none() {
         let lag = histories::lag(turn, cluster);
-        if lag > obs.settings.maximum_lag_on_failover {
+        if lag > election::tolerated_lag(turn, cluster, &obs.me) {
             return Some((Step::Rest, Why::LagsBehind { bytes: lag }));
         }
         if lag > 0

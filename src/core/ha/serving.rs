@@ -80,11 +80,7 @@ pub(super) fn switch_over_if_impaired(turn: &mut Turn<'_>, cluster: &Cluster) ->
     let (now, settings) = (turn.obs.now, &turn.obs.settings);
     let impairment = turn.memory.health.impairment.as_ref()?;
     let lasts = turn.obs.serving_problem.is_some() && now.since(impairment.since) >= settings.ttl;
-    let busy = turn.paused()
-        || cluster.failover.is_some()
-        || settings.standby_cluster.is_some()
-        // Failsafe promises would keep the members from taking the key.
-        || turn.obs.failsafe.bound_until.is_some();
+    let busy = turn.paused() || cluster.failover.is_some() || settings.standby_cluster.is_some();
     let stays = turn
         .memory
         .health

@@ -450,7 +450,8 @@ fn unfit(turn: &Turn<'_>, cluster: &Cluster, mine: Option<Timeline>) -> Option<W
         return Some(Why::BehindTimeline { mine, cluster });
     }
     let lag = histories::lag(turn, cluster);
-    (lag > obs.settings.maximum_lag_on_failover).then_some(Why::LagsBehind { bytes: lag })
+    (lag > election::tolerated_lag(turn, cluster, &obs.me))
+        .then_some(Why::LagsBehind { bytes: lag })
 }
 
 /// Lets a live leader readmit the members that have cut themselves off, by writing the same synchronous state under a new revision.

@@ -116,7 +116,9 @@ async fn keep_checking(
 
 /// Logs in, and finds out whether the WAL stands still although sessions wait for it.
 async fn commits_hang(settings: &Settings, limit: Duration) -> Result<bool, SqlError> {
-    let target = Target::local(settings).named("Patroni login check");
+    let target = Target::local(settings)
+        .named("Patroni login check")
+        .any_database();
     let session = target
         .connect_limit(limit)
         .statement_limit(Some(limit))

@@ -296,6 +296,7 @@ impl Host {
             is_leader,
             leader,
             nofailover: agent.tags.never_leads(),
+            may_confirm: crate::ha::may_confirm_commits(obs),
             members: &members,
             use_slots: agent.settings.use_slots,
             retain: !self.dynamic.member_slots_ttl.is_zero(),

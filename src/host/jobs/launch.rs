@@ -28,7 +28,7 @@ use crate::postgres::process::start_log::{self, Tap};
 use crate::postgres::ready::{self, Readiness};
 use crate::postgres::stop::{self, Mode};
 use crate::postgres::upgrade::marks;
-use crate::postgres::wal::{content::LocalWal, records, replayed::Replayed};
+use crate::postgres::wal::{content::LocalWal, logical_slot_files, records, replayed::Replayed};
 use crate::postgres::{comparison, control, skipped_history};
 use crate::postgres::{directory::former_primary, files::write};
 use crate::types::Timeline;
@@ -38,6 +38,8 @@ use super::{ARCHIVE_COMMAND_TIMEOUT, JobContext, STANDBY_START_TIMEOUT, SessionS
 
 /// How long the log of a server that has given up may take to end.
 const LAST_WORDS_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long the log of a standby that keeps ending is read after its start.
+const REPLAY_WATCH_TIME: Duration = Duration::from_secs(3);
 
 impl JobContext {
     /// The plan's layout, with the libraries that the data's own files preload. This job may have brought those files after the plan was made.
@@ -50,6 +52,15 @@ impl JobContext {
         let effective = &mut plan.effective;
         effective.extensions.in_files =
             extensions::read_files(self.settings(), effective.custom_conf.as_deref());
+        let level = effective.parameters.get("wal_level");
+        if !level.is_some_and(|it| it.eq_ignore_ascii_case("logical"))
+            && let Some(slot) = logical_slot_files::first(&self.settings().data_dir)
+        {
+            tracing::warn!(
+                "starting with wal_level = logical, without which PostgreSQL refuses to start while the logical slot {slot} exists; drop the slot to lower wal_level"
+            );
+            effective.parameters.set("wal_level", "logical");
+        }
         plan.layout(self.version, way, limits)
     }
 
@@ -89,7 +100,7 @@ impl JobContext {
     pub(super) async fn launch(&self, layout: &Layout, limit: Duration) -> anyhow::Result<()> {
         let settings = self.settings();
         let began = UNIX_EPOCH + Duration::from_millis(clock::wall().0.unsigned_abs());
-        let (mut tap, log) = match self.has_failed_to_start {
+        let (mut tap, log) = match self.has_failed_to_start || self.keeps_ending {
             true => Tap::open(layout.output).await.ok().unzip(),
             false => (None, None),
         };
@@ -104,6 +115,17 @@ impl JobContext {
             readiness = tokio::time::timeout(limit, ready::wait(settings, &postmaster)) => readiness,
             never = listening => never,
         };
+        // A standby accepts connections before its replay gets to the record that ends it.
+        if self.keeps_ending
+            && matches!(readiness, Ok(Readiness::Accepting | Readiness::Standby))
+            && let Some(tap) = &mut tap
+            && tokio::time::timeout(REPLAY_WATCH_TIME, tap.follow())
+                .await
+                .is_ok()
+            && let Some(reason) = start_log::reason(Some(tap), &settings.data_dir, began)
+        {
+            bail!("PostgreSQL keeps ending right after its start: {reason}");
+        }
         match readiness {
             Ok(Readiness::Accepting | Readiness::Standby) => Ok(self.back_up(layout)?),
             Ok(Readiness::Stopping | Readiness::Exited) => {

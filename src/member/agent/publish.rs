@@ -275,6 +275,10 @@ impl Agent {
         standing.tags.clone_from(&self.tags);
         standing.role = self.published_role(obs.postgres.role);
         standing.failsafe_mode = self.settings.failsafe;
+        standing.is_quorum_mode = matches!(
+            self.settings.synchronous,
+            ha::observation::Synchronous::Quorum { .. }
+        );
         standing.ttl = self.settings.ttl;
         standing.snapshot = self.snapshot();
         if !self.is_preparing_stop(obs) {

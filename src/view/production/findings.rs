@@ -328,6 +328,7 @@ mod tests {
                 index_build_memory: 64 * MEGABYTE,
                 hazards: Default::default(),
                 unlogged: None,
+                broken_databases: None,
             };
             let mut facts = Facts {
                 open_ports: None,

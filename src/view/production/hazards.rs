@@ -16,6 +16,18 @@ pub struct Hazards {
     pub unwaiting_sessions: Vec<SessionDefault>,
     /// How many queries this standby has cancelled because the primary removed rows that they needed. It is zero with `hot_standby_feedback`.
     pub cancelled_queries: u64,
+    /// The databases that admit no application, other than templates.
+    pub closed_databases: Vec<String>,
+    /// The databases that are about to run out of transaction IDs.
+    pub aged_databases: Vec<String>,
+}
+
+/// A database that fails its clients on one member.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum BrokenDatabase {
+    CannotBeOpened { database: String, error: String },
+    LacksExtension { database: String, extension: String },
 }
 
 /// A subscription whose commits wait for no standby.
@@ -45,7 +57,17 @@ impl Hazards {
             remedy: "Run `patronictl edit-config -p hot_standby_feedback=on`. A long query on a standby then delays vacuum, as it would on the primary."
                 .to_owned(),
         });
-        commits.chain(conflicts).collect()
+        let closed = self.closed_databases.iter().map(|name| Finding {
+check: "database",
+problem: format!("the database {name} accepts no connections"),
+remedy: format!("Run `ALTER DATABASE {name} ALLOW_CONNECTIONS true CONNECTION LIMIT -1`, or drop it."),
+});
+        let aged = self.aged_databases.iter().map(|name| Finding {
+check: "wraparound",
+problem: format!("the database {name} is running out of transaction IDs, after which the whole cluster refuses writes"),
+remedy: "End old transactions, prepared transactions and unused replication slots, and run `VACUUM` in that database.".to_owned(),
+});
+        commits.chain(conflicts).chain(closed).chain(aged).collect()
     }
 }
 
@@ -80,6 +102,35 @@ fn of_session_default(default: &SessionDefault) -> Finding {
             "commits {whose} wait for no standby, so a failover can lose the last ones"
         ),
         remedy: format!("Run `ALTER {object} RESET synchronous_commit`."),
+    }
+}
+
+/// The findings about the databases that fail their clients on this member.
+#[must_use]
+pub fn of_databases(facts: &Facts) -> Vec<Finding> {
+    let finding = |broken: &BrokenDatabase| {
+        match broken {
+        BrokenDatabase::CannotBeOpened { database, error } => Finding {
+            check: "database",
+            problem: format!("the database {database} cannot be opened: {error}"),
+            remedy: "If other members can open it, let one of them lead and run `patronictl reinit` for this one.".to_owned(),
+        },
+        BrokenDatabase::LacksExtension { database, extension } => Finding {
+            check: "extension",
+            problem: format!("the database {database} uses the extension {extension}, whose files are missing, so queries that need it fail"),
+            remedy: "Give this member the same image or packages as the others, before it leads.".to_owned(),
+        },
+    }
+    };
+    match facts
+        .server
+        .as_ref()
+        .ok()
+        .and_then(|it| it.broken_databases.as_ref())
+    {
+        None => Vec::new(),
+        Some(Ok(broken)) => broken.iter().map(finding).collect(),
+        Some(Err(why)) => vec![unchecked("the databases", why)],
     }
 }
 

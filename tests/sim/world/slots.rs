@@ -68,6 +68,7 @@ impl World {
             is_leader,
             leader,
             nofailover: n.tags.never_leads(),
+            may_confirm: howdah::ha::may_confirm_commits(obs),
             members: &members,
             use_slots: true,
             retain: true,

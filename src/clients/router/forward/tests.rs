@@ -80,6 +80,7 @@ impl Router {
             drain_timeout: None,
         });
         let report = Report {
+            failsafe: Vec::new(),
             scope: "demo".to_owned(),
             member: name,
             system_id: None,

@@ -68,6 +68,7 @@ fn say(
     cluster: Option<ClusterSnapshot>,
 ) {
     let report = Report {
+        failsafe: Vec::new(),
         spared_ports: None,
         scope: "demo".to_owned(),
         member: name(member),
@@ -178,6 +179,7 @@ fn nobody_is_sent_to_an_address_that_somebody_else_has() {
     assert_eq!(primary(&routing).as_deref(), Some("a"), "it is back");
     // Another member of this cluster has got the address.
     let report = Report {
+        failsafe: Vec::new(),
         spared_ports: None,
         scope: "demo".to_owned(),
         member: name("c"),
@@ -426,4 +428,28 @@ fn a_member_that_has_yet_to_learn_a_new_clusters_identifier_is_not_called_a_stra
     });
     say(&mut routing, "c", STOPS, before);
     assert_eq!(routing.misdirected_members(), BTreeMap::new());
+}
+
+#[test]
+fn a_new_router_finds_a_leader_without_keys_through_a_member_that_has_promised() {
+    let mut seen = store(None).unwrap();
+    let leader = ListedMember {
+        availability: Availability::default(),
+        ..seen.members.remove(0)
+    };
+    let mut routing = RoutingState::default();
+    let report = Report {
+        failsafe: vec![leader],
+        spared_ports: None,
+        scope: "demo".to_owned(),
+        member: name("b"),
+        system_id: Some(id(1)),
+        itself: REPLICA,
+        cluster: Some(seen),
+    };
+    routing.hear("b", report);
+    assert!(routing.api_urls().any(|url| url == "http://a:8008/patroni"));
+    assert_eq!(primary(&routing), None);
+    say(&mut routing, "a", PRIMARY, None);
+    assert_eq!(primary(&routing).as_deref(), Some("a"));
 }

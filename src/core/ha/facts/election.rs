@@ -38,6 +38,22 @@ pub(in crate::ha) fn electorate<'a>(
     })
 }
 
+/// How many bytes of the last leader's WAL `candidate` may lack.
+///
+/// `maximum_lag_on_failover` limits the commits that a failover loses. The votes of a synchronous mode prove that it loses none, however much WAL
+/// of unfinished transactions the leader had, as in a bulk load. The last leader itself needs no votes.
+pub(in crate::ha) fn tolerated_lag(
+    turn: &Turn<'_>,
+    cluster: &Cluster,
+    candidate: &MemberName,
+) -> u64 {
+    let needs_votes = electorate(turn, cluster).is_some_and(|it| !it.leader.matches(candidate));
+    match needs_votes && turn.obs.settings.synchronous_commit {
+        true => u64::MAX,
+        false => turn.obs.settings.maximum_lag_on_failover,
+    }
+}
+
 impl Electorate<'_> {
     /// Whether `name` is the recorded leader or a voter.
     pub(in crate::ha) fn includes(&self, name: &MemberName) -> bool {
@@ -176,10 +192,16 @@ impl Turn<'_> {
             return Err(targets);
         };
         let settings = &self.obs.settings;
-        let needed = at.unwrap_or_else(|| {
+        let request = request_in_force(self, cluster);
+        let needed = |name: &MemberName| {
+            // A request is refused rather than carried out with a long wait, or without the votes.
+            let lag = match request {
+                Some(_) => settings.maximum_lag_on_failover,
+                None => tolerated_lag(self, cluster, name),
+            };
             let mine = self.my_lsn().max(cluster.status.optime);
-            Lsn(mine.0.saturating_sub(settings.maximum_lag_on_failover))
-        });
+            at.unwrap_or(Lsn(mine.0.saturating_sub(lag)))
+        };
         let behind = |answer: &PeerAnswer| {
             settings.check_timeline
                 && cluster
@@ -189,9 +211,8 @@ impl Turn<'_> {
         let able = answers
             .into_iter()
             .filter(|(_, answer)| answer.in_recovery && limitation(answer).is_none())
-            .filter(|(_, answer)| answer.lsn >= needed && !behind(answer))
+            .filter(|(name, answer)| answer.lsn >= needed(name) && !behind(answer))
             .collect();
-        let request = request_in_force(self, cluster);
         Ok(match electorate(self, cluster) {
             Some(electorate) if request.is_none_or(|request| request.leader.is_some()) => {
                 let named = request.is_some_and(FailoverRequest::has_target);

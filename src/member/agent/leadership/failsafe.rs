@@ -13,7 +13,9 @@ use crate::cluster::{Cluster, Tags};
 use crate::dcs::{Freshness, Store};
 use crate::ha::decision::PeerTarget;
 use crate::ha::observation::{FailsafeView, Observation, Outcome, Promise, StoreView};
-use crate::ha::{ATTEMPTS, FailsafeRequest, Objection, Recipient, objection};
+use crate::ha::{
+    ATTEMPTS, FailsafeRequest, Objection, Recipient, is_failover_requested, objection,
+};
 use crate::mutex::lock;
 use crate::node::Snapshot;
 use crate::peers::{FailsafeOutcome, FailsafePing, FailsafeRelease};
@@ -22,7 +24,7 @@ use crate::types::{Lsn, MemberName, Moment, Role};
 use super::leftover::Leftover;
 use crate::agent::Agent;
 
-/// How long a member waits for its own store request before it answers a leader that the store has refused. A store grants or denies access within
+/// How long a member waits for its own store request before it answers a leader to which it may object. A store grants or denies access within
 /// milliseconds, and one that hangs gives no reason to object to the leader.
 const STORE_CHECK_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a former primary waits for the members that it releases. A missed release is harmless, because their promises expire.
@@ -133,6 +135,7 @@ pub(crate) struct Standing {
     pub(crate) tags: Tags,
     pub(crate) role: Role,
     pub(crate) failsafe_mode: bool,
+    pub(crate) is_quorum_mode: bool,
     pub(crate) ttl: Duration,
     pub(crate) snapshot: Option<Snapshot>,
     pub(crate) position: Option<Lsn>,
@@ -145,6 +148,7 @@ impl Standing {
             tags: Tags::default(),
             role: Role::Uninitialized,
             failsafe_mode: false,
+            is_quorum_mode: false,
             ttl: crate::lease::DEFAULT_TTL,
             snapshot: None,
             position: None,
@@ -187,7 +191,10 @@ impl Responder {
     /// Returns the answer to a leader's request, and whether the loop must be woken.
     pub async fn answer(&self, ping: FailsafePing) -> (FailsafeOutcome, bool) {
         let view = lock(&self.standing).clone();
-        let heard = match ping.refused {
+        let is_named = |it: &Snapshot| is_failover_requested(&it.cluster, &view.name);
+        let may_object =
+            ping.refused || ping.cannot_serve || view.snapshot.as_ref().is_some_and(is_named);
+        let heard = match may_object {
             true => ask_own_store(&self.store, &view).await,
             false => StoreStatus::known(&view, self.store.lists_silent_members()),
         };
@@ -264,6 +271,7 @@ fn answer(
         leader: &ping.name,
         api_url: &ping.api_url,
         refused: ping.refused,
+        cannot_serve: ping.cannot_serve,
     };
     let objection = recent.and_then(|(cluster, _)| {
         let recipient = Recipient {
@@ -272,6 +280,7 @@ fn answer(
             cluster,
             answers: heard.answers,
             lists_silent_members: heard.lists_silent_members,
+            is_quorum_mode: view.is_quorum_mode,
         };
         objection(&request, &recipient)
     });
@@ -280,6 +289,8 @@ fn answer(
             Objection::AnotherLeads(leader) => FailsafeOutcome::AnotherLeads(leader),
             Objection::Removed => FailsafeOutcome::Removed,
             Objection::Refused => FailsafeOutcome::Refused,
+            Objection::CannotServe => FailsafeOutcome::CannotServe,
+            Objection::FailoverRequested => FailsafeOutcome::FailoverRequested,
         };
         return (outcome, false);
     }
@@ -493,6 +504,7 @@ impl Agent {
             api_url: self.addresses.api_url.clone(),
             slots,
             refused,
+            cannot_serve: self.memory.should_be_replaced(),
             leadership,
             ttl: Some(self.settings.ttl),
         }
@@ -524,6 +536,7 @@ mod tests {
             api_url: format!("http://{from}/patroni"),
             slots: BTreeMap::new(),
             refused: false,
+            cannot_serve: false,
             leadership: Some("first".to_owned()),
             ttl: None,
         }

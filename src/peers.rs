@@ -5,6 +5,7 @@
 pub(crate) mod end_to_end;
 pub(crate) mod events;
 mod identity;
+mod kept;
 pub(crate) mod lifeline;
 pub(crate) mod persistent;
 pub mod roll_call;
@@ -41,6 +42,7 @@ pub use crate::tls::TlsError;
 pub use howdah_member::peers::{Duplicate, FailsafeError};
 pub(crate) use identity::ReportedIdentity;
 pub use identity::{ExpectedIdentity, Members};
+use kept::KeptConnections;
 
 /// The size limit of a response. A longer one is an error. A status document is a few kilobytes.
 const MAX_RESPONSE_BYTES: usize = 4 << 20;
@@ -150,6 +152,9 @@ pub struct Client {
     client_credentials: Arc<RwLock<ClientCredentials>>,
     /// If set, the client talks only to this member.
     only: Option<Arc<ExpectedIdentity>>,
+    kept: Arc<KeptConnections>,
+    /// See [`Client::keeping_connections`].
+    keeps_connections: bool,
 }
 
 /// The credentials that a client presents, and the certificates that it trusts.
@@ -215,6 +220,8 @@ impl Client {
         Ok(Client {
             client_credentials: Arc::new(RwLock::new(ClientCredentials::new(settings)?)),
             only: None,
+            kept: Arc::default(),
+            keeps_connections: false,
         })
     }
 
@@ -222,9 +229,25 @@ impl Client {
     #[must_use]
     pub fn only(&self, member: ExpectedIdentity) -> Client {
         Client {
-            client_credentials: Arc::clone(&self.client_credentials),
             only: Some(Arc::new(member)),
+            ..self.clone()
         }
+    }
+
+    /// Returns a client that keeps its connections open. It repeats a request that a kept connection has lost, so its requests must be idempotent.
+    #[must_use]
+    pub fn keeping_connections(&self) -> Client {
+        Client {
+            keeps_connections: true,
+            ..self.clone()
+        }
+    }
+
+    /// Whether anything answers at this address within `timeout`.
+    pub async fn ping(&self, api_url: &str, timeout: Duration) -> bool {
+        self.ask(Method::HEAD, api_url, "liveness", None, timeout)
+            .await
+            .is_ok()
     }
 
     /// Applies new settings to this client and its clones.
@@ -236,6 +259,7 @@ impl Client {
         client_credentials.settings = settings.clone();
         client_credentials.authorization = settings.credentials.as_ref().map(BasicAuth::header);
         client_credentials.renew();
+        self.kept.close_all();
     }
 
     fn client_credentials(&self) -> ClientCredentials {
@@ -257,10 +281,11 @@ impl Client {
             .write()
             .unwrap_or_else(PoisonError::into_inner);
         client_credentials.renew();
+        self.kept.close_all();
         client_credentials.tls.clone()
     }
 
-    /// Sends one request to `<scheme and authority of api_url>/<endpoint>` over a new connection. A client for one member ([`Client::only`])
+    /// Sends one request to `<scheme and authority of api_url>/<endpoint>`. A client for one member ([`Client::only`])
     /// first checks the server's identity.
     ///
     /// # Errors
@@ -357,8 +382,22 @@ impl Client {
         sent: &mut bool,
     ) -> Result<Answer, String> {
         address(target, &mut request)?;
-        let stream = self.connect(target).await?;
-        send(stream, request, sent).await
+        if !self.keeps_connections {
+            return send(self.connect(target).await?, request, sent).await;
+        }
+        let to = (target.tls, target.authority.clone());
+        if let Some(mut connection) = self.kept.take(&to) {
+            *sent = true;
+            if let Ok(answer) = connection.send(request.clone()).await {
+                self.kept.keep(to, connection);
+                return Ok(answer);
+            }
+        }
+        let mut connection = kept::Connection::new(self.connect(target).await?).await?;
+        *sent = true;
+        let answer = connection.send(request).await?;
+        self.kept.keep(to, connection);
+        Ok(answer)
     }
 
     /// Opens a connection that is ready for HTTP.
@@ -588,22 +627,7 @@ async fn send(
     let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
         .await
         .map_err(|error| error.to_string())?;
-    let exchange = async {
-        let response = sender
-            .send_request(request)
-            .await
-            .map_err(|error| error.to_string())?;
-        let (head, body) = response.into_parts();
-        let body = Limited::new(body, MAX_RESPONSE_BYTES)
-            .collect()
-            .await
-            .map_err(|error| error.to_string())?;
-        Ok(Answer {
-            status: head.status.as_u16(),
-            headers: head.headers,
-            body: String::from_utf8_lossy(&body.to_bytes()).into_owned(),
-        })
-    };
+    let exchange = async { receive(sender.send_request(request).await).await };
     *sent = true;
     let mut exchange = std::pin::pin!(exchange);
     let mut connection = std::pin::pin!(connection);
@@ -616,6 +640,21 @@ async fn send(
             Err(error) => Err(error.to_string()),
         },
     }
+}
+
+async fn receive(
+    response: hyper::Result<hyper::Response<hyper::body::Incoming>>,
+) -> Result<Answer, String> {
+    let (head, body) = response.map_err(|error| error.to_string())?.into_parts();
+    let body = Limited::new(body, MAX_RESPONSE_BYTES)
+        .collect()
+        .await
+        .map_err(|error| error.to_string())?;
+    Ok(Answer {
+        status: head.status.as_u16(),
+        headers: head.headers,
+        body: String::from_utf8_lossy(&body.to_bytes()).into_owned(),
+    })
 }
 
 /// Parses a status document for the leader race (spec/ha.md §6.2). Returns `None` if it is not one, or if that member's PostgreSQL does not answer.

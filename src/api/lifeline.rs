@@ -185,7 +185,7 @@ mod tests {
         serving.abort();
         agent.abort();
         let _ended = agents.read(&mut [0]).await;
-        let mut end = std::pin::pin!(line.end());
+        let mut end = std::pin::pin!(line.end(|| std::time::Duration::ZERO));
         assert!(end.as_mut().now_or_never().is_none(), "it has not ended");
         drop(anchor);
         let end = end.await;

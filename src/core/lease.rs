@@ -38,6 +38,10 @@ pub const KILL_LEAD: Duration = Duration::from_millis(200);
 
 /// The leader's init freezes PostgreSQL this long before the members may replace a silent leader. An overloaded container was seen to run 2.6 s late.
 pub const FREEZE_LEAD: Duration = Duration::from_secs(3);
+/// The longest round trip between members that is supported.
+pub const MAX_ROUND_TRIP: Duration = Duration::from_millis(300);
+/// The round trips of a request to a member if it needs a new connection: TCP, TLS, the member's identity, and the request itself.
+pub const ROUND_TRIPS_PER_REQUEST: u32 = 4;
 /// The smallest `silence_failover_timeout`.
 pub const MIN_SILENCE_FAILOVER_TIMEOUT: Duration = Duration::from_secs(5);
 

@@ -54,7 +54,7 @@ impl Host {
                 false
             }
             Command::Facts { reply } => {
-                let facts = self.production_facts();
+                let facts = self.production_facts(agent);
                 tokio::task::spawn_local(async move { send(reply, facts.await) });
                 false
             }

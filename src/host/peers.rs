@@ -31,6 +31,10 @@ impl Peers for Client {
         reply.unwrap_or_else(|| Peer::silent(of.name.clone()))
     }
 
+    async fn ping(&self, to: &Address, limit: Duration) -> bool {
+        Client::ping(self, &to.api_url, limit).await
+    }
+
     async fn ask_failsafe(
         &self,
         to: &Address,
@@ -116,10 +120,11 @@ impl Peers for Client {
         of: &Address,
         session: &str,
         watching: &dyn Fn(),
+        round_trip: &dyn Fn() -> Duration,
     ) -> Result<(), String> {
         let line = only(self, of).lifeline(&of.api_url, session).await?;
         watching();
-        match line.end().await {
+        match line.end(round_trip).await {
             End::Death => Ok(()),
             End::Lost(why) => Err(why),
         }
@@ -185,7 +190,8 @@ mod tests {
     async fn one_that_is_gone_is_told_from_one_that_stands_still() {
         let test = async {
             let client = Client::new(&ClientSettings::default()).unwrap();
-            let mut leader_monitor = LeaderMonitor::new(std::rc::Rc::new(client));
+            let mut leader_monitor =
+                LeaderMonitor::new(std::rc::Rc::new(client), Default::default());
             let (api, api_address) = port().await;
             let (server, server_address) = port().await;
             leader_monitor.listen_to(Some(leader(&api_address, &server_address)));
@@ -212,7 +218,8 @@ mod tests {
     async fn another_clusters_member_at_its_address_is_silence() {
         let test = async {
             let client = Client::new(&ClientSettings::default()).unwrap();
-            let mut leader_monitor = LeaderMonitor::new(std::rc::Rc::new(client));
+            let mut leader_monitor =
+                LeaderMonitor::new(std::rc::Rc::new(client), Default::default());
             let (api, api_address) = port().await;
             let (server, server_address) = port().await;
             let answer = |listener: TcpListener, answer: &'static str| async move {

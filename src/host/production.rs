@@ -4,27 +4,37 @@ use crate::config::dynamic::SynchronousMode;
 use crate::postgres;
 use crate::view::production::Facts;
 
-use super::Host;
+use super::{Agent, Host};
 
 impl Host {
     /// Returns a future that can run beside the loop.
-    pub(super) fn production_facts(&self) -> impl Future<Output = Facts> + use<> {
+    pub(super) fn production_facts(&self, agent: &Agent) -> impl Future<Output = Facts> + use<> {
         let config = self.loaded.config.clone();
         let settings = self.task_settings.postgres.borrow().clone();
         let is_synchronous = self.dynamic.synchronous_mode != SynchronousMode::Off
             || self.dynamic.standby_cluster.is_some();
+        let millis =
+            |time: std::time::Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+        let round_trips = agent.monitors.round_trips.all().into_iter();
+        let round_trips = round_trips
+            .map(|(name, time)| (name.to_string(), millis(time)))
+            .collect();
         async move {
             let server = postgres::production::facts(&settings).await;
             let server = server.map_err(|error| format!("{error:#}"));
             // This file system is in memory, so the call cannot hang. One without a limit reports no blocks.
             let mount = rustix::fs::statvfs("/dev/shm").ok();
             let size = mount.map(|it| it.f_blocks.saturating_mul(it.f_frsize));
-            Facts::of(
+            let facts = Facts::of(
                 &config,
                 is_synchronous,
                 size.filter(|size| *size > 0),
                 server,
-            )
+            );
+            Facts {
+                round_trips,
+                ..facts
+            }
         }
     }
 }

@@ -154,7 +154,7 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
         instance: instance_id,
         began: now,
         store: store.clone(),
-        peers: Rc::new(client.clone()),
+        peers: Rc::new(client.keeping_connections()),
         init: Rc::new(guard.clone()),
         ledger: view.borrow().ledger.clone(),
         responder: responder.clone(),

@@ -4,6 +4,7 @@
 mod act;
 mod authority;
 pub mod commands;
+pub mod distance;
 pub mod instance;
 pub mod job;
 pub mod leadership;
@@ -113,6 +114,8 @@ pub struct Agent {
 
 /// The background connections that show whether the other members are alive.
 pub struct Monitors {
+    rangefinder: distance::Rangefinder,
+    pub round_trips: distance::RoundTrips,
     peers: PeerHeartbeat,
     pub leader: LeaderMonitor,
     pub lifeline: Lifeline,
@@ -194,6 +197,7 @@ impl Agent {
         watchdog: Watchdog,
     ) -> Agent {
         let (peers, init) = (startup.peers, startup.init);
+        let round_trips = startup.responder.round_trips.clone();
         Agent {
             me: startup.me,
             scope: startup.scope,
@@ -223,9 +227,11 @@ impl Agent {
                 agreement: Agreement::default(),
             },
             monitors: Monitors {
-                leader: LeaderMonitor::new(peers.clone()),
-                peers: PeerHeartbeat::new(peers.clone()),
-                lifeline: Lifeline::new(peers.clone()),
+                rangefinder: distance::Rangefinder::new(peers.clone(), round_trips.clone()),
+                leader: LeaderMonitor::new(peers.clone(), round_trips.clone()),
+                peers: PeerHeartbeat::new(peers.clone(), round_trips.clone()),
+                lifeline: Lifeline::new(peers.clone(), round_trips.clone()),
+                round_trips,
                 members_lease: MembersLease::new(peers.clone(), startup.ledger, init.clone()),
             },
             peers,

@@ -220,6 +220,12 @@ pub trait Dcs: Send + Sync {
         true
     }
 
+    /// Whether a [`Freshness::Recent`] read shows every document as of this member's last successful write or later. The read that follows a write
+    /// then needs no round trip.
+    fn has_ordered_copy(&self) -> bool {
+        false
+    }
+
     /// Whether a member stays listed for as long as it exists, however long it is silent. If so, a member that is not listed has been removed.
     fn lists_silent_members(&self) -> bool {
         false

@@ -13,6 +13,9 @@ use crate::types::{Lsn, MemberName, SystemId};
 pub trait Peers {
     /// `GET /patroni`.
     async fn status(&self, of: &Address, limit: Duration) -> Peer;
+    /// `HEAD /liveness` on the connection that is kept for requests to this member. Returns whether there was any answer.
+    async fn ping(&self, to: &Address, limit: Duration) -> bool;
+
     /// `POST /failsafe`. A member that agrees may report its WAL position.
     async fn ask_failsafe(
         &self,
@@ -51,12 +54,13 @@ pub trait Peers {
     /// Returns `true` if this PostgreSQL answers, and `false` if its host refuses the connection. Otherwise it never returns.
     async fn server_answers(&self, conn_url: &str) -> bool;
     /// Watches the container of the member that leads under `session`, and calls `watching` once its end would be noticed. Returns `Ok` when all
-    /// its processes have ended, or else why it cannot be watched any longer.
+    /// its processes have ended, or else why it cannot be watched any longer. `round_trip` gives the present distance of that member.
     async fn watch_container(
         &self,
         of: &Address,
         session: &str,
         watching: &dyn Fn(),
+        round_trip: &dyn Fn() -> Duration,
     ) -> Result<(), String>;
 }
 

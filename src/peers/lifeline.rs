@@ -15,7 +15,7 @@ pub(crate) const PROTOCOL: &str = "howdah-lifeline";
 pub(crate) const HELD_MESSAGE: &[u8] = b"held\n";
 
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a failover waits for a connection to the leader's port. The host of a container that has ended refuses it at once, or not at all.
+/// How long a failover waits for a connection to a nearby leader's port. The host of a container that has ended refuses it at once, or not at all.
 const CONNECT_CHECK_TIMEOUT: Duration = Duration::from_millis(100);
 /// The processes of a container whose PID 1 has ended have all closed their sockets within this time.
 const RESET_TIMEOUT: Duration = Duration::from_secs(1);
@@ -36,11 +36,11 @@ pub(crate) struct Lifeline(TcpStream);
 
 impl Lifeline {
     /// Waits for the connection to end. No data is expected on it.
-    pub(crate) async fn end(mut self) -> End {
+    pub(crate) async fn end(mut self, round_trip: impl Fn() -> Duration) -> End {
         let leader = self.0.peer_addr();
         match self.0.read(&mut [0]).await {
             Ok(0) => match leader {
-                Ok(leader) if !still_listens(leader).await => End::Death,
+                Ok(leader) if !still_listens(leader, round_trip()).await => End::Death,
                 Ok(_) | Err(_) => {
                     End::Lost("it was closed, but the leader's port is still open".to_owned())
                 }
@@ -53,9 +53,9 @@ impl Lifeline {
 
 /// Whether something accepts a connection at this address and keeps it. The listener of a container that is ending may accept one more
 /// connection, and resets it at once.
-async fn still_listens(address: SocketAddr) -> bool {
-    let Ok(Ok(mut stream)) = timeout(CONNECT_CHECK_TIMEOUT, TcpStream::connect(address)).await
-    else {
+async fn still_listens(address: SocketAddr, round_trip: Duration) -> bool {
+    let limit = CONNECT_CHECK_TIMEOUT + round_trip * 2;
+    let Ok(Ok(mut stream)) = timeout(limit, TcpStream::connect(address)).await else {
         return false;
     };
     let reading = timeout(RESET_TIMEOUT, stream.read(&mut [0])).await;

@@ -4,8 +4,10 @@
 //! The response is not parsed. An idle leader does little else, and a full HTTP client is a separate task that wakes the runtime again for each
 //! response. A peer that can send heartbeats by itself is not polled at all.
 
+use std::pin::pin;
 use std::time::Duration;
 
+use futures_util::future::{Either, select};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use crate::clock;
@@ -36,6 +38,13 @@ pub(crate) struct MonitoredPeer {
     must_be_asked: bool,
     /// The interval between heartbeats, if it is not [`BEAT`](crate::clock::BEAT).
     every: Option<Duration>,
+}
+
+/// Who answers at the peer's address.
+enum Identity {
+    Confirmed,
+    Stranger,
+    Unknown,
 }
 
 #[derive(Default)]
@@ -91,26 +100,50 @@ impl MonitoredPeer {
             return false;
         };
         let mut met = met.filter(|at| clock::now().since(*at) < IDENTITY_RECHECK_INTERVAL);
-        if met.is_none() {
-            match self
-                .client
-                .stranger(&self.api_url, IDENTITY_CHECK_TIMEOUT)
-                .await
-            {
-                Ok(None) => met = Some(clock::now()),
-                Ok(Some(_)) => {
-                    self.is_taken = true;
-                    return false;
-                }
-                Err(_) => {}
+        let (stream, identity) = self.connect(target, met.is_none()).await;
+        match identity {
+            Identity::Confirmed => met = Some(clock::now()),
+            Identity::Stranger => {
+                self.is_taken = true;
+                return false;
             }
+            Identity::Unknown => {}
         }
-        let answered = match self.client.connect(target).await {
-            Ok(stream) => self.exchange(stream).await,
-            Err(_) => false,
+        let answered = match stream {
+            Some(stream) => self.exchange(stream).await,
+            None => false,
         };
         self.met = met.filter(|_| answered);
         answered
+    }
+
+    /// Connects, and checks the server's identity meanwhile. The check may take as much longer as connecting took, which covers the peer's distance.
+    async fn connect(&self, target: &Target, checks: bool) -> (Option<Box<dyn Stream>>, Identity) {
+        let began = clock::now();
+        let checking = async {
+            if !checks {
+                return Identity::Unknown;
+            }
+            match self
+                .client
+                .stranger(&self.api_url, super::IDENTITY_CHECK_TIMEOUT)
+                .await
+            {
+                Ok(None) => Identity::Confirmed,
+                Ok(Some(_)) => Identity::Stranger,
+                Err(_) => Identity::Unknown,
+            }
+        };
+        let (checking, connecting) = (pin!(checking), pin!(self.client.connect(target)));
+        match select(checking, connecting).await {
+            Either::Left((identity, connecting)) => (connecting.await.ok(), identity),
+            Either::Right((Err(_), _)) => (None, Identity::Unknown),
+            Either::Right((Ok(stream), checking)) => {
+                let limit = IDENTITY_CHECK_TIMEOUT + clock::now().since(began);
+                let identity = tokio::time::timeout(limit, checking).await;
+                (Some(stream), identity.unwrap_or(Identity::Unknown))
+            }
+        }
     }
 
     /// Whether the last check found another server at the peer's address.
@@ -197,6 +230,18 @@ mod tests {
 
     use super::*;
     use crate::peers::ClientSettings;
+
+    #[tokio::test]
+    async fn requests_share_a_kept_connection_and_survive_its_end() {
+        let (url, connections) = peer(3, 2).await;
+        let client = Client::new(&ClientSettings::default())
+            .unwrap()
+            .keeping_connections();
+        for expected in [1, 1, 1, 2] {
+            assert!(client.ping(&url, Duration::from_secs(10)).await);
+            assert_eq!(connections.load(Ordering::SeqCst), expected);
+        }
+    }
 
     /// Starts a peer that answers `answers` requests on each connection and then closes it. After `connections` connections it stays silent.
     async fn peer(answers: usize, connections: usize) -> (String, Arc<AtomicUsize>) {

@@ -6,6 +6,8 @@
 mod blocked;
 
 use std::fmt;
+use std::pin::pin;
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use tokio::sync::oneshot;
@@ -17,6 +19,7 @@ use super::files::conninfo::Upstream;
 use super::session_settings;
 use super::tls::{Connector, SslMode, TlsError};
 use super::wire::{Address, Replication, Stream};
+use crate::lease::MAX_ROUND_TRIP;
 use crate::postgres::ready::local_address;
 use crate::postgres::{Credentials, LocalHost, Settings};
 use crate::types::{Lsn, PgVersion, SystemId, Timeline};
@@ -24,6 +27,8 @@ use crate::types::{Lsn, PgVersion, SystemId, Timeline};
 /// How long a connection may take to be established (spec §2).
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// The round trips that are added to the timeout of a connection: for TLS, SCRAM and the checks of the server.
+const ROUND_TRIPS_PER_LOGIN: u32 = 12;
 /// How long a statement may take in the server (spec §2).
 pub const STATEMENT_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -199,16 +204,27 @@ impl Target {
     async fn connect_to_any_address(&self) -> Result<Session, SqlError> {
         let mut last = SqlError::Timeout("connecting");
         for address in &self.addresses {
-            let attempt = self.connect_to(address);
-            match tokio::time::timeout(self.connect_limit, attempt).await {
+            let round_trip = OnceLock::new();
+            let mut attempt = pin!(self.connect_to(address, &round_trip));
+            let mut outcome = tokio::time::timeout(self.connect_limit, &mut attempt).await;
+            if outcome.is_err()
+                && let Some(round_trip) = round_trip.get()
+            {
+                let distance = MAX_ROUND_TRIP.min(*round_trip) * ROUND_TRIPS_PER_LOGIN;
+                outcome = tokio::time::timeout(distance, attempt).await;
+            }
+            match outcome {
                 Ok(Ok(session)) => return Ok(session),
                 Ok(Err(error)) => last = error,
                 Err(_) => last = SqlError::Timeout("connecting"),
             }
         }
         if let Some(address) = self.detour.as_ref().filter(|_| last.is_refusal())
-            && let Ok(Ok(mut session)) =
-                tokio::time::timeout(self.connect_limit, self.connect_to(address)).await
+            && let Ok(Ok(mut session)) = tokio::time::timeout(
+                self.connect_limit,
+                self.connect_to(address, &OnceLock::new()),
+            )
+            .await
         {
             session.refused = Some(last);
             return Ok(session);
@@ -216,40 +232,65 @@ impl Target {
         Err(last)
     }
 
-    async fn connect_to(&self, address: &Address) -> Result<Session, SqlError> {
+    /// `round_trip` receives the time that the first TCP handshake has taken.
+    async fn connect_to(
+        &self,
+        address: &Address,
+        round_trip: &OnceLock<Duration>,
+    ) -> Result<Session, SqlError> {
         let mode = match address {
             Address::Unix(..) => SslMode::Disable,
             Address::Tcp(..) => SslMode::of(&self.credentials)?,
         };
         let session = match mode {
             SslMode::Disable => {
-                self.attempt(address, tokio_postgres::config::SslMode::Disable)
-                    .await?
+                self.attempt(
+                    address,
+                    round_trip,
+                    tokio_postgres::config::SslMode::Disable,
+                )
+                .await?
             }
             // `allow` and `prefer` fall back to the other kind of connection, in the same order as in libpq.
             SslMode::Allow => match self
-                .attempt(address, tokio_postgres::config::SslMode::Disable)
+                .attempt(
+                    address,
+                    round_trip,
+                    tokio_postgres::config::SslMode::Disable,
+                )
                 .await
             {
                 Err(error) if error.is_refusal() => {
-                    self.attempt(address, tokio_postgres::config::SslMode::Require)
-                        .await?
+                    self.attempt(
+                        address,
+                        round_trip,
+                        tokio_postgres::config::SslMode::Require,
+                    )
+                    .await?
                 }
                 other => other?,
             },
             SslMode::Prefer => match self
-                .attempt(address, tokio_postgres::config::SslMode::Prefer)
+                .attempt(address, round_trip, tokio_postgres::config::SslMode::Prefer)
                 .await
             {
                 Err(error) if error.is_refusal() || error.is_tls() => {
-                    self.attempt(address, tokio_postgres::config::SslMode::Disable)
-                        .await?
+                    self.attempt(
+                        address,
+                        round_trip,
+                        tokio_postgres::config::SslMode::Disable,
+                    )
+                    .await?
                 }
                 other => other?,
             },
             SslMode::Require | SslMode::VerifyCa | SslMode::VerifyFull => {
-                self.attempt(address, tokio_postgres::config::SslMode::Require)
-                    .await?
+                self.attempt(
+                    address,
+                    round_trip,
+                    tokio_postgres::config::SslMode::Require,
+                )
+                .await?
             }
         };
         if !self.replication && !self.personal {
@@ -281,6 +322,7 @@ impl Target {
     async fn attempt(
         &self,
         address: &Address,
+        round_trip: &OnceLock<Duration>,
         mode: tokio_postgres::config::SslMode,
     ) -> Result<Session, SqlError> {
         let mut config = tokio_postgres::Config::new();
@@ -303,7 +345,9 @@ impl Target {
             config.ssl_negotiation(tokio_postgres::config::SslNegotiation::Direct);
         }
         let (heir, stream_after_driver) = self.replication.then(oneshot::channel).unzip();
+        let began = crate::clock::now();
         let stream = Replication::new(address.connect().await?, heir);
+        round_trip.get_or_init(|| crate::clock::now().since(began));
         let (client, before_ten, driver) = match address {
             Address::Tcp(host, _) if mode != tokio_postgres::config::SslMode::Disable => {
                 let connector = Connector::new(&self.credentials, host)?;

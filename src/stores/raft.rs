@@ -25,6 +25,7 @@ use std::future::Future;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -153,10 +154,10 @@ impl Settings {
         }
     }
 
-    /// The heartbeat interval that is passed to openraft, which sends heartbeats at one and a half times this interval.
+    /// The time between heartbeats.
     ///
     /// With all times at their defaults, Patroni's 0.1 s is not needed. An election begins at least 0.9 s after the last heartbeat, so one heartbeat
-    /// every 0.25 s tolerates two lost ones, and an idle cluster does less work. Other configured times are used unchanged.
+    /// every 0.25 s tolerates two lost ones, and an idle cluster does less work. Otherwise it is one and a half `append_entries_period`.
     fn heartbeat(&self) -> Duration {
         let times = (
             self.min_timeout,
@@ -164,9 +165,9 @@ impl Settings {
             self.append_entries_period,
         );
         if times == DEFAULT_TIMES {
-            Duration::from_millis(166)
+            Duration::from_millis(250)
         } else {
-            self.append_entries_period
+            self.append_entries_period * 3 / 2
         }
     }
 
@@ -344,6 +345,7 @@ impl Access {
                     // Wait until the write is applied locally, so that a member reads its own writes on a Raft follower too.
                     let left = crate::clock::now().until(deadline);
                     let mut applied = running.node.shared().index.subscribe();
+                    running.node.own_write.fetch_max(index, Ordering::SeqCst);
                     let _ = tokio::time::timeout(left, applied.wait_for(|at| *at >= index)).await;
                 }
                 Ok(outcome)
@@ -360,7 +362,9 @@ impl Access {
     ) -> Result<Vec<(String, Record)>, String> {
         match self {
             Access::Member(running) => {
-                if freshness == Freshness::Latest || !running.node.is_recent() {
+                let lacks_own_write = *running.node.shared().index.borrow()
+                    < running.node.own_write.load(Ordering::SeqCst);
+                if freshness == Freshness::Latest || lacks_own_write || !running.node.is_recent() {
                     running.node.catch_up(deadline).await?;
                 }
                 Ok(running.node.records(prefix))
@@ -508,6 +512,10 @@ impl Dcs for RaftStore {
         let all = self.keys.of_all_groups();
         let records = self.records(&all, Freshness::Latest).await?;
         Ok(keys::assemble_groups(entries(&all, &records)))
+    }
+
+    fn has_ordered_copy(&self) -> bool {
+        true
     }
 
     fn is_refused(&self) -> bool {

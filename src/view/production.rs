@@ -7,6 +7,8 @@ pub mod clients;
 pub mod findings;
 pub mod hazards;
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
 use crate::config::{Config, DcsSection};
@@ -26,6 +28,9 @@ pub struct Facts {
     pub shared_memory: Option<u64>,
     #[serde(default)]
     pub ports: clients::Ports,
+    /// The round trip to each other member, in milliseconds.
+    #[serde(default)]
+    pub round_trips: BTreeMap<String, u64>,
     /// What PostgreSQL says, or why it could not be asked.
     pub server: Result<Server, String>,
 }
@@ -84,6 +89,7 @@ impl Facts {
             is_synchronous,
             shared_memory,
             ports: clients::Ports::of(config),
+            round_trips: BTreeMap::new(),
             server,
         }
     }

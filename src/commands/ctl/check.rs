@@ -20,6 +20,9 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(25);
 /// How long a switchover waits to hear what it would cost.
 const COST_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// A shorter round trip is mostly the time that the two agents take.
+const NEARBY_MILLIS: u64 = 15;
+
 #[derive(Debug, Args)]
 pub(super) struct Check {
     #[command(flatten)]
@@ -46,15 +49,17 @@ impl Session<'_> {
             }
         };
         let (of_members, voters, backups) = tokio::join!(
-            join_all(members().map(|member| of_member(&peers, member, has_others))),
+            join_all(members().map(|member| facts_of(&peers, member))),
             voters,
             of_backups(&peers, view.cluster.leader_member())
         );
         // A finding that several members share is shown once, with their names.
         let mut found: Vec<(Finding, Vec<&str>)> = Vec::new();
-        for (member, findings) in members().zip(of_members) {
-            let findings =
-                findings.unwrap_or_else(|why| vec![findings::unchecked("the member", &why)]);
+        for (member, facts) in members().zip(&of_members) {
+            let findings = match facts {
+                Ok(facts) => of_member(member, facts, has_others),
+                Err(why) => vec![findings::unchecked("the member", why)],
+            };
             let of_data = member.data_problem.as_deref().map(findings::of_data);
             for finding in of_data.into_iter().chain(findings) {
                 match found.iter_mut().find(|(known, _)| *known == finding) {
@@ -70,6 +75,14 @@ impl Session<'_> {
             .chain(findings::of_slots(&view.cluster))
             .chain(backups);
         found.extend(of_cluster.map(|finding| (finding, Vec::new())));
+        if arguments.format == Format::Pretty {
+            for line in members()
+                .zip(&of_members)
+                .filter_map(|(member, facts)| round_trips(member, facts.as_ref().ok()?))
+            {
+                self.screen.line(&line)?;
+            }
+        }
         self.show_findings(&found, arguments.format)?;
         match found.len() {
             0 if arguments.format == Format::Pretty => self
@@ -146,16 +159,26 @@ async fn facts_of(peers: &Members, member: &Member) -> Result<Facts, String> {
     serde_json::from_value(facts).map_err(|error| error.to_string())
 }
 
-async fn of_member(
-    peers: &Members,
-    member: &Member,
-    has_others: bool,
-) -> Result<Vec<Finding>, String> {
-    let facts = facts_of(peers, member).await?;
-    let mut found = findings::of_member(member.api_url.as_deref().unwrap_or_default(), &facts);
-    found.extend(hazards::of_databases(&facts));
-    found.extend(hazards::of_leader_change(&facts).filter(|_| has_others));
-    Ok(found)
+fn of_member(member: &Member, facts: &Facts, has_others: bool) -> Vec<Finding> {
+    let mut found = findings::of_member(member.api_url.as_deref().unwrap_or_default(), facts);
+    found.extend(findings::of_distance(facts));
+    found.extend(hazards::of_databases(facts));
+    found.extend(hazards::of_leader_change(facts).filter(|_| has_others));
+    found
+}
+
+/// The member's round trips as one line, unless all others are next to it.
+fn round_trips(member: &Member, facts: &Facts) -> Option<String> {
+    let is_far = facts
+        .round_trips
+        .values()
+        .any(|millis| *millis >= NEARBY_MILLIS);
+    let each: Vec<String> = facts
+        .round_trips
+        .iter()
+        .map(|(name, millis)| format!("{millis} ms to {name}"))
+        .collect();
+    is_far.then(|| format!("round trips from {}: {}", member.name, each.join(", ")))
 }
 
 /// What a change of leader would cost. A leader that does not say so in time is no reason to delay its replacement.

@@ -60,7 +60,10 @@ pub(super) fn fail_over_if_sooner(turn: &mut Turn<'_>, cluster: &Cluster) -> Cho
 
 /// Keeps the crashed server down for the moment of the election.
 pub(super) fn await_election(turn: &mut Turn<'_>) -> Choice {
-    let until = turn.memory.downtime.made_way_at? + ELECTION_TIMEOUT;
+    let until = turn.memory.downtime.made_way_at?
+        + turn
+            .obs
+            .at_distance(ELECTION_TIMEOUT, election::ROUND_TRIPS);
     (turn.obs.now < until).then(|| {
         turn.wake_by(until);
         (Step::Rest, Why::AwaitingSuccessor)

@@ -69,7 +69,8 @@ pub(super) fn is_proven(obs: &Observation) -> bool {
 /// Waits while a standby has yet to notice that its connection has ended. It may still receive WAL, and would then have more than it reported.
 pub(super) fn await_last_wal(turn: &mut Turn<'_>, leader: &MemberName) -> Choice {
     let noticed = turn.obs.death.as_ref().map(|death| death.at);
-    let is_recent = noticed.is_some_and(|at| turn.obs.now.since(at) < WAL_ARRIVAL_TIMEOUT);
+    let is_recent = noticed
+        .is_some_and(|at| turn.obs.now.since(at) < turn.obs.at_distance(WAL_ARRIVAL_TIMEOUT, 1));
     let peers = turn.obs.peers.iter().flatten();
     let mut others = peers.filter(|peer| peer.name != *leader);
     let streams = others.any(|peer| peer.answer.as_ref().is_some_and(|it| it.streaming));

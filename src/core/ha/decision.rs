@@ -117,7 +117,8 @@ pub struct PeerTarget {
     pub name: MemberName,
     /// The `api_url` that the member last published.
     pub api_url: String,
-    /// The timeout for the answer. It is short for a member whose key is gone, so that a dead member does not delay the election.
+    /// The timeout for the answer, to which the agent adds the member's distance. It is short for a member whose key is gone, so that a dead member
+    /// does not delay the election.
     pub time_limit: Duration,
 }
 

@@ -30,6 +30,11 @@ const STORE_POLL_INTERVAL_MILLIS: u64 = 1000;
 const THAW_TIMEOUT: Duration = Duration::from_secs(5);
 const THAW_POLL_MILLIS: u64 = 100;
 
+/// [`ISOLATION_TIMEOUT`] at the members' distance. After a missed heartbeat, a member is asked on a new connection.
+fn timeout(obs: &Observation) -> Duration {
+    obs.at_distance(ISOLATION_TIMEOUT, crate::lease::ROUND_TRIPS_PER_REQUEST)
+}
+
 /// The members that a leader monitors, with their addresses. The list is empty if its commits are never held.
 pub(super) fn heartbeat_peers(obs: &Observation) -> Vec<(MemberName, String)> {
     let settings = &obs.settings;
@@ -80,7 +85,7 @@ pub(super) fn note(turn: &mut Turn<'_>) {
         turn.memory.frozen = None;
         return;
     }
-    let silent_from = last_contact(obs).map(|last| last + ISOLATION_TIMEOUT);
+    let silent_from = last_contact(obs).map(|last| last + timeout(turn.obs));
     let silent_from = silent_from.filter(|_| is_primary(obs) && !heartbeat_peers(obs).is_empty());
     if silent_from.is_some_and(|at| at <= now)
         && (commits_wait(obs) || is_held(obs))
@@ -121,13 +126,13 @@ fn is_unanswered(obs: &Observation) -> bool {
 pub(super) fn listen(turn: &mut Turn<'_>) {
     let now = turn.obs.now;
     // There may have been no answer at all since this agent started.
-    let silent = |at: Option<Moment>| at.is_none_or(|at| now.since(at) >= ISOLATION_TIMEOUT);
+    let silent = |at: Option<Moment>| at.is_none_or(|at| now.since(at) >= timeout(turn.obs));
     let heard = &turn.obs.heard;
     if !silent(heard.members) || heartbeat_peers(turn.obs).is_empty() {
         return;
     }
     match heard.standbys.filter(|_| !silent(heard.standbys)) {
-        Some(at) => turn.wake_by(at + ISOLATION_TIMEOUT),
+        Some(at) => turn.wake_by(at + timeout(turn.obs)),
         None => turn.wake_in(STORE_POLL_INTERVAL_MILLIS),
     }
 }
@@ -141,8 +146,8 @@ pub(super) fn hold(turn: &mut Turn<'_>) -> Choice {
         return PASS;
     }
     let last = last_contact(obs)?;
-    if obs.now.since(last) < ISOLATION_TIMEOUT {
-        turn.wake_by(last + ISOLATION_TIMEOUT);
+    if obs.now.since(last) < timeout(turn.obs) {
+        turn.wake_by(last + timeout(turn.obs));
         return PASS;
     }
     // There is no configuration file with which to hold them.
@@ -163,13 +168,13 @@ pub(super) fn time_until_isolated(turn: &Turn<'_>) -> Option<Duration> {
     let may_need_freeze =
         turn.memory.frozen.is_none() && !is_held(obs) && !heartbeat_peers(obs).is_empty();
     let last = last_contact(obs).filter(|_| may_need_hold(obs) || may_need_freeze)?;
-    Some(obs.now.until(last + ISOLATION_TIMEOUT))
+    Some(obs.now.until(last + timeout(turn.obs)))
 }
 
 /// Whether a member has answered recently.
 pub(super) fn hears_a_member(turn: &Turn<'_>) -> bool {
     let last = turn.obs.heard.members;
-    last.is_some_and(|at| turn.obs.now.since(at) < ISOLATION_TIMEOUT)
+    last.is_some_and(|at| turn.obs.now.since(at) < timeout(turn.obs))
 }
 
 fn last_contact(obs: &Observation) -> Option<Moment> {

@@ -139,6 +139,8 @@ pub struct Heard {
     pub members: Option<Moment>,
     /// Any member's WAL receiver.
     pub standbys: Option<Moment>,
+    /// The measured round trip to the farthest member.
+    pub round_trip: Duration,
 }
 
 impl Observation {
@@ -149,6 +151,11 @@ impl Observation {
             StoreView::Fresh(cluster) => Some(cluster),
             StoreView::Silent { .. } => None,
         }
+    }
+
+    /// The time for something that takes `nearby` between members that are close to each other, and needs this many round trips.
+    pub(super) fn at_distance(&self, nearby: Duration, round_trips: u32) -> Duration {
+        nearby + self.heard.round_trip * round_trips
     }
 
     /// Whether the store answers but refuses all reads by this member.

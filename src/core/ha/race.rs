@@ -402,7 +402,10 @@ fn defer_to_readier(
             && electorate.is_none_or(|it| it.includes(peer))
     })?;
     let now = turn.obs.now;
-    let until = *turn.memory.election.readier_awaited.get_or_insert(now) + READIER_MEMBER_TIMEOUT;
+    let until = *turn.memory.election.readier_awaited.get_or_insert(now)
+        + turn
+            .obs
+            .at_distance(READIER_MEMBER_TIMEOUT, election::ROUND_TRIPS);
     (now < until).then(|| {
         turn.wake_by(until);
         (Step::Rest, Why::PeerReadier { peer: peer.clone() })

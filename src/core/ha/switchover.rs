@@ -468,7 +468,7 @@ fn await_preferred(
     )?;
     let now = turn.obs.now;
     let since = *turn.memory.successors.waiting_since.get_or_insert(now);
-    if now.since(since) >= PREFERRED_CANDIDATE_TIMEOUT {
+    if now.since(since) >= turn.obs.at_distance(PREFERRED_CANDIDATE_TIMEOUT, 2) {
         return PASS;
     }
     turn.wake_in(POSITION_POLL_MILLIS);

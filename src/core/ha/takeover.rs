@@ -100,12 +100,9 @@ fn suspected(turn: &mut Turn<'_>) -> Option<MemberName> {
 
     let heard = obs.postgres.received_at.max(Some(silence.since))?;
     let growth = 2_u32.saturating_pow(recent_failovers(turn));
-    let until = heard
-        + obs
-            .settings
-            .fast_failover_timeout?
-            .saturating_mul(growth)
-            .min(FAILOVER_MEMORY.max(obs.settings.ttl));
+    let timeout = obs.settings.fast_failover_timeout?.saturating_mul(growth);
+    // A probe of the leader's PostgreSQL takes two round trips.
+    let until = heard + obs.at_distance(timeout.min(FAILOVER_MEMORY.max(obs.settings.ttl)), 2);
     if now < until {
         turn.wake_by(until);
         return None;
@@ -394,7 +391,10 @@ fn decide_takeover(
     }
     let now = turn.obs.now;
     let since = *turn.memory.takeover.yielding_since.get_or_insert(now);
-    if let Some(why) = first.filter(|_| now.since(since) < BETTER_CANDIDATE_TIMEOUT) {
+    let timeout = turn
+        .obs
+        .at_distance(BETTER_CANDIDATE_TIMEOUT, election::ROUND_TRIPS);
+    if let Some(why) = first.filter(|_| now.since(since) < timeout) {
         return (Step::Rest, why);
     }
     turn.memory.takeover.taking_from = Some(leader.name.clone());

@@ -29,8 +29,8 @@ const FAST_PING_PERIOD: Duration = Duration::from_secs(1);
 const MAX_PING_INTERVAL_SILENT: Duration = Duration::from_millis(500);
 /// The longest pause between pings of an upstream that responds. One that is starting logs each ping. PostgreSQL itself retries this often.
 const MAX_PING_INTERVAL_RESPONDING: Duration = Duration::from_secs(5);
-/// How long an upstream may take to answer.
-const PING_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long an upstream may take to answer. That takes up to five round trips.
+const PING_TIMEOUT: Duration = crate::lease::MAX_ROUND_TRIP.saturating_mul(6);
 
 /// A running standby and where it receives WAL from.
 #[derive(Debug, Clone, PartialEq, Eq)]

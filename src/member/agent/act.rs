@@ -7,7 +7,7 @@ use crate::clock;
 use crate::cluster::{FailoverRequest, HistoryEntry, wire};
 use crate::dcs::{self, Document, Expect, Freshness};
 use crate::ha::decision::{Job, PeerTarget, Write};
-use crate::ha::observation::{Directory, Listed, Observation, Outcome, Peer, Process};
+use crate::ha::observation::{Directory, Listed, Observation, Outcome, Peer, Process, StoreView};
 use crate::ha::{Step, Why};
 use crate::roll_call::ANSWER_TIMEOUT;
 use crate::types::{Lsn, MemberName};
@@ -50,7 +50,11 @@ impl Agent {
             }
             Step::AskToStepDown { target } => {
                 let member = self.address(&target.name, &target.api_url);
-                let limit = self.budget(target.time_limit);
+                let limit = self.budget(
+                    self.monitors
+                        .round_trips
+                        .timeout(&target.name, target.time_limit),
+                );
                 obs.tried.step_down = Some(self.peers.ask_to_step_down(&member, limit).await);
             }
             Step::Knock { conn_url } => {
@@ -323,8 +327,17 @@ impl Agent {
             self.failsafe.promise_lock.lost();
         }
         // The decision to promote must use state at least as new as the acquisition (spec/ha.md §23.2).
-        obs.store = self.load(server, Freshness::Latest).await;
+        obs.store = self.load_after(server, obs.tried.acquire).await;
         obs.lease = self.lead.view();
+    }
+
+    /// Reads state that is at least as new as the write that has just had this outcome.
+    async fn load_after(&mut self, server: &mut impl Server, write: Option<Outcome>) -> StoreView {
+        let freshness = match write == Some(Outcome::Done) && self.store.has_ordered_copy() {
+            true => Freshness::Recent,
+            false => Freshness::Latest,
+        };
+        self.load(server, freshness).await
     }
 
     /// Drops the local record of the lease, so that nothing can act on it any more.
@@ -532,7 +545,7 @@ impl Agent {
             Write::Status(at) => self.publish_status(server, obs, Some(at)).await,
         };
         obs.tried.write = Some(reply);
-        obs.store = self.load(server, Freshness::Latest).await;
+        obs.store = self.load_after(server, obs.tried.write).await;
     }
 
     pub async fn put(&mut self, document: Document, value: &str, expect: Expect) -> Outcome {
@@ -543,7 +556,11 @@ impl Agent {
 
     /// Asks members for their status. Each has its own timeout, which is shortened to what the lease allows.
     async fn ask_peers(&mut self, targets: &[PeerTarget]) -> Vec<Peer> {
-        let longest = self.budget(Duration::from_secs(2));
+        let longest = self.budget(
+            self.monitors
+                .round_trips
+                .longest_timeout(Duration::from_secs(2)),
+        );
         let answers = self.await_within(longest * 2, self.ask_status(targets, longest));
         answers.await.unwrap_or_else(|_| {
             let silent = |asked: &PeerTarget| Peer::silent(asked.name.clone());

@@ -56,6 +56,7 @@ impl Agent {
     ) {
         let ask = async |(name, api_url): (&MemberName, &String)| {
             let member = self.address(name, api_url);
+            let limit = self.monitors.round_trips.timeout(name, limit);
             if let Err(error) = self.peers.release(&member, release, limit).await {
                 tracing::debug!("cannot release {name} from its promise: {error}");
             }
@@ -83,7 +84,12 @@ impl Agent {
                 .iter()
                 .zip(&open)
                 .filter(|(_, open)| **open)
-                .map(|(asked, _)| asked.time_limit.min(longest))
+                .map(|(asked, _)| {
+                    self.monitors
+                        .round_trips
+                        .timeout(&asked.name, asked.time_limit)
+                        .min(longest)
+                })
                 .max();
             let Some(left) = time_limit
                 .and_then(|time_limit| time_limit.checked_sub(waited))

@@ -203,7 +203,12 @@ impl Agent {
         let began = clock::now();
         let alone = async {
             self.monitors.peers.silence().await;
-            tokio::time::sleep(ISOLATED_CALL_TIMEOUT).await;
+            tokio::time::sleep(
+                self.monitors
+                    .round_trips
+                    .longest_timeout(ISOLATED_CALL_TIMEOUT),
+            )
+            .await;
         };
         tokio::select! {
             biased;
@@ -400,6 +405,14 @@ impl Agent {
         });
         self.monitors.leader.listen_to(leader);
         if let Some(cluster) = obs.cluster() {
+            // Patroni closes each connection, so a measurement would show the time of a handshake.
+            let others = cluster
+                .members
+                .values()
+                .filter(|it| it.name != self.me && it.instance.is_some());
+            self.monitors
+                .rangefinder
+                .measure(others.filter_map(address).collect());
             let key = ha::watched_container(obs);
             let member = key.and_then(|key| cluster.members.get(&key.name));
             self.monitors.lifeline.watch(key, member.and_then(address));
@@ -484,6 +497,7 @@ impl Agent {
             store: self.store_health.answered,
             members: self.monitors.peers.heard(),
             standbys: server.standbys_heard(),
+            round_trip: self.monitors.round_trips.longest(),
         }
     }
 }

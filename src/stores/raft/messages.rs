@@ -119,6 +119,9 @@ pub(crate) struct Status {
     pub(crate) stage: Stage,
     /// The node's `self_addr` and `partner_addrs`, sorted.
     pub(crate) configured: Vec<String>,
+    /// The node leads, or has just heard a leader. A released version does not say.
+    #[serde(default)]
+    pub(crate) hears_leader: bool,
 }
 
 /// What a node answers.

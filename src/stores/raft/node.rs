@@ -9,6 +9,7 @@ mod formation;
 mod network;
 mod removed;
 mod succession;
+mod timers;
 mod voters;
 
 use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
@@ -111,6 +112,14 @@ pub(crate) struct Node {
     succession: tokio::sync::Mutex<()>,
     /// Set by [`Node::depart`]. The node then accepts no more requests as the leader.
     departing: AtomicBool,
+    /// This leader sends no heartbeats, so that its lease ends.
+    is_quiet: AtomicBool,
+    /// A voter has answered this node's last candidacy with a longer log.
+    has_seen_longer_log: AtomicBool,
+    /// The leader is silent and no election is possible. Raft goes on naming that leader, because this node does not stand.
+    is_stranded: watch::Sender<bool>,
+    /// The index of the last write by this node's own member.
+    pub(super) own_write: AtomicU64,
     origin: u64,
     requests: AtomicU64,
 }
@@ -181,6 +190,10 @@ pub(crate) async fn start(settings: Settings, clock: fn() -> Moment) -> anyhow::
         admission: tokio::sync::Mutex::default(),
         succession: tokio::sync::Mutex::default(),
         departing: AtomicBool::new(false),
+        is_quiet: AtomicBool::new(false),
+        has_seen_longer_log: AtomicBool::new(false),
+        is_stranded: watch::Sender::new(false),
+        own_write: AtomicU64::new(0),
         origin: rand::random(),
         requests: AtomicU64::new(0),
     });
@@ -191,9 +204,6 @@ pub(crate) async fn start(settings: Settings, clock: fn() -> Moment) -> anyhow::
 }
 
 async fn shut_down(raft: Raft<TypeConfig>) {
-    // Raft handles the shutdown only when no tick is pending. That would never happen if each tick began an election whose flush lasts beyond the
-    // next tick.
-    raft.runtime_config().elect(false);
     let _ = raft.shutdown().await;
 }
 
@@ -291,6 +301,9 @@ impl Node {
                         () = self.found(&raft, &me) => false,
                         () = self.request_admission(&raft, &me) => false,
                         () = self.lead(&raft) => false,
+                        never = self.send_heartbeats(&raft) => match never {},
+                        never = self.stand_when_due(&raft) => match never {},
+                        never = self.keep_connections(&raft) => match never {},
                         () = self.retire(&raft) => false,
                         () = self.forget_removed(&raft) => false,
                         () = self.election_timeout_outdated(&raft, time_limit) => true,
@@ -342,13 +355,8 @@ impl Node {
     ) {
         let mut latency = self.who.shared.flush_latency.subscribe();
         let mut metrics = raft.server_metrics();
-        // Raft was started with elections disabled, so that it first listens for an existing leader.
-        sleep(time_limit.min).await;
         loop {
             let outdated = time_limit.is_outdated(&latency.borrow_and_update(), self.usual());
-            // If the timeout is too short, each tick begins an election whose flush lasts beyond the next tick. Raft would then not even report that
-            // it has stopped leading.
-            raft.runtime_config().elect(!outdated);
             if outdated && metrics.borrow_and_update().state != ServerState::Leader {
                 let now = self.time_limit();
                 tracing::info!(
@@ -381,12 +389,14 @@ impl Node {
         log.resign(me.id);
         let settings = self.settings();
         let milliseconds = |d: Duration| u64::try_from(d.as_millis()).unwrap_or(u64::MAX);
+        let lease = milliseconds(time_limit.max).max(3);
         #[expect(deprecated, reason = "the field has no other way to be filled")]
         let config = openraft::Config {
             cluster_name: settings.cluster.clone(),
-            election_timeout_min: milliseconds(time_limit.min),
-            election_timeout_max: milliseconds(time_limit.max),
-            heartbeat_interval: milliseconds(settings.heartbeat()),
+            // With its timers off, openraft uses these as the timeout of a vote, the leader's lease, and the timeout of an append.
+            election_timeout_min: lease - 1,
+            election_timeout_max: lease,
+            heartbeat_interval: milliseconds(self.usual().max).max(3) - 2,
             install_snapshot_timeout: milliseconds(settings.connection_timeout),
             send_snapshot_timeout: 0,
             max_payload_entries: 64,
@@ -396,7 +406,7 @@ impl Node {
             max_in_snapshot_log_to_keep: KEEP_ENTRIES,
             purge_batch_size: 1,
             enable_tick: true,
-            enable_heartbeat: true,
+            enable_heartbeat: false,
             enable_elect: false,
         };
         let config = Arc::new(config.validate()?);
@@ -431,7 +441,7 @@ impl Node {
                 let nodes = metrics.membership_config.membership().nodes().count();
                 (vote, vote.is_some() && nodes == 1)
             };
-            // A leader without other nodes has no heartbeats to send.
+            // A leader without other nodes has nothing to do at a tick.
             raft.runtime_config().tick(!alone);
             let now = (self.clock)();
             let mut actions = Vec::new();
@@ -515,7 +525,7 @@ impl Node {
         self.departing.store(true, Ordering::SeqCst);
         if voters.len() > 3 {
             // This node and the successor are not a majority, and the others grant no vote until the lease of the last heartbeat has ended.
-            raft.runtime_config().heartbeat(false);
+            self.is_quiet.store(true, Ordering::SeqCst);
             sleep(self.settings().max_timeout / 2 + RETRY_DELAY).await;
         }
         let complete = metrics.wait_for(|m| {
@@ -544,7 +554,8 @@ impl Node {
         };
         let metrics = raft.server_metrics();
         let metrics = metrics.borrow();
-        match metrics.current_leader {
+        let is_stranded = metrics.state != ServerState::Leader && *self.is_stranded.borrow();
+        match metrics.current_leader.filter(|_| !is_stranded) {
             None => Route::Nowhere(format!(
                 "no Raft leader: a majority of {} is not reachable or an election is under way; if that majority is lost for good, run `patronictl continue-alone` on the survivor",
                 voters(&metrics.membership_config)

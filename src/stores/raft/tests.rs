@@ -1,5 +1,6 @@
 //! Clusters of real nodes on loopback, in one process.
 
+mod distance;
 mod rotation;
 mod voters;
 

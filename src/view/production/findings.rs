@@ -306,6 +306,28 @@ pub fn of_backups(report: Option<&Value>) -> Vec<Finding> {
     found
 }
 
+/// The finding about members that are further from this one than is supported.
+#[must_use]
+pub fn of_distance(facts: &Facts) -> Option<Finding> {
+    let limit = crate::lease::MAX_ROUND_TRIP.as_millis();
+    // The measurement includes the time that the two agents take.
+    let is_too_far = |millis: u64| u128::from(millis) > limit + limit / 10;
+    let far = facts
+        .round_trips
+        .iter()
+        .filter(|(_, millis)| is_too_far(**millis));
+    let names: Vec<&str> = far.map(|(name, _)| name.as_str()).collect();
+    (!names.is_empty()).then(|| Finding {
+        check: "distance",
+        problem: format!(
+            "the round trip to {} is longer than the supported {limit} ms",
+            names.join(", ")
+        ),
+        remedy: "Move the members closer together, or run the distant site as a standby cluster."
+            .to_owned(),
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use serde_json::json;
@@ -337,6 +359,7 @@ mod tests {
                 is_synchronous: true,
                 shared_memory: Some(1024 * MEGABYTE),
                 ports: Ports::default(),
+                round_trips: Default::default(),
                 server: Ok(server.clone()),
             };
             change(&mut facts, &mut server);

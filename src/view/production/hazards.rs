@@ -172,6 +172,7 @@ mod tests {
                 database: None,
             }],
             cancelled_queries: 1,
+            ..Hazards::default()
         };
         let checks = |is_synchronous| {
             let found = hazards.findings(is_synchronous);

@@ -195,6 +195,13 @@ impl Peers for Host {
         answer.unwrap_or_else(|| Peer::silent(of.name.clone()))
     }
 
+    async fn ping(&self, to: &Address, limit: Duration) -> bool {
+        matches!(
+            timeout(limit, self.connect(node_at(&to.api_url))).await,
+            Ok(Some(_))
+        )
+    }
+
     async fn ask_failsafe(
         &self,
         to: &Address,
@@ -285,6 +292,7 @@ impl Peers for Host {
         of: &Address,
         session: &str,
         watching: &dyn Fn(),
+        _: &dyn Fn() -> Duration,
     ) -> Result<(), String> {
         let to = node_at(&of.api_url);
         let asking = async {

@@ -12,6 +12,9 @@ use super::super::observation::{PeerAnswer, Synchronous};
 use super::super::turn::Turn;
 use super::peers::limitation;
 
+/// The round trips that a member needs to ask the others, take the key, and be seen to have it.
+pub(in crate::ha) const ROUND_TRIPS: u32 = 6;
+
 /// The leader and the voters that the `sync` document names.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::ha) struct Electorate<'a> {

@@ -23,6 +23,7 @@ use crate::types::{Lsn, MemberName, Moment, Role};
 
 use super::leftover::Leftover;
 use crate::agent::Agent;
+use crate::agent::distance::RoundTrips;
 
 /// How long a member waits for its own store request before it answers a leader to which it may object. A store grants or denies access within
 /// milliseconds, and one that hangs gives no reason to object to the leader.
@@ -161,6 +162,7 @@ impl Standing {
 pub struct Responder {
     pub(crate) promise_lock: PromiseLock,
     pub(crate) standing: Arc<Mutex<Standing>>,
+    pub(crate) round_trips: RoundTrips,
     store: Store,
 }
 
@@ -170,6 +172,7 @@ impl Responder {
         Responder {
             promise_lock: PromiseLock::default(),
             standing: Arc::new(Mutex::new(Standing::starting(me))),
+            round_trips: RoundTrips::default(),
             store,
         }
     }
@@ -195,7 +198,11 @@ impl Responder {
         let may_object =
             ping.refused || ping.cannot_serve || view.snapshot.as_ref().is_some_and(is_named);
         let heard = match may_object {
-            true => ask_own_store(&self.store, &view).await,
+            true => {
+                // A read from the embedded store takes two round trips.
+                let limit = STORE_CHECK_TIMEOUT + self.round_trips.longest() * 2;
+                ask_own_store(&self.store, &view, limit).await
+            }
             false => StoreStatus::known(&view, self.store.lists_silent_members()),
         };
         answer(ping, &view, &heard, &self.promise_lock, clock::now())
@@ -234,9 +241,9 @@ impl StoreStatus {
 }
 
 /// Reads the store afresh. A member that shares the leader's credentials is refused too, but finds that out only by asking.
-async fn ask_own_store(store: &Store, view: &Standing) -> StoreStatus {
+async fn ask_own_store(store: &Store, view: &Standing, limit: Duration) -> StoreStatus {
     let known = StoreStatus::known(view, store.lists_silent_members());
-    match tokio::time::timeout(STORE_CHECK_TIMEOUT, store.load(Freshness::Latest)).await {
+    match tokio::time::timeout(limit, store.load(Freshness::Latest)).await {
         Ok(Ok(cluster)) => StoreStatus {
             snapshot: Some((Arc::new(cluster), clock::now())),
             answers: true,
@@ -392,7 +399,10 @@ impl Agent {
     ) {
         let sent = clock::now();
         let attempt = targets.iter().map(|asked| asked.time_limit).max();
-        let attempt = attempt.unwrap_or_default();
+        let attempt = self
+            .monitors
+            .round_trips
+            .longest_timeout(attempt.unwrap_or_default());
         let limit = self.budget(attempt * ATTEMPTS);
         let refused = matches!(obs.store, StoreView::Silent { refuses: true, .. });
         let ping = self.failsafe_ping(server, refused);

@@ -10,6 +10,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 use super::update;
+use crate::agent::distance::RoundTrips;
 use crate::clock;
 use crate::ha::observation::Silence;
 use crate::peers::{Address, Connection, Peers};
@@ -19,7 +20,7 @@ use crate::types::Moment;
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(512);
 /// How long a heartbeat may take to arrive before the leader is probed.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(512 + 128);
-/// How long the leader may take to answer a probe.
+/// How long a leader that is close may take to answer a probe.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(250);
 /// The time to answer after the leader's connection was closed. It is short because a host that went down with the process sends no refusal.
 const PROBE_TIMEOUT_AFTER_CLOSE: Duration = Duration::from_millis(100);
@@ -55,7 +56,7 @@ struct Findings {
 }
 
 impl LeaderMonitor {
-    pub fn new(client: Rc<dyn Peers>) -> Self {
+    pub fn new(client: Rc<dyn Peers>, round_trips: RoundTrips) -> Self {
         let (target, watched) = watch::channel(None);
         let (said, silence) = watch::channel(None);
         let (lost, forgotten) = watch::channel(None);
@@ -63,7 +64,7 @@ impl LeaderMonitor {
             silence: said,
             forgotten: lost,
         };
-        tokio::task::spawn_local(listen(client, watched, findings));
+        tokio::task::spawn_local(listen(client, round_trips, watched, findings));
         LeaderMonitor {
             target,
             silence,
@@ -96,6 +97,7 @@ impl LeaderMonitor {
 
 async fn listen(
     client: Rc<dyn Peers>,
+    round_trips: RoundTrips,
     mut target: watch::Receiver<Option<MonitoredLeader>>,
     findings: Findings,
 ) {
@@ -108,7 +110,7 @@ async fn listen(
             None => target.changed().await,
             Some(leader) => tokio::select! {
                 biased;
-                never = hear(&*client, &leader, &findings) => match never {},
+                never = hear(&*client, &round_trips, &leader, &findings) => match never {},
                 changed = target.changed() => changed,
             },
         };
@@ -130,17 +132,23 @@ enum ProbeResult {
     Nothing,
 }
 
-async fn hear(client: &dyn Peers, leader: &MonitoredLeader, findings: &Findings) -> Infallible {
+async fn hear(
+    client: &dyn Peers,
+    round_trips: &RoundTrips,
+    leader: &MonitoredLeader,
+    findings: &Findings,
+) -> Infallible {
     let mut line = client.connection(&leader.member, Some(HEARTBEAT_INTERVAL));
     let silence = &findings.silence;
     let (mut heard, mut gone) = (clock::now(), false);
     // Whether the last connection fell silent without being closed.
     let mut has_missed = false;
     loop {
-        let time_limit = if gone {
-            PROBE_TIMEOUT_AFTER_CLOSE
-        } else {
-            PROBE_TIMEOUT
+        let name = &leader.member.name;
+        let time_limit = match gone {
+            // PostgreSQL answers after two round trips.
+            true => PROBE_TIMEOUT_AFTER_CLOSE + round_trips.to(name) * 2,
+            false => round_trips.timeout(name, PROBE_TIMEOUT),
         };
         let answer = ask(client, &mut *line, leader, time_limit).await;
         if answer == ProbeResult::Agent && std::mem::take(&mut has_missed) {
@@ -171,11 +179,13 @@ async fn hear(client: &dyn Peers, leader: &MonitoredLeader, findings: &Findings)
         }
         // Listen until the leader misses a heartbeat or the connection is closed.
         gone = loop {
-            match tokio::time::timeout(HEARTBEAT_TIMEOUT, line.beats()).await {
+            match tokio::time::timeout(HEARTBEAT_TIMEOUT + round_trips.to(name), line.beats()).await
+            {
                 Ok(true) => heard = clock::now(),
                 Ok(false) => break true,
                 Err(_) => {
                     has_missed = true;
+                    round_trips.doubt();
                     break false;
                 }
             }

@@ -7,6 +7,7 @@ use std::rc::Rc;
 
 use tokio::sync::watch;
 
+use crate::agent::distance::RoundTrips;
 use crate::backoff::Backoff;
 use crate::clock;
 use crate::cluster::Leader;
@@ -42,10 +43,10 @@ pub struct Lifeline {
 }
 
 impl Lifeline {
-    pub(crate) fn new(client: Rc<dyn Peers>) -> Self {
+    pub(crate) fn new(client: Rc<dyn Peers>, round_trips: RoundTrips) -> Self {
         let (target, watched) = watch::channel(None);
         let (told, findings) = watch::channel(Findings::default());
-        tokio::task::spawn_local(listen(client, watched, told));
+        tokio::task::spawn_local(listen(client, round_trips, watched, told));
         Lifeline { target, findings }
     }
 
@@ -96,6 +97,7 @@ impl Lifeline {
 
 async fn listen(
     client: Rc<dyn Peers>,
+    round_trips: RoundTrips,
     mut target: watch::Receiver<Option<WatchedLeader>>,
     findings: watch::Sender<Findings>,
 ) {
@@ -105,7 +107,7 @@ async fn listen(
             None => target.changed().await,
             Some(leader) => tokio::select! {
                 biased;
-                () = await_container_exit(&*client, &leader, &findings) => {
+                () = await_container_exit(&*client, &round_trips, &leader, &findings) => {
                     findings.send_replace(Findings {
                         watched: None,
                         trouble: None,
@@ -129,6 +131,7 @@ async fn listen(
 /// Returns when every process of the leader's container has ended.
 async fn await_container_exit(
     client: &dyn Peers,
+    round_trips: &RoundTrips,
     leader: &WatchedLeader,
     findings: &watch::Sender<Findings>,
 ) {
@@ -142,7 +145,9 @@ async fn await_container_exit(
             findings.send_modify(|findings| findings.watched = Some(leader.clone()));
         };
         let end = client
-            .watch_container(&leader.member, &leader.session, &watching)
+            .watch_container(&leader.member, &leader.session, &watching, &|| {
+                round_trips.to(name)
+            })
             .await;
         if was_watched.get() {
             backoff.reset();

@@ -13,6 +13,7 @@ use futures_util::stream::FuturesUnordered;
 use tokio::sync::watch;
 
 use super::update;
+use crate::agent::distance::RoundTrips;
 use crate::clock;
 use crate::peers::{Address, Connection, Peers};
 use crate::types::Moment;
@@ -40,10 +41,10 @@ pub(crate) struct PeerHeartbeat {
 }
 
 impl PeerHeartbeat {
-    pub(crate) fn new(client: Rc<dyn Peers>) -> Self {
+    pub(crate) fn new(client: Rc<dyn Peers>, round_trips: RoundTrips) -> Self {
         let (targets, asked) = watch::channel(Vec::new());
         let (sender, round) = watch::channel(Round::default());
-        tokio::task::spawn_local(listen(client, asked, sender));
+        tokio::task::spawn_local(listen(client, round_trips, asked, sender));
         PeerHeartbeat { targets, round }
     }
 
@@ -84,6 +85,7 @@ impl PeerHeartbeat {
 
 async fn listen(
     client: Rc<dyn Peers>,
+    round_trips: RoundTrips,
     mut targets: watch::Receiver<Vec<Address>>,
     round: watch::Sender<Round>,
 ) {
@@ -112,7 +114,7 @@ async fn listen(
         let asked = clock::now();
         let answered = tokio::select! {
             biased;
-            answered = any_member_answers(members.make_contiguous()) => answered,
+            answered = any_member_answers(members.make_contiguous(), &round_trips) => answered,
             changed = targets.changed() => match changed {
                 Ok(()) => {
                     targets.mark_changed();
@@ -131,7 +133,7 @@ async fn listen(
             was.silent != round.silent
         });
         let next = async {
-            if !answered || !falls_silent(&mut members[0], &round).await {
+            if !answered || !falls_silent(&mut members[0], &round, &round_trips).await {
                 beats.tick().await;
             }
         };
@@ -148,8 +150,14 @@ async fn listen(
 
 /// Listens to a member's heartbeats. Returns `true` if it missed one, in which case all members may be unreachable. Returns `false` if it sends none
 /// and has to be asked.
-async fn falls_silent(member: &mut Box<dyn Connection>, round: &watch::Sender<Round>) -> bool {
-    while let Ok(beats) = tokio::time::timeout(HEARTBEAT_TIMEOUT, member.beats()).await {
+async fn falls_silent(
+    member: &mut Box<dyn Connection>,
+    round: &watch::Sender<Round>,
+    round_trips: &RoundTrips,
+) -> bool {
+    while let Ok(beats) =
+        tokio::time::timeout(HEARTBEAT_TIMEOUT + round_trips.longest(), member.beats()).await
+    {
         if !beats {
             return false;
         }
@@ -158,12 +166,13 @@ async fn falls_silent(member: &mut Box<dyn Connection>, round: &watch::Sender<Ro
             false
         });
     }
+    round_trips.doubt();
     true
 }
 
 /// Whether any member gives any answer. Another process at a member's address does not count. The first member is asked alone for a while, which is
 /// usually enough.
-async fn any_member_answers(members: &mut [Box<dyn Connection>]) -> bool {
+async fn any_member_answers(members: &mut [Box<dyn Connection>], round_trips: &RoundTrips) -> bool {
     let Some((first, others)) = members.split_first_mut() else {
         return false;
     };
@@ -185,9 +194,12 @@ async fn any_member_answers(members: &mut [Box<dyn Connection>]) -> bool {
         }
         false
     };
-    tokio::time::timeout(RESPONSE_TIMEOUT - FAN_OUT_DELAY, somebody)
-        .await
-        .unwrap_or(false)
+    tokio::time::timeout(
+        round_trips.longest_timeout(RESPONSE_TIMEOUT - FAN_OUT_DELAY),
+        somebody,
+    )
+    .await
+    .unwrap_or(false)
 }
 
 #[cfg(test)]
@@ -220,11 +232,11 @@ mod tests {
     async fn one_member_that_answers_is_enough_whoever_is_asked_first() {
         let mut members = [member(false), member(true), member(false)];
         for _ in 0..members.len() {
-            assert!(any_member_answers(&mut members).await);
+            assert!(any_member_answers(&mut members, &RoundTrips::default()).await);
             members.rotate_left(1);
         }
         let mut silent = [member(false), member(false)];
-        assert!(!any_member_answers(&mut silent).await);
-        assert!(!any_member_answers(&mut []).await);
+        assert!(!any_member_answers(&mut silent, &RoundTrips::default()).await);
+        assert!(!any_member_answers(&mut [], &RoundTrips::default()).await);
     }
 }

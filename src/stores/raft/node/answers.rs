@@ -20,6 +20,7 @@ impl Node {
             return match request {
                 Request::Status if self.id().is_none() => Reply::Status(Status {
                     stage: Stage::Empty,
+                    hears_leader: false,
                     configured: self.settings().configured(),
                 }),
                 _ => Reply::Failed("this node is not running yet, or its disk failed".to_owned()),
@@ -34,6 +35,9 @@ impl Node {
                     Ok(response) => {
                         if matches!(response, AppendEntriesResponse::Success) {
                             lock(&self.contact).leader = Some((heard, committed));
+                        }
+                        if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
+                            self.set_stranded(false);
                         }
                         Reply::Append(response)
                     }
@@ -55,12 +59,14 @@ impl Node {
                 Err(error) => failed(&error),
             },
             Request::Status => {
+                let hears_leader = self.hears_leader(&raft);
                 let metrics = raft.metrics();
                 let metrics = metrics.borrow();
                 let formed = !*lock(&self.founder)
                     || metrics.last_log_index.is_some_and(|index| index > 0)
                     || metrics.vote.is_committed();
                 Reply::Status(Status {
+                    hears_leader,
                     stage: if formed {
                         Stage::Formed
                     } else {

@@ -155,6 +155,7 @@ impl Node {
         let mut asked = 0;
         let mut outside = false;
         let mut leaderless = None;
+        let mut stranded = self.is_stranded.subscribe();
         loop {
             let (formed, admitted, led, leading) = {
                 let metrics = metrics.borrow_and_update();
@@ -162,7 +163,13 @@ impl Node {
                 let formed = !membership.get_joint_config().is_empty();
                 let admitted = formed.then(|| is_voter_at(membership, me.id, address));
                 let leading = metrics.state == ServerState::Leader;
-                (formed, admitted, metrics.current_leader.is_some(), leading)
+                let is_stranded = *stranded.borrow_and_update() && !leading;
+                (
+                    formed,
+                    admitted,
+                    metrics.current_leader.is_some() && !is_stranded,
+                    leading,
+                )
             };
             let admitted = admitted.unwrap_or(me.founder);
             if admitted {
@@ -177,7 +184,13 @@ impl Node {
                 } else {
                     now.until(*leaderless.get_or_insert(now) + LEADERLESS_TIMEOUT)
                 };
-                match timeout(time_limit, metrics.changed()).await {
+                let changed = async {
+                    tokio::select! {
+                        changed = metrics.changed() => changed,
+                        changed = stranded.changed() => changed,
+                    }
+                };
+                match timeout(time_limit, changed).await {
                     Ok(Ok(())) => continue,
                     Ok(Err(_)) => break,
                     Err(_) => {}

@@ -1,6 +1,6 @@
 //! Raft's outgoing requests.
 //!
-//! Raft waits one heartbeat interval for the answer to an append, then passes the same entries again. Entries may take longer because of a large
+//! Raft waits a fixed time for the answer to an append, then passes the same entries again. Entries may take longer because of a large
 //! document, a slow link or a busy processor. They would never arrive in time if each retry were queued behind the previous ones. So [`Link`] keeps
 //! the request that is in flight and goes on waiting for its answer.
 
@@ -142,32 +142,40 @@ impl RaftNetwork<TypeConfig> for Link {
         let (vote, after) = (rpc.vote, rpc.prev_log_id);
         let on_its_way =
             |in_flight: &InFlightAppend| in_flight.vote == vote && in_flight.after == after;
-        let answer = match &mut self.in_flight {
-            Some(in_flight) if on_its_way(in_flight) => {
-                // The other node must keep receiving heartbeats while the entries are in flight.
-                let heartbeat = AppendEntriesRequest {
-                    entries: Vec::new(),
-                    ..rpc
-                };
-                let alive = async {
-                    let _ = self.way.append(heartbeat).await;
-                    std::future::pending().await
-                };
-                tokio::select! {
-                    answer = &mut in_flight.answer => answer,
-                    never = alive => never,
-                }
-            }
-            other => {
-                let way = self.way.clone();
-                let in_flight = other.insert(InFlightAppend {
+        let heartbeat = || AppendEntriesRequest {
+            vote,
+            prev_log_id: after,
+            leader_commit: rpc.leader_commit,
+            entries: Vec::new(),
+        };
+        let in_flight = match self.in_flight.take().filter(on_its_way) {
+            Some(in_flight) => in_flight,
+            None => {
+                let (way, rpc) = (
+                    self.way.clone(),
+                    AppendEntriesRequest {
+                        entries: rpc.entries,
+                        ..heartbeat()
+                    },
+                );
+                InFlightAppend {
                     vote,
                     after,
                     last,
                     answer: Box::pin(async move { way.append(rpc).await }),
-                });
-                (&mut in_flight.answer).await
+                }
             }
+        };
+        // The other node must keep receiving heartbeats while the entries are in flight.
+        let alive = async {
+            loop {
+                tokio::time::sleep(self.way.node.settings().heartbeat()).await;
+                let _ = self.way.append(heartbeat()).await;
+            }
+        };
+        let answer = tokio::select! {
+            answer = &mut self.in_flight.insert(in_flight).answer => answer,
+            never = alive => never,
         };
         let arrived = self.in_flight.take().map(|in_flight| in_flight.last);
         match answer? {
@@ -201,8 +209,16 @@ impl RaftNetwork<TypeConfig> for Link {
         rpc: VoteRequest<NodeId>,
         _option: RPCOption,
     ) -> Rpc<VoteResponse<NodeId>> {
+        let mine = rpc.last_log_id;
         match self.way.call(Request::Vote(rpc)).await? {
-            Reply::Vote(response) => Ok(response),
+            Reply::Vote(response) => {
+                let is_longer = response.last_log_id > mine;
+                self.way
+                    .node
+                    .has_seen_longer_log
+                    .fetch_or(is_longer, std::sync::atomic::Ordering::SeqCst);
+                Ok(response)
+            }
             _ => Err(unexpected()),
         }
     }

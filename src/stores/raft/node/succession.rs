@@ -2,7 +2,7 @@
 //!
 //! A process that ends closes its connections, and nothing listens at its address afterwards. A live leader closes them only after a silence that is
 //! longer than the time for which it answers reads on its own ([`Node::is_recent`]), so its readers get no stale data. This module decides only when
-//! the followers stand for election. Raft decides who wins.
+//! the followers stand for election, and only if a majority has lost the leader too (`timers`). Raft decides who wins.
 
 use std::time::Duration;
 
@@ -14,11 +14,12 @@ use super::super::disk::NodeId;
 use super::super::election_timeout::ElectionTimeout;
 use super::super::transport::Introduction;
 use super::Node;
+use crate::mutex::lock;
 use crate::support::dial;
 
 type Metrics = RaftServerMetrics<NodeId, BasicNode>;
 
-/// A live host accepts a connection within this time.
+/// A live host that is close accepts a connection within this time. The other voters speak for one that is not.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(100);
 /// The range of the delay before a node that has not won stands again, on a disk that is fast enough. A voter that has just heard the leader grants
 /// no vote until it has stood itself, so the first attempts may all fail.
@@ -63,12 +64,31 @@ impl Node {
         };
         let mut metrics = raft.server_metrics();
         let led = metrics.borrow_and_update().current_leader;
-        if led.is_none() || led != ended.node || led == self.id() || self.answers(ended).await {
+        if led.is_none() || led != ended.node || led == self.id() {
             return;
         }
-        tracing::info!("raft: {}, which led the store, is gone", ended.address);
+        // The other followers are about to ask, and must not hear of a leader whose connection has ended.
+        lock(&self.contact).leader = None;
+        let (answers, mut canvassed) = tokio::join!(self.answers(ended), self.canvass(&raft));
+        if answers {
+            return;
+        }
         let turn = backoff_factor(self.id(), led, &metrics.borrow());
-        for _ in 0..MAX_ELECTION_ATTEMPTS {
+        let elected = |m: &Metrics| m.current_leader.is_some_and(|it| Some(it) != led);
+        for attempt in 0..MAX_ELECTION_ATTEMPTS {
+            if attempt > 0 {
+                canvassed = self.canvass(&raft).await;
+            }
+            if self.hears_leader(&raft) || elected(&metrics.borrow()) {
+                return;
+            }
+            let Some(round_trip) = canvassed else {
+                tokio::time::sleep(ELECTION_RETRY_DELAY.min).await;
+                continue;
+            };
+            if metrics.borrow().current_leader == led {
+                tracing::info!("raft: {}, which led the store, is gone", ended.address);
+            }
             // Raft answers the state query after the election request, so this node's vote is on disk by then.
             let stands = raft.trigger().elect().await.is_ok();
             if !stands || raft.with_raft_state(|_| ()).await.is_err() {
@@ -78,8 +98,7 @@ impl Node {
                 &self.who.shared.flush_latency.borrow(),
                 ELECTION_RETRY_DELAY,
             );
-            let pause = rand::random_range(time_limit.min..time_limit.max) * turn;
-            let elected = |m: &Metrics| m.current_leader.is_some_and(|it| Some(it) != led);
+            let pause = rand::random_range(time_limit.min..time_limit.max) * turn + round_trip * 2;
             if timeout(pause, metrics.wait_for(elected)).await.is_ok() {
                 return;
             }

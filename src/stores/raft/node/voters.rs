@@ -21,12 +21,12 @@ use crate::stores::voters::{StoreNode, VoterChange};
 const PROBE_TIMEOUT: Duration = Duration::from_millis(900);
 
 /// Undoes what [`Node::depart`] has turned off. A request is dropped when its client goes away, and a node that then still leads must serve again.
-struct Resume<'a>(&'a Node, &'a Raft<TypeConfig>);
+struct Resume<'a>(&'a Node);
 
 impl Drop for Resume<'_> {
     fn drop(&mut self) {
         self.0.departing.store(false, Ordering::SeqCst);
-        self.1.runtime_config().heartbeat(true);
+        self.0.is_quiet.store(false, Ordering::SeqCst);
     }
 }
 
@@ -173,7 +173,7 @@ impl Node {
             raft.with_raft_state(|state| state.vote_last_modified().map(|at| at.elapsed()));
         let lease = Duration::from_millis(raft.config().election_timeout_max);
         if matches!(led_for.await, Ok(Some(time)) if time > lease) && !self.is_departing() {
-            let _resume = Resume(self, raft);
+            let _resume = Resume(self);
             self.depart().await;
         }
     }

@@ -15,9 +15,7 @@ use axum::http::Response;
 use serde_json::Value;
 
 use crate::clients::router::counters::RouterCounters;
-use crate::clients::router::report::{
-    self, Availability, ClusterSnapshot, HeldSessions, ListedMember, Report,
-};
+use crate::clients::router::report::{self, Availability, HeldSessions, ListedMember, Report};
 use crate::clock;
 use crate::mutex::lock;
 use crate::types::{MemberName, Moment};
@@ -108,7 +106,7 @@ pub(super) async fn get(State(api): State<Arc<Api>>, request: Request) -> Respon
         |_, view, now| {
             view.routers.note(now);
             // Send nothing before the first turn, because a restarted agent knows less than it reported before.
-            (view.counters.turns > 0).then(|| report(view, now).text())
+            (view.counters.turns > 0).then(|| report::text(&report(view, now)))
         },
     )
 }
@@ -130,7 +128,7 @@ fn report(view: &NodeView, now: Moment) -> Report {
             isolated: view.is_isolated,
             lag: health::lag(view, cluster.map(AsRef::as_ref)),
         },
-        cluster: cluster.map(|cluster| ClusterSnapshot::of(cluster)),
+        cluster: cluster.map(|cluster| report::snapshot(cluster)),
         failsafe: known_by_failsafe(view, now),
     }
 }

@@ -547,7 +547,7 @@ async fn routers_are_told_at_once_and_tell_their_figures() {
         })
     });
     let event = tokio::time::timeout(Duration::from_secs(10), events.next());
-    let report = Report::parse(&event.await.unwrap().unwrap()).unwrap();
+    let report = crate::clients::router::report::parse(&event.await.unwrap().unwrap()).unwrap();
     assert_eq!(
         (report.scope.as_str(), &report.member),
         ("demo", &name("a"))

@@ -11,9 +11,11 @@ pub use agent::server;
 
 pub mod clock;
 pub mod dcs;
+pub mod identity;
 pub mod init;
 pub mod peers;
 pub mod roll_call;
+pub mod routing;
 pub mod watchdog;
 
 pub mod histogram;

@@ -126,7 +126,7 @@ impl Follower {
                 *before = known;
                 is_new
             });
-            let primary = routing.primary(&routes);
+            let primary = super::routing::primary(&routing, &routes);
             (self.primary).send_if_modified(|before| std::mem::replace(before, primary) != primary);
             self.drain_timeout.send_replace(routing.drain_timeout());
             if routes != last_sent {
@@ -274,7 +274,7 @@ async fn watch(store: Store, updates: mpsc::UnboundedSender<FollowerEvent>) {
         let seen = match store.load(freshness).await {
             Ok(cluster) => {
                 last_problem = None;
-                Some(ClusterSnapshot::of(&cluster))
+                Some(report::snapshot(&cluster))
             }
             Err(error) => {
                 let error = error.to_string();
@@ -310,7 +310,7 @@ async fn listen(client: Client, url: String, updates: mpsc::UnboundedSender<Foll
                 last_problem = None;
                 let _ = updates.send(FollowerEvent::Connected);
                 while let Some(event) = events.next().await {
-                    if let Some(report) = Report::parse(&event)
+                    if let Some(report) = report::parse(&event)
                         && updates
                             .send(FollowerEvent::Report(url.clone(), report))
                             .is_err()

@@ -6,117 +6,35 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use crate::cluster::{Cluster, Initialize, Member, lag};
+pub use howdah_member::routing::{Availability, ClusterSnapshot, ListedMember, Report};
+
+use crate::cluster::Cluster;
 use crate::config::value;
-use crate::types::{MemberName, PgState, Revision, Role, SystemId};
+use crate::types::{MemberName, Revision, SystemId};
 use crate::view::topology;
 
-/// One event: the member's whole report.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Report {
-    /// The cluster's name.
-    pub scope: String,
-    pub member: MemberName,
-    /// The system identifier of the member's data directory, if it has one.
-    pub system_id: Option<SystemId>,
-    /// The member's own availability, which is more reliable than its document in the store.
-    pub itself: Availability,
-    /// Set once routers are to end their sessions to this member between transactions. It has the client ports of those that must stay.
-    pub spared_ports: Option<Vec<u16>>,
-    /// The member's last snapshot of the store, or `None` if the store does not answer.
-    pub cluster: Option<ClusterSnapshot>,
-    /// The members that failsafe mode has made known, and that the store may not list: the leader that has this member's promise, or the members
-    /// whose promises this leader has.
-    pub failsafe: Vec<ListedMember>,
-}
-
-/// Which connections a member can take.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Availability {
-    /// The member leads, and its PostgreSQL takes writes.
-    pub primary: bool,
-    /// The member is a running replica that takes part in load balancing.
-    pub replica: bool,
-    /// The member's PostgreSQL answers queries, in any role.
-    pub runs: bool,
-    /// PostgreSQL is about to stop as planned, and its sessions are being ended between transactions.
-    #[serde(default)]
-    pub draining: bool,
-    /// The member leads, hears nobody, and may have been replaced.
-    #[serde(default)]
-    pub isolated: bool,
-    /// The bytes of WAL that the member has not replayed.
-    pub lag: u64,
-}
-
-/// The part of a snapshot of the store that routers need.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct ClusterSnapshot {
-    /// The holder of the leader key, and the key's revision. A higher revision is more recent.
-    pub leader: Option<(MemberName, Revision)>,
-    /// The system identifiers that the members' data may have. Empty before the cluster is initialised, and `None` if unknown.
-    pub system_ids: Option<Vec<SystemId>>,
-    pub members: Vec<ListedMember>,
-    /// The cluster's `drain_timeout`, if it is set.
-    pub drain_timeout: Option<Duration>,
-}
-
-/// One member, as its document in the store describes it.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ListedMember {
-    pub name: MemberName,
-    /// The host and port of the member's PostgreSQL.
-    pub address: Option<(String, u16)>,
-    /// The URL of the member's REST API.
-    pub api_url: Option<String>,
-    /// The availability according to the member's document.
-    pub availability: Availability,
-}
-
-impl ClusterSnapshot {
-    /// Extracts what routers need from a snapshot of the store.
-    #[must_use]
-    pub fn of(cluster: &Cluster) -> ClusterSnapshot {
-        let leader = cluster.leader.as_ref();
-        ClusterSnapshot {
-            leader: leader.map(|leader| (leader.name.clone(), leader.revision)),
-            system_ids: match cluster.initialize {
-                Initialize::Absent | Initialize::InProgress => Some(Vec::new()),
-                Initialize::Done(_) | Initialize::Invalid(_) => {
-                    Some(cluster.system_ids()).filter(|ids| !ids.is_empty())
-                }
-            },
-            members: (cluster.members.values())
-                .map(|member| listed(cluster, member))
-                .collect(),
-            drain_timeout: (cluster.config.as_ref())
-                .and_then(|config| value::to_integer(config.data.get("drain_timeout")?))
-                .map(|seconds| Duration::from_secs(u64::try_from(seconds).unwrap_or(0))),
-        }
+/// Extracts what routers need from a snapshot of the store.
+#[must_use]
+pub fn snapshot(cluster: &Cluster) -> ClusterSnapshot {
+    ClusterSnapshot {
+        drain_timeout: (cluster.config.as_ref())
+            .and_then(|config| value::to_integer(config.data.get("drain_timeout")?))
+            .map(|seconds| Duration::from_secs(u64::try_from(seconds).unwrap_or(0))),
+        ..ClusterSnapshot::of(cluster, topology::postgres_address)
     }
 }
 
-/// Describes a member from its document. Routers use this while they get no report from the member itself.
-fn listed(cluster: &Cluster, member: &Member) -> ListedMember {
-    let runs = member.state == Some(PgState::Running);
-    let leads = cluster.is_led_by(&member.name);
-    let replayed = member.replay_lsn.or(member.xlog_location);
-    ListedMember {
-        name: member.name.clone(),
-        address: (member.conn_url.as_deref()).and_then(topology::postgres_address),
-        api_url: member.api_url.clone(),
-        availability: Availability {
-            primary: runs && leads && member.role == Some(Role::Primary),
-            replica: runs
-                && !leads
-                && !member.tags.noloadbalance
-                && member.role == Some(Role::Replica),
-            runs,
-            draining: false,
-            isolated: false,
-            lag: replayed.map_or(0, |replayed| lag::behind_optime(cluster, replayed)),
-        },
-    }
+#[derive(Serialize, Deserialize)]
+#[serde(remote = "Availability")]
+struct AvailabilityDocument {
+    primary: bool,
+    replica: bool,
+    runs: bool,
+    #[serde(default)]
+    draining: bool,
+    #[serde(default)]
+    isolated: bool,
+    lag: u64,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -125,7 +43,7 @@ struct Document {
     member: String,
     #[serde(default)]
     system_id: Option<String>,
-    #[serde(flatten)]
+    #[serde(flatten, with = "AvailabilityDocument")]
     itself: Availability,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     spared_ports: Option<Vec<u16>>,
@@ -151,69 +69,67 @@ struct ListedDocument {
     host: Option<String>,
     port: Option<u16>,
     api_url: Option<String>,
-    #[serde(flatten)]
+    #[serde(flatten, with = "AvailabilityDocument")]
     availability: Availability,
 }
 
-impl Report {
-    /// Serialises the report as one line of JSON.
-    #[must_use]
-    pub fn text(&self) -> String {
-        let listed = |member: &ListedMember| ListedDocument {
-            name: member.name.to_string(),
-            host: member.address.as_ref().map(|(host, _)| host.clone()),
-            port: member.address.as_ref().map(|(_, port)| *port),
-            api_url: member.api_url.clone(),
-            availability: member.availability,
-        };
-        let document = Document {
-            scope: self.scope.clone(),
-            member: self.member.to_string(),
-            system_id: self.system_id.as_ref().map(SystemId::to_string),
-            itself: self.itself,
-            spared_ports: self.spared_ports.clone(),
-            failsafe: self.failsafe.iter().map(listed).collect(),
-            cluster: self.cluster.as_ref().map(|seen| SeenDocument {
-                leader: seen.leader.as_ref().map(|(name, _)| name.to_string()),
-                revision: seen.leader.as_ref().map_or(0, |(_, revision)| revision.0),
-                system_ids: (seen.system_ids.as_ref())
-                    .map(|ids| ids.iter().map(SystemId::to_string).collect()),
-                members: seen.members.iter().map(listed).collect(),
-                drain_timeout: seen.drain_timeout.map(|limit| limit.as_secs()),
-            }),
-        };
-        serde_json::to_string(&document).unwrap_or_default()
-    }
+/// Serialises a report as one line of JSON.
+#[must_use]
+pub fn text(report: &Report) -> String {
+    let listed = |member: &ListedMember| ListedDocument {
+        name: member.name.to_string(),
+        host: member.address.as_ref().map(|(host, _)| host.clone()),
+        port: member.address.as_ref().map(|(_, port)| *port),
+        api_url: member.api_url.clone(),
+        availability: member.availability,
+    };
+    let document = Document {
+        scope: report.scope.clone(),
+        member: report.member.to_string(),
+        system_id: report.system_id.as_ref().map(SystemId::to_string),
+        itself: report.itself,
+        spared_ports: report.spared_ports.clone(),
+        failsafe: report.failsafe.iter().map(listed).collect(),
+        cluster: report.cluster.as_ref().map(|seen| SeenDocument {
+            leader: seen.leader.as_ref().map(|(name, _)| name.to_string()),
+            revision: seen.leader.as_ref().map_or(0, |(_, revision)| revision.0),
+            system_ids: (seen.system_ids.as_ref())
+                .map(|ids| ids.iter().map(SystemId::to_string).collect()),
+            members: seen.members.iter().map(listed).collect(),
+            drain_timeout: seen.drain_timeout.map(|limit| limit.as_secs()),
+        }),
+    };
+    serde_json::to_string(&document).unwrap_or_default()
+}
 
-    /// Parses a report. Returns `None` if the text is not one. Listed members with invalid names are left out.
-    #[must_use]
-    pub fn parse(text: &str) -> Option<Report> {
-        let document: Document = serde_json::from_str(text).ok()?;
-        let listed = |member: ListedDocument| {
-            Some(ListedMember {
-                name: MemberName::new(member.name).ok()?,
-                address: member.host.zip(member.port),
-                api_url: member.api_url,
-                availability: member.availability,
-            })
-        };
-        Some(Report {
-            scope: document.scope,
-            member: MemberName::new(document.member).ok()?,
-            system_id: document.system_id.and_then(|id| id.parse().ok()),
-            itself: document.itself,
-            spared_ports: document.spared_ports,
-            failsafe: document.failsafe.into_iter().filter_map(listed).collect(),
-            cluster: document.cluster.map(|seen| ClusterSnapshot {
-                leader: (seen.leader.and_then(|name| MemberName::new(name).ok()))
-                    .map(|name| (name, Revision(seen.revision))),
-                system_ids: (seen.system_ids)
-                    .map(|ids| ids.iter().filter_map(|id| id.parse().ok()).collect()),
-                members: seen.members.into_iter().filter_map(listed).collect(),
-                drain_timeout: seen.drain_timeout.map(Duration::from_secs),
-            }),
+/// Parses a report. Returns `None` if the text is not one. Listed members with invalid names are left out.
+#[must_use]
+pub fn parse(text: &str) -> Option<Report> {
+    let document: Document = serde_json::from_str(text).ok()?;
+    let listed = |member: ListedDocument| {
+        Some(ListedMember {
+            name: MemberName::new(member.name).ok()?,
+            address: member.host.zip(member.port),
+            api_url: member.api_url,
+            availability: member.availability,
         })
-    }
+    };
+    Some(Report {
+        scope: document.scope,
+        member: MemberName::new(document.member).ok()?,
+        system_id: document.system_id.and_then(|id| id.parse().ok()),
+        itself: document.itself,
+        spared_ports: document.spared_ports,
+        failsafe: document.failsafe.into_iter().filter_map(listed).collect(),
+        cluster: document.cluster.map(|seen| ClusterSnapshot {
+            leader: (seen.leader.and_then(|name| MemberName::new(name).ok()))
+                .map(|name| (name, Revision(seen.revision))),
+            system_ids: (seen.system_ids)
+                .map(|ids| ids.iter().filter_map(|id| id.parse().ok()).collect()),
+            members: seen.members.into_iter().filter_map(listed).collect(),
+            drain_timeout: seen.drain_timeout.map(Duration::from_secs),
+        }),
+    })
 }
 
 /// Builds the body of `DELETE /router`: the read-only sessions on the primary, each given by the client address that the server sees.
@@ -286,13 +202,13 @@ mod tests {
                 }],
             }),
         };
-        assert_eq!(Report::parse(&report.text()).as_ref(), Some(&report));
+        assert_eq!(parse(&text(&report)).as_ref(), Some(&report));
         report.cluster = None;
-        assert_eq!(Report::parse(&report.text()).as_ref(), Some(&report));
-        assert_eq!(Report::parse("{}"), None);
+        assert_eq!(parse(&text(&report)).as_ref(), Some(&report));
+        assert_eq!(parse("{}"), None);
         // A report in the format of the first release that had a router.
         let text = r#"{"scope":"demo","member":"a","primary":true,"replica":false,"runs":true,"lag":7,"cluster":{"leader":"a","revision":7,"members":[]}}"#;
-        let report = Report::parse(text).unwrap();
+        let report = parse(text).unwrap();
         assert_eq!(
             (report.system_id, report.cluster.unwrap().system_ids),
             (None, None)

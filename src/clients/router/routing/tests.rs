@@ -1,6 +1,11 @@
 //! Tests of the routes that result from the members' reports.
 
+use std::collections::BTreeMap;
+
+use super::super::report::{Availability, ClusterSnapshot, ListedMember, Report};
 use super::*;
+use crate::peers::ReportedIdentity;
+use crate::types::{MemberName, Revision, SystemId};
 
 const RULES: Rules = Rules {
     maximum_lag: Some(100),
@@ -198,6 +203,7 @@ fn a_namesake_of_another_cluster_gets_nobody_whatever_it_says() {
         let mut seen = store(Some((member, 99)));
         seen.as_mut().unwrap().system_ids = Some(vec![id(2)]);
         Report {
+            failsafe: Vec::new(),
             spared_ports: None,
             scope: "demo".to_owned(),
             member: name(member),
@@ -404,7 +410,7 @@ fn a_router_is_alone_without_the_store_a_primary_and_most_members() {
 #[test]
 fn a_primary_that_drains_is_told_from_none() {
     let mut routing = healthy();
-    let about = |routing: &RoutingState| routing.primary(&routing.routes(RULES));
+    let about = |routing: &RoutingState| primary(routing, &routing.routes(RULES));
     assert_eq!(about(&routing), Primary::Serves);
     let drains = Availability {
         primary: false,

@@ -532,7 +532,7 @@ async fn open_pages_are_told_of_every_change() {
 
 #[tokio::test]
 async fn routers_are_told_at_once_and_tell_their_figures() {
-    use crate::clients::router::report::Report;
+    use crate::clients::router::report;
     let server = server(Settings::default()).await;
     let url = format!("http://{}", server.address);
     let client = peers::Client::new(&peers::ClientSettings::default()).unwrap();
@@ -547,7 +547,7 @@ async fn routers_are_told_at_once_and_tell_their_figures() {
         })
     });
     let event = tokio::time::timeout(Duration::from_secs(10), events.next());
-    let report = crate::clients::router::report::parse(&event.await.unwrap().unwrap()).unwrap();
+    let report = report::parse(&event.await.unwrap().unwrap()).unwrap();
     assert_eq!(
         (report.scope.as_str(), &report.member),
         ("demo", &name("a"))

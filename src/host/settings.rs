@@ -392,3 +392,29 @@ impl Host {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::FakeEnvironment;
+
+    #[test]
+    fn the_simulator_has_the_settings_of_the_production_mode() {
+        let mut environment = FakeEnvironment::new(&[
+            ("PATRONI_MEMBERS", "db1,db2,db3"),
+            (
+                "PATRONI_SECRET",
+                "8d0f6c1be27a4953d8c4f1a7b6e90235c7d1e8f04a6b9c3d52e7f8091a2b3c4d",
+            ),
+        ]);
+        environment.host = Some("db1".to_owned());
+        let config = Config::load(None, &environment).unwrap().config;
+        let (dynamic, _) = Dynamic::read(&config.bootstrap.dcs).unwrap();
+        let (effective, _) = Effective::build(&config, &dynamic, None);
+        let settings = core_settings(&config, &dynamic, &effective, true);
+        assert_eq!(
+            format!("{settings:#?}\n"),
+            include_str!("../../tests/sim/production/settings.txt")
+        );
+    }
+}

@@ -112,6 +112,8 @@ pub(crate) struct Coverage {
     /// One bit for each case of `Step`, `Job`, `Directory` and `Process`.
     cases: [u64; 4],
     pub(crate) reasons: BTreeSet<String>,
+    /// The histories that have ended in an exception to the rule about outages.
+    pub(crate) exceptions: u64,
     /// Discriminants are cheaper to compare than the names in `reasons`.
     whys: HashSet<Discriminant<Why>>,
 }
@@ -138,6 +140,7 @@ impl Coverage {
     pub(crate) fn add(&mut self, other: Coverage) {
         self.cases = std::array::from_fn(|kind| self.cases[kind] | other.cases[kind]);
         self.reasons.extend(other.reasons);
+        self.exceptions += other.exceptions;
     }
 
     pub(crate) fn missing_cases(&self) -> Vec<&'static str> {

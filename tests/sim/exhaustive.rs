@@ -143,6 +143,7 @@ fn upstream(node: usize) -> Upstream {
 }
 
 const ALLOWED: Allowed = Allowed {
+    production: false,
     silence_failover_timeout: None,
     rewind: true,
     replace: true,

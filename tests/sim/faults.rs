@@ -6,6 +6,7 @@ mod disk;
 mod impairment;
 mod lost_data;
 mod malfunction;
+pub(crate) mod production;
 mod resume;
 mod room;
 mod upgrade;
@@ -107,6 +108,13 @@ pub(crate) enum Fault {
     BreakDevice { node: Pick, millis: u64 },
     /// A standby stays connected and receives nothing.
     Lag { node: Pick, millis: u64 },
+    /// The primary writes WAL faster than its standbys can receive it.
+    BulkLoad { millis: u64 },
+    /// The host gets a fault that never heals.
+    Lasting {
+        node: Pick,
+        what: production::Lasting,
+    },
     /// The synchronous mode is changed.
     Mode(Synchronous),
     /// No node can reach the store. With `extends`, every session gets a fresh `ttl` afterwards.
@@ -425,8 +433,13 @@ impl Fault {
         }
     }
 
+    /// Whether the end of this fault would start a host again that is down for good.
+    fn would_revive(&self, world: &World) -> bool {
+        matches!(*self, Fault::KillContainer { node, .. } | Fault::Stop { node, .. } if !world.is_healthy(node.of(world)))
+    }
+
     pub(crate) fn apply(self, world: &mut World) {
-        if self.defeats_every_guard(world) {
+        if self.defeats_every_guard(world) || self.would_revive(world) {
             return;
         }
         world.say(|| format!("---- {self:?}"));
@@ -554,6 +567,8 @@ impl Fault {
                 let until = world.now + Duration::from_millis(millis);
                 world.nodes[node].device.broken_until = until;
             }
+            Fault::BulkLoad { millis } => world.begin_bulk_load(millis),
+            Fault::Lasting { node, what } => world.break_host(node.of(world), what),
             Fault::Mode(mode) => {
                 world.store.dynamic.synchronous = mode;
                 world.notify_all();
@@ -651,7 +666,13 @@ impl Mend {
                 for other in &mut world.nodes {
                     other.changed(world.now);
                 }
-                world.network.cut.retain(|(a, b)| *a != node && *b != node);
+                let stays: Vec<bool> = (0..world.nodes.len())
+                    .map(|it| world.has(it, production::Lasting::Unplugged))
+                    .collect();
+                world
+                    .network
+                    .cut
+                    .retain(|(a, b)| (*a != node && *b != node) || stays[*a] || stays[*b]);
             }
             Mend::Answers(node) => {
                 world.network.unanswered.remove(&node);

@@ -1,7 +1,8 @@
 //! Simulates whole clusters: the real agent and init's real decisions run against a simulated store, network, clock and PostgreSQL.
 //!
 //! The seed determines the cluster, the faults and every delay. Faults are injected in the first part of a run only. The checks in `invariants` must
-//! hold throughout, and at the end every member must follow one leader. `HOWDAH_SIM_SEEDS` sets the number of seeds, and `HOWDAH_SIM_FIRST` the first
+//! hold throughout, and at the end every member must follow one leader. Every other seed is a history of the production mode instead, in which some
+//! faults never heal (`invariants::outage`). `HOWDAH_SIM_SEEDS` sets the number of seeds, and `HOWDAH_SIM_FIRST` the first
 //! one. `HOWDAH_SIM_SEED` runs one seed and prints its trace.
 
 #![cfg(test)]
@@ -39,6 +40,7 @@ mod members_lease;
 mod observation;
 mod planted;
 mod postgres;
+mod production;
 mod reads;
 mod rng;
 mod serving;
@@ -52,7 +54,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use coverage::Coverage;
-use invariants::Violation;
+
 use world::{Core, Planted, World};
 
 /// The number of seeds if `HOWDAH_SIM_SEEDS` is not set. So many reach every step and every job.
@@ -64,18 +66,43 @@ const SEARCHED: u64 = 200_000;
 /// The start of every invariant's name.
 const ANY_RULE: &str = "";
 /// The invariants for which a search must run each history to its end.
-const CHECKED_AT_THE_END: [&str; 3] = [ANY_RULE, "S6", "decoding"];
+const CHECKED_AT_THE_END: [&str; 4] = [ANY_RULE, "S6", "decoding", "outage"];
+/// The milliseconds in which a cluster in the production mode is whole again once its hosts are repaired.
+const REPAIRED_WITHIN: u64 = 90_000;
 /// A worker stops after this many failing seeds.
 const BROKEN_MAX: usize = 40;
 
-fn run(seed: u64, prepare: impl FnOnce(&mut World)) -> World {
-    let mut world = World::new(seed);
-    prepare(&mut world);
+/// Runs the history that `make sim` has for this seed.
+fn history(seed: u64, no_trace: bool) -> World {
+    let mut world = match seed % 2 {
+        0 => World::new(seed / 2),
+        _ => World::in_production(seed / 2),
+    };
+    world.no_trace = no_trace;
+    world.list_members_by_chance(seed / 2);
     finish(&mut world);
     world
 }
 
+fn finish_in_production(world: &mut World) {
+    let millis = invariants::run_until_served(world);
+    if world.violation.is_some() || !world.production.as_ref().is_some_and(|it| it.is_repaired) {
+        return;
+    }
+    world.later(0, faults::Fault::Heal);
+    world.run_until(millis + REPAIRED_WITHIN);
+    if world.changed_within(faults::SETTLES) {
+        world.run_until(millis + 2 * REPAIRED_WITHIN);
+    }
+    if world.violation.is_none() {
+        invariants::at_the_end(world);
+    }
+}
+
 fn finish(world: &mut World) {
+    if world.production.is_some() {
+        return finish_in_production(world);
+    }
     if let Some(end) = world.ends_early {
         return world.run_until(end);
     }
@@ -87,15 +114,6 @@ fn finish(world: &mut World) {
     if world.violation.is_none() {
         invariants::at_the_end(world);
     }
-}
-
-/// Runs a seed without recording a trace, and returns its violation, if any.
-fn broken(seed: u64, prepare: impl FnOnce(&mut World)) -> Option<Violation> {
-    let quietly = |world: &mut World| {
-        world.no_trace = true;
-        prepare(world);
-    };
-    run(seed, quietly).violation
 }
 
 fn number(variable: &str) -> Option<u64> {
@@ -153,14 +171,19 @@ fn all_seeds_keep_the_rules() {
             .collect();
         panic!(
             "{}\n\n{} of {seeds} seeds broke a rule:\n{}",
-            explain(
-                *seed,
-                &run(*seed, |world| world.list_members_by_chance(*seed))
-            ),
+            explain(*seed, &history(*seed, false)),
             list.len(),
             list.join("\n")
         );
     }
+    println!(
+        "{} of {seeds} histories ended in an exception to the rule about outages",
+        seen.coverage.exceptions
+    );
+    assert!(
+        seen.coverage.exceptions * 8 <= seeds.max(SEEDS),
+        "too many outages are excused"
+    );
     let (cases, reasons) = (
         seen.coverage.missing_cases(),
         seen.coverage.missing_reasons(),
@@ -183,10 +206,7 @@ fn work(next: &AtomicU64, end: u64) -> Seen {
             return seen;
         }
         // No trace is recorded here. The first failing seed is run again with one.
-        let world = run(seed, |world| {
-            world.no_trace = true;
-            world.list_members_by_chance(seed);
-        });
+        let world = history(seed, true);
         if let Some(violation) = &world.violation {
             let what = format!("{}: {}", violation.rule, violation.detail);
             println!("{seed}: {what}");
@@ -200,7 +220,7 @@ fn work(next: &AtomicU64, end: u64) -> Seen {
 #[test]
 fn one_seed() {
     let seed = number("HOWDAH_SIM_SEED").unwrap_or(1);
-    let world = run(seed, |world| world.list_members_by_chance(seed));
+    let world = history(seed, false);
     if number("HOWDAH_SIM_SEED").is_some() {
         for line in &world.trace {
             println!("{line}");
@@ -213,7 +233,7 @@ fn one_seed() {
 #[test]
 fn a_seed_is_reproducible() {
     for seed in 0..5 {
-        let (one, two) = (run(seed, |_| {}), run(seed, |_| {}));
+        let (one, two) = (history(seed, false), history(seed, false));
         assert_eq!(one.trace, two.trace, "seed {seed}");
     }
 }
@@ -222,8 +242,26 @@ fn a_seed_is_reproducible() {
 ///
 /// The `known` seed is tried first. A change to the agent can change every history, so the search then goes on, and prints the seed to note.
 fn search(rule: &str, known: u64, prepare: fn(&mut World), plant: impl Fn(&mut World)) {
+    search_among(World::new, rule, known, prepare, plant);
+}
+
+/// Like [`search`], among the histories that `new` makes.
+fn search_among(
+    new: fn(u64) -> World,
+    rule: &str,
+    known: u64,
+    prepare: fn(&mut World),
+    plant: impl Fn(&mut World),
+) {
+    let is_sound = |seed: u64| {
+        let mut world = new(seed);
+        world.no_trace = true;
+        prepare(&mut world);
+        finish(&mut world);
+        world.violation.is_none()
+    };
     let finds = |seed: &u64| {
-        let mut world = World::new(*seed);
+        let mut world = new(*seed);
         world.no_trace = true;
         prepare(&mut world);
         plant(&mut world);
@@ -235,8 +273,7 @@ fn search(rule: &str, known: u64, prepare: fn(&mut World), plant: impl Fn(&mut W
         } else {
             world.run_until(world.ends_early.unwrap_or(faults::HEAL + 2000));
         }
-        world.violation.is_some_and(|it| it.rule.starts_with(rule))
-            && broken(*seed, prepare).is_none()
+        world.violation.is_some_and(|it| it.rule.starts_with(rule)) && is_sound(*seed)
     };
     let found = std::iter::once(known)
         .chain(0..SEARCHED)

@@ -94,16 +94,20 @@ pub(crate) fn server(pg: &Pg) -> Local {
 }
 
 pub(crate) fn settings(dynamic: Dynamic, allowed: Allowed) -> Settings {
+    let (loop_wait, disk_timeout) = match allowed.production {
+        true => (Duration::from_secs(10), Duration::from_secs(15)),
+        false => (LOOP_WAIT, DISK_TIMEOUT),
+    };
     Settings {
         ttl: dynamic.ttl,
-        loop_wait: LOOP_WAIT,
-        retry_timeout: RETRY,
+        loop_wait,
+        retry_timeout: retry_timeout(allowed),
         maximum_lag_on_failover: 1_048_576,
         maximum_lag_on_syncnode: allowed.lag,
         primary_start_timeout: allowed.start,
         primary_stop_timeout: Duration::ZERO,
         primary_answer_timeout: allowed.answer,
-        disk_timeout: Some(DISK_TIMEOUT),
+        disk_timeout: Some(disk_timeout),
         primary_race_backoff: Duration::ZERO,
         check_timeline: false,
         pause: dynamic.pause,
@@ -118,7 +122,7 @@ pub(crate) fn settings(dynamic: Dynamic, allowed: Allowed) -> Settings {
         may_rewind: allowed.rewind,
         may_remove_diverged: allowed.replace,
         may_remove_after_failed_rewind: allowed.replace,
-        may_set_aside: allowed.replace,
+        may_set_aside: allowed.replace || allowed.production,
         may_clone_without_leader: allowed.restore,
         watchdog_required: allowed.watchdog == Watchdog::Required,
         use_slots: true,
@@ -131,6 +135,14 @@ pub(crate) fn settings(dynamic: Dynamic, allowed: Allowed) -> Settings {
         synchronous_commit: true,
         fast_failover: allowed.fast,
         fast_failover_timeout: allowed.fast.then_some(SILENCE),
+    }
+}
+
+pub(crate) fn retry_timeout(allowed: Allowed) -> Duration {
+    if allowed.production {
+        Duration::from_secs(10)
+    } else {
+        RETRY
     }
 }
 

@@ -2,6 +2,7 @@
 //!
 //! `scheduler` runs it and `process` starts an agent. `dcs`, `instance`, `peers`, `init` and `watchdog` implement the agent's interfaces.
 
+mod clients;
 mod dcs;
 mod decisions;
 mod disk;
@@ -16,6 +17,7 @@ mod network;
 mod node;
 mod peers;
 mod process;
+pub(crate) mod production;
 mod replication;
 mod room;
 mod scheduler;
@@ -46,6 +48,7 @@ pub(crate) use logical::Consumed;
 pub(crate) use malfunction::Stall;
 use network::Network;
 pub(crate) use node::Node;
+pub(crate) use production::Port;
 use room::Room;
 use scheduler::{Program, Scheduler};
 pub(crate) use slots::SlotFault;
@@ -91,11 +94,21 @@ pub(crate) enum Planted {
     ComparesNumbers,
     /// A member starts its node of the embedded store without a roll call.
     OpensAtOnce,
+    /// A member promises whatever the leader says about its health.
+    PromisesToABrokenLeader,
+    /// A router knows no member that the store does not list.
+    RouterKnowsOnlyTheStore,
+    /// A member with the tag `nofailover` keeps no slots, although it confirms commits.
+    NoFailoverKeepsNoSlots,
+    /// No round trip is measured, and each request opens a new connection.
+    IgnoresDistance,
 }
 
 /// What the settings of a run allow.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Allowed {
+    /// The times and the repairs are the production mode's defaults.
+    pub(crate) production: bool,
     pub(crate) rewind: bool,
     pub(crate) replace: bool,
     pub(crate) hand_over: bool,
@@ -139,6 +152,7 @@ pub(crate) struct World {
     pub(crate) on_hosts: bool,
     /// The configuration lists the members, as in the production mode.
     pub(crate) is_listed: bool,
+    pub(crate) production: Option<production::Production>,
     /// Set once the store has been started from the members' disks.
     embedded: Option<listed::EmbeddedStore>,
     /// The faults that the seed has planned.
@@ -202,6 +216,7 @@ impl World {
         let mut rng = Rng::new(seed);
         let count = usize::try_from(rng.between(2, 7)).unwrap_or(3);
         let mut allowed = Allowed {
+            production: false,
             rewind: rng.per_mille(700),
             replace: rng.per_mille(700),
             hand_over: rng.per_mille(700),
@@ -279,13 +294,14 @@ impl World {
 
     /// Lists the members in some runs. The searches for planted bugs do without, because the roll call hides some of those.
     pub(crate) fn list_members_by_chance(&mut self, seed: u64) {
-        self.is_listed = Rng::new(seed ^ (23 * STREAM)).per_mille(150);
+        self.is_listed |= Rng::new(seed ^ (23 * STREAM)).per_mille(150);
     }
 
     /// Creates a world without tags, slow standbys, mishaps or planned faults.
     pub(crate) fn calm(seed: u64, count: usize, dynamic: Dynamic) -> Self {
         let mut rng = Rng::new(seed);
         let allowed = Allowed {
+            production: false,
             rewind: true,
             replace: true,
             hand_over: true,
@@ -320,6 +336,7 @@ impl World {
             settings: Vec::new(),
             on_hosts: false,
             is_listed: false,
+            production: None,
             embedded: None,
             faults: Vec::new(),
             is_skipped: false,
@@ -427,7 +444,10 @@ impl World {
             }
         }
         self.network = Network::default();
-        (self.store.dynamic.pause, self.store.dynamic.ttl) = (false, TTL);
+        self.repair_hosts();
+        if self.production.is_none() {
+            (self.store.dynamic.pause, self.store.dynamic.ttl) = (false, TTL);
+        }
         // A member that died while creating the cluster leaves its claim on `initialize`. Only an operator can know that it will not come back, so do
         // the operator's part here.
         if self.store.cluster.initialize == Initialize::InProgress

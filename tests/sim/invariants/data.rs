@@ -1,6 +1,6 @@
 //! A member's data is what its position says, and is replaced only if the settings or an operator allow it (S4).
 
-use howdah::ha::decision::Job;
+use howdah::ha::decision::{Job, ReplaceReason};
 use howdah::ha::observation::Damage;
 
 use crate::world::World;
@@ -10,7 +10,10 @@ pub(crate) fn begun(world: &mut World, node: usize, job: &Job) {
     let pg = &world.nodes[node].pg;
     let is_allowed = match job {
         Job::Clone { .. } => !pg.present && pg.postmaster().is_none(),
-        Job::Replace { because, .. } => world.allowed.replace || because.on_request(),
+        Job::Replace { because, .. } => {
+            let is_set_aside = world.allowed.production && *because == ReplaceReason::Irreparable;
+            world.allowed.replace || because.on_request() || is_set_aside
+        }
         Job::Rewind { .. } => world.allowed.rewind,
         _ => true,
     };

@@ -26,7 +26,9 @@ pub(crate) fn track_isolation(world: &mut World) {
 pub(super) fn committed(world: &mut World, node: usize) {
     let n = &world.nodes[node];
     let since = n.alone_since.map(|since| since.max(n.stable_since + TURN));
-    let late = since.is_some_and(|since| world.now > since + SOON);
+    let distance =
+        Duration::from_millis(world.production.as_ref().map_or(0, |it| 8 * it.round_trip));
+    let late = since.is_some_and(|since| world.now > since + SOON + distance);
     if late && is_to_hold(world, node) {
         let detail = format!("n{node} acknowledged a commit although it hears nobody");
         world.fail("isolation", detail);

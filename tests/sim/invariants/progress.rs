@@ -108,8 +108,9 @@ fn everybody_follows(world: &mut World, leader: usize) {
         // A failed rewind is retried, but no rewind can distinguish two timelines with the same number.
         let twins = pg.has_twin_timeline(&world.nodes[leader].pg);
         let is_older = pg.edition != world.nodes[leader].pg.edition;
-        let may = world.allowed.replace || (world.allowed.rewind && !twins) || is_older;
-        if (diverged && !may) || (pg.damage.is_some() && !world.allowed.replace) {
+        let replaces = world.allowed.replace || world.allowed.production;
+        let may = replaces || (world.allowed.rewind && !twins) || is_older;
+        if (diverged && !may) || (pg.damage.is_some() && !replaces) {
             // The settings allow no way to bring this member back. It must report that and stay down.
             continue;
         }

@@ -35,6 +35,15 @@ impl Host {
             pause(2, 4).await;
             return Err(error("permission denied").refusing());
         }
+        let limit = with(|world| crate::observation::retry_timeout(world.allowed));
+        let deadline = tokio::time::Instant::now() + limit;
+        // A node of the embedded store holds a request until it knows a leader.
+        while with(|world| world.lacks_store_node(node)) {
+            if tokio::time::Instant::now() >= deadline {
+                return Err(error("no Raft leader"));
+            }
+            pause(100, 300).await;
+        }
         let (reply, answer) = oneshot::channel();
         let fails = with(|world| {
             let fails = world.rng.per_mille(world.network.errors);
@@ -58,7 +67,7 @@ impl Host {
         tokio::select! {
             biased;
             Ok(answer) = answer => Ok(answer),
-            () = tokio::time::sleep(RETRY) => Err(error("timed out")),
+            () = tokio::time::sleep_until(deadline) => Err(error("timed out")),
         }
     }
 
@@ -103,7 +112,10 @@ impl Host {
                 .admits(wire::LEADER, is_unchanged)
                 .then_some(())?;
             match world.leader().filter(|old| *old != node) {
-                Some(old) => world.supersede(old),
+                Some(old) => {
+                    invariants::deposed(world, old);
+                    world.supersede(old);
+                }
                 None => {
                     invariants::may_have_won(world, node, request.as_ref());
                     if let Some(old) = world.cut_off_after_pause(node) {
@@ -217,6 +229,10 @@ impl Dcs for Host {
                 .then(|| drop(world.store.keep_alive(client, world.now)))
         });
         self.granted(writing.await, sent)
+    }
+
+    fn has_ordered_copy(&self) -> bool {
+        with(|world| world.production.is_some())
     }
 
     fn guarantees_full_ttl(&self) -> bool {

@@ -10,6 +10,7 @@ use super::node::INIT_WAKES;
 use super::process::Host;
 use super::scheduler::with;
 use super::{Planted, World};
+use crate::faults::production::Lasting;
 
 /// The process ID of a postmaster's backends is its own plus this.
 const BACKENDS: u64 = 1 << 32;
@@ -30,6 +31,9 @@ impl World {
     /// Starts the node's container or service after `delay` milliseconds, unless it runs by then.
     pub(crate) fn boot(&mut self, node: usize, delay: u64) {
         self.soon(delay, move |world| {
+            if world.has(node, Lasting::Killed) || world.has(node, Lasting::PowerCut) {
+                return;
+            }
             let supervisor = Supervisor::new(Limits::default(), !world.on_hosts, world.local(node));
             let back = world.rng.between(500, 4000);
             let n = &mut world.nodes[node];

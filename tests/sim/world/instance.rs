@@ -19,6 +19,7 @@ use member::server::{Event, Notice, Readiness, SampleError, Server, Sighting, Vi
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
+use super::clients::Published;
 use super::disk::Unreadable;
 use super::process::Host;
 use super::scheduler::{pause, until, with};
@@ -293,7 +294,7 @@ impl Server for Instance {
         });
         if std::mem::replace(&mut self.edition, edition) != edition {
             agent.configure(
-                observation::settings(dynamic, allowed),
+                self.host.settings(dynamic, allowed),
                 watchdog::rules(dynamic, allowed),
             );
         }
@@ -432,6 +433,7 @@ impl Server for Instance {
                 standby_names: self.configuration.names.clone(),
                 replication: self.sample.as_ref().map(|it| it.replication.clone()),
                 missing_slots: self.missing_slots.clone(),
+                missing_wal: world.missing_wal(self.host.0),
                 waits_for_standbys: self.configuration.waits_for_standbys,
                 cut: self.files.cut.map(|cut| Cut { done, ..cut }),
                 received_at: self.received_at,
@@ -662,6 +664,10 @@ impl Server for Instance {
 
     fn publish_view(&mut self, agent: &Agent, obs: &Observation, _: &Why) {
         with(|world| {
+            let published = world
+                .production
+                .is_some()
+                .then(|| Published::of(world.unique(), agent, obs));
             let n = &mut world.nodes[self.host.0];
             let view = &mut n.agent.as_mut().expect("the caller runs").view;
             if !view.answers || view.watchdog_failed {
@@ -676,6 +682,9 @@ impl Server for Instance {
             };
             view.holdings = howdah::ha::holdings(obs, &agent.memory, &view.holdings);
             view.tags = agent.member_tags();
+            if !agent.is_preparing_stop(obs) {
+                view.published = published;
+            }
             view.watchdog_failed = !obs.watchdog.usable;
             view.cannot_serve = agent.memory.cannot_serve().is_some();
         });

@@ -187,6 +187,9 @@ impl Work {
     async fn on_disk(&self, low: u64, high: u64) -> Result<()> {
         pause(low, high).await;
         self.host.disk().await;
+        if with(|world| world.is_disk_full(self.host.0)) {
+            return Err("no space left on device");
+        }
         self.host
             .node(|n| n.unreadable)
             .map_or(Ok(()), |_| Err("permission denied"))
@@ -198,7 +201,7 @@ impl Work {
             Upstream::Member { name, .. } => {
                 let node = world
                     .index(name)
-                    .filter(|it| *it != self.host.0 && world.reaches(self.host.0, *it))?;
+                    .filter(|it| *it != self.host.0 && world.can_copy(self.host.0, *it))?;
                 Some(&world.nodes[node].pg)
                     .filter(|pg| pg.answers() && pg.present)
                     .cloned()

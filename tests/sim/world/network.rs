@@ -7,7 +7,7 @@ use std::time::Duration;
 use howdah::cluster::Cluster;
 use howdah::types::Moment;
 
-use super::World;
+use super::{Port, World};
 
 /// What is wrong with the network and with the store's answers.
 #[derive(Debug, Clone, Default)]
@@ -54,6 +54,7 @@ impl World {
             && !network.cut_from_store.contains(&node)
             && !network.unanswered.contains(&node)
             && !network.refused.contains(&node)
+            && !self.lacks_store_node(node)
     }
 
     /// Whether the store answers this node but rejects all its requests.
@@ -92,7 +93,8 @@ impl World {
         for node in 0..self.nodes.len() {
             if Some(node) != spared && self.has_live_watch(node) && self.nodes[node].copy.is_none()
             {
-                let delay = self.rng.between(1, 20.max(self.network.delay));
+                let delay = self.rng.between(1, 20.max(self.network.delay))
+                    + self.distance_to_store(node).1;
                 self.soon(delay, move |world| {
                     if let Some(agent) = &world.nodes[node].agent {
                         agent.changes.send_modify(|count| *count += 1);
@@ -136,22 +138,28 @@ impl World {
             return None;
         }
         let stragglers = network.stragglers.max(if self.has_mishaps { 3 } else { 0 });
-        Some(match network.delay {
+        let delay = match network.delay {
             0 if stragglers > 0 && self.rng.per_mille(stragglers) => self.rng.between(100, 4000),
             0 => self.rng.between(1, 4),
             most => self.rng.between(1, most),
-        })
+        };
+        Some(delay + self.distance_to_store(node).0)
     }
 
     /// Returns the delay of the store's answer in milliseconds, or `None` if it is lost.
     pub(super) fn way_from_store(&mut self, node: usize) -> Option<u64> {
         let arrives = self.hears_store(node) && !self.rng.per_mille(self.network.loss);
-        arrives.then(|| self.rng.between(1, 4.max(self.network.delay / 4)))
+        arrives.then(|| {
+            self.rng.between(1, 4.max(self.network.delay / 4)) + self.distance_to_store(node).1
+        })
     }
 
     /// Returns the delay of a message on a connection between agents in milliseconds, or `None` if it is lost.
     pub(super) fn way_between(&mut self, from: usize, to: usize) -> Option<u64> {
-        let arrives = self.reaches(from, to) && !self.rng.per_mille(self.network.peer_loss);
-        arrives.then(|| self.rng.between(1, self.network.peer_delay.max(4)))
+        let arrives =
+            self.reaches_port(from, to, Port::Api) && !self.rng.per_mille(self.network.peer_loss);
+        arrives.then(|| {
+            self.rng.between(1, self.network.peer_delay.max(4)) + self.round_trip(from, to) / 2
+        })
     }
 }

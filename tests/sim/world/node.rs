@@ -26,6 +26,7 @@ pub(crate) struct Node {
     pub(crate) name: MemberName,
     pub(crate) pg: Pg,
     pub(crate) tags: Tags,
+    pub(crate) site: Option<usize>,
     /// The container runs.
     pub(crate) up: bool,
     /// The machine went down without closing its connections.
@@ -107,6 +108,7 @@ impl Node {
             name: MemberName::new(format!("n{index}")).expect("not empty"),
             pg: Pg::empty(),
             tags,
+            site: None,
             up: false,
             was_reset: false,
             init: None,
@@ -294,7 +296,7 @@ impl World {
     pub(crate) fn changed_within(&self, millis: u64) -> bool {
         let since = Duration::from_millis(millis);
         let changes = |node: &Node| node.knows.has_job || self.now < node.stable_since + since;
-        self.nodes.iter().any(changes)
+        (0..self.nodes.len()).any(|it| self.is_healthy(it) && changes(&self.nodes[it]))
     }
 
     pub(crate) fn frozen(&self, node: usize) -> bool {

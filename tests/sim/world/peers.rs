@@ -15,10 +15,11 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::spawn_local;
 use tokio::time::{sleep, timeout};
 
-use super::World;
+use super::clients::Published;
 use super::instance::Command;
 use super::process::Host;
 use super::scheduler::{pause, until, with};
+use super::{Planted, Port, World};
 
 /// How soon a lost packet is sent again.
 const RETRANSMISSION: Duration = Duration::from_millis(200);
@@ -37,6 +38,7 @@ pub(super) struct View {
     pub(super) suspects: Option<MemberName>,
     pub(super) received: Option<Received>,
     pub(super) holdings: howdah::holdings::Holdings,
+    pub(super) published: Option<Published>,
 }
 
 /// A request that takes effect even if it arrives after its sender has given up.
@@ -90,15 +92,20 @@ async fn answer_failsafe(
 ) -> FailsafeOutcome {
     let planted = with(|world| world.planted);
     ping.ttl
-        .take_if(|_| planted == Some(super::Planted::PromisesForItsOwnTtl));
-    if planted == Some(super::Planted::BreaksItsPromise) {
+        .take_if(|_| planted == Some(Planted::PromisesForItsOwnTtl));
+    if planted == Some(Planted::BreaksItsPromise) {
         ping.ttl = Some(Duration::ZERO);
     }
+    ping.cannot_serve &= planted != Some(Planted::PromisesToABrokenLeader);
     let (outcome, wakes) = responder.answer(ping).await;
     if wakes {
         with(|world| world.command(host.0, Command::Wake));
     }
     outcome
+}
+
+fn ignores_distance() -> bool {
+    with(|world| world.planted == Some(Planted::IgnoresDistance))
 }
 
 /// The node that a URL names.
@@ -111,13 +118,46 @@ pub(super) fn node_at(url: &str) -> usize {
 }
 
 impl Host {
-    /// Waits until the agent on `to` takes a request, and returns its process ID. Returns `None` if the connection is refused.
+    async fn round_trips(self, to: usize, count: u64) {
+        let millis = count * with(|world| world.round_trip(self.0, to));
+        if millis > 0 {
+            sleep(Duration::from_millis(millis)).await;
+        }
+    }
+
+    /// Waits until the agent on `to` takes a request on a new connection, and returns its process ID. Returns `None` if the connection is refused.
     pub(super) async fn connect(self, to: usize) -> Option<u64> {
+        self.exchange(to, None).await
+    }
+
+    /// Like `connect`, but it saves the handshakes if `open` is a connection to the agent that runs.
+    async fn exchange(self, to: usize, open: Option<u64>) -> Option<u64> {
+        let agent = || Host(to).node(|n| n.agent.as_ref().map(|it| it.pid));
         pause(1, 4).await;
-        while with(|world| !world.reaches(self.0, to) || world.frozen(to)) {
+        self.round_trips(
+            to,
+            if agent().is_none() || agent() == open {
+                1
+            } else {
+                3
+            },
+        )
+        .await;
+        while with(|world| !world.reaches_port(self.0, to, Port::Api) || world.frozen(to)) {
             sleep(RETRANSMISSION).await;
         }
-        Host(to).node(|n| n.agent.as_ref().map(|it| it.pid))
+        agent()
+    }
+
+    /// Like `connect`, on the kept connection. A request that is abandoned closes it.
+    async fn request_to(self, to: usize) -> Option<u64> {
+        let pid = self
+            .exchange(to, self.process(|it| it.kept.remove(&to)))
+            .await?;
+        if !ignores_distance() {
+            self.process(|it| it.kept.insert(to, pid));
+        }
+        Some(pid)
     }
 
     async fn call<T>(
@@ -129,6 +169,10 @@ impl Host {
         let (to, (reply, answer)) = (node_at(api_url), oneshot::channel());
         let call = call(reply);
         let exchange = async {
+            // The member's identity is checked first. Between close hosts that adds nothing to the model.
+            if with(|world| world.round_trip(self.0, to)) > 0 {
+                self.request_to(to).await;
+            }
             let there = with(|world| world.way_between(self.0, to))?;
             with(|world| {
                 world.soon(there, move |world| {
@@ -189,17 +233,18 @@ impl World {
 impl Peers for Host {
     async fn status(&self, of: &Address, limit: Duration) -> Peer {
         let to = node_at(&of.api_url);
-        let connected = timeout(limit, self.connect(to)).await.ok();
+        let connected = timeout(limit, self.request_to(to)).await.ok();
         let answer = connected.and_then(|_| with(|world| world.status(to)));
         pause(1, 4).await;
         answer.unwrap_or_else(|| Peer::silent(of.name.clone()))
     }
 
     async fn ping(&self, to: &Address, limit: Duration) -> bool {
-        matches!(
-            timeout(limit, self.connect(node_at(&to.api_url))).await,
-            Ok(Some(_))
-        )
+        !ignores_distance()
+            && matches!(
+                timeout(limit, self.request_to(node_at(&to.api_url))).await,
+                Ok(Some(_))
+            )
     }
 
     async fn ask_failsafe(
@@ -281,7 +326,14 @@ impl Peers for Host {
     async fn server_answers(&self, conn_url: &str) -> bool {
         let to = node_at(conn_url);
         pause(1, 4).await;
-        while with(|world| !world.reaches(self.0, to) || world.is_server_frozen(to)) {
+        self.round_trips(
+            to,
+            1 + u64::from(Host(to).node(|n| n.pg.postmaster().is_some())),
+        )
+        .await;
+        while with(|world| {
+            !world.reaches_port(self.0, to, Port::Postgres) || world.is_server_frozen(to)
+        }) {
             sleep(RETRANSMISSION).await;
         }
         Host(to).node(|n| n.pg.postmaster().is_some())
@@ -317,9 +369,7 @@ impl Peers for Host {
         watching();
         let is_lost = |world: &World| !world.sees_exits(self.0, to);
         until(to, |world| world.nodes[to].life != life || is_lost(world)).await;
-        match with(|world| {
-            is_lost(world) && world.planted != Some(super::Planted::TakesLossForDeath)
-        }) {
+        match with(|world| is_lost(world) && world.planted != Some(Planted::TakesLossForDeath)) {
             true => Err("the connection was lost".to_owned()),
             false => Ok(()),
         }
@@ -339,6 +389,8 @@ struct Line {
 impl Connection for Line {
     async fn answers(&mut self) -> bool {
         self.pid = None;
+        // The check of the member's identity overlaps with the handshakes.
+        self.from.round_trips(self.to, 1).await;
         self.pid = self.from.connect(self.to).await;
         self.pid.is_some()
     }
@@ -354,7 +406,7 @@ impl Connection for Line {
         let is_closed = |world: &World| !world.nodes[to].runs(pid) && world.sees_exits(from, to);
         let mut wait = self.every;
         while timeout(wait, until(to, is_closed)).await.is_err() {
-            if with(|world| world.reaches(from, to) && !world.frozen(to)) {
+            if with(|world| world.reaches_port(from, to, Port::Api) && !world.frozen(to)) {
                 return true;
             }
             wait = RETRANSMISSION;

@@ -1,9 +1,11 @@
 //! An agent's process: the real start-up and loop, wired to the fakes.
 
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use howdah::ha::observation::Settings;
 use howdah::init::{Ended, Inherited};
 use member::agent::{Addresses, Agent, End, Leftover, Responder, Startup};
 use member::dcs::Store;
@@ -17,8 +19,9 @@ use super::decisions::{self, Knowledge};
 use super::instance::{Command, Instance};
 use super::peers::{self, Call, View};
 use super::scheduler::{pause, until, with};
-use super::{Node, TTL, World, watchdog};
+use super::{Allowed, Node, TTL, World, watchdog};
 use crate::observation;
+use crate::store::Dynamic;
 
 /// The node on which an agent runs. It implements the interfaces that need no state of their own.
 #[derive(Debug, Clone, Copy)]
@@ -27,6 +30,13 @@ pub(super) struct Host(pub(super) usize);
 impl Host {
     pub(super) fn node<T>(self, work: impl FnOnce(&mut Node) -> T) -> T {
         with(|world| work(&mut world.nodes[self.0]))
+    }
+
+    pub(super) fn settings(self, dynamic: Dynamic, allowed: Allowed) -> Settings {
+        Settings {
+            site: self.node(|n| n.site.map(|it| format!("site{it}"))),
+            ..observation::settings(dynamic, allowed)
+        }
     }
 
     pub(super) fn process<T>(self, work: impl FnOnce(&mut Process) -> T) -> T {
@@ -46,6 +56,8 @@ pub(super) struct Process {
     pub(super) calls: mpsc::UnboundedSender<Call>,
     pub(super) ledger: MembersLedger,
     pub(super) view: View,
+    /// The connections that it keeps to other nodes, each with the agent at the other end.
+    pub(super) kept: BTreeMap<usize, u64>,
 }
 
 impl World {
@@ -64,6 +76,7 @@ impl World {
             calls,
             ledger: MembersLedger::new(now),
             view: View::default(),
+            kept: BTreeMap::new(),
         }));
         (n.frozen_until, n.stepped_down, n.copy) = (self.now, None, None);
         n.changed(self.now);
@@ -161,7 +174,7 @@ async fn start(
         watchdog::rules(dynamic, allowed),
         inherited.watchdog,
     );
-    let settings = observation::settings(dynamic, allowed);
+    let settings = host.settings(dynamic, allowed);
     let mut agent = Agent::new(startup, &predecessor, settings, tags, addresses, watchdog);
     (agent.decide, agent.roll) = (decisions::decide, roll);
     Ok((agent, instance))

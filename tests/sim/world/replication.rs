@@ -23,9 +23,13 @@ pub(crate) struct Sender {
 impl World {
     pub(super) fn tick(&mut self) {
         // Most of a run is quiet, and takes less time to simulate in longer steps.
-        let is_quiet = self.healed.is_some() && !self.changed_within(3000);
-        let ticks = if is_quiet { 8 } else { 1 };
+        let (is_quiet, ticks) = match &self.production {
+            Some(_) if self.changed_within(3000) => (false, 2),
+            None if self.healed.is_none() || self.changed_within(3000) => (false, 1),
+            Some(_) | None => (true, 8),
+        };
         self.soon(ticks * TICK, World::tick);
+        self.tend_store();
         self.expire_sessions();
         for node in &mut self.nodes {
             node.superseded &= node.may_write(self.now);
@@ -33,10 +37,11 @@ impl World {
         for node in 0..self.nodes.len() {
             if self.writes(node) {
                 let bytes = self.rng.between(8, 200 * ticks);
-                self.nodes[node].pg.end += bytes;
+                self.nodes[node].pg.end += self.unusual_load(node, ticks * TICK).unwrap_or(bytes);
                 self.archive(node);
             }
-            self.replicate(node, is_quiet);
+            self.replicate(node, is_quiet, ticks * TICK);
+            self.recycle_wal(node);
             self.replay(node);
         }
         let are_all_listed = self.store.cluster.members.len() == self.nodes.len();
@@ -64,10 +69,13 @@ impl World {
     /// Whether clients can write to this node now.
     pub(crate) fn writes(&self, node: usize) -> bool {
         let n = &self.nodes[node];
-        n.pg.accepts_writes() && !n.pg.never_led && !self.stands_still(node)
+        n.pg.accepts_writes()
+            && !n.pg.never_led
+            && !self.stands_still(node)
+            && !self.is_disk_full(node)
     }
 
-    fn replicate(&mut self, node: usize, is_quiet: bool) {
+    fn replicate(&mut self, node: usize, is_quiet: bool, millis: u64) {
         let n = &self.nodes[node];
         if n.pg.server != Server::Up || !n.pg.recovery || self.stands_still(node) {
             return;
@@ -87,7 +95,10 @@ impl World {
         let ready = source.filter(|source| {
             let s = &self.nodes[*source];
             *source != node
-                && self.reaches(node, *source)
+                && self.can_copy(node, *source)
+                && !self.is_disk_full(node)
+                && !self.lacks_slot(*source, node)
+                && !self.has_removed_wal(*source, node)
                 && s.pg.server == Server::Up
                 && self.now >= s.halted_until
                 && n.pg.may_stream_from(&s.pg)
@@ -117,7 +128,20 @@ impl World {
             }
             _ => end,
         };
-        self.receive(node, source, part);
+        let most = self.capacity(millis).map(|it| self.nodes[node].pg.end + it);
+        self.receive(node, source, part.min(most.unwrap_or(part)));
+    }
+
+    /// See `Local::missing_wal`.
+    pub(super) fn missing_wal(&self, node: usize) -> Option<String> {
+        let pg = &self.nodes[node].pg;
+        let Some(Upstream::Member { name, .. }) = &pg.follows else {
+            return None;
+        };
+        let source = self
+            .index(name)
+            .filter(|it| self.can_copy(node, *it) && self.nodes[*it].pg.answers())?;
+        (pg.answers() && self.has_removed_wal(source, node)).then(|| pg.end.to_string())
     }
 
     /// Advances the remote cluster. It writes WAL if it is a primary, and otherwise receives WAL from this cluster's leader.
@@ -229,7 +253,7 @@ impl World {
             let Some(sender) = self.nodes[node].senders.get(&other).copied() else {
                 continue;
             };
-            let reset = o.up && self.reaches(other, node);
+            let reset = o.up && self.can_copy(other, node);
             // A closed connection is noticed at once, and a silent one within `wal_sender_timeout`.
             let noticed = match sender.noticed {
                 Some(noticed) => noticed,

@@ -12,7 +12,7 @@ use howdah::types::{Lsn, MemberName, PgVersion, Timeline};
 use member::agent::Agent;
 
 use super::logical::SLOT;
-use super::{Node, World};
+use super::{Node, Planted, World};
 use crate::invariants;
 
 /// `member_slots_ttl`, which is longer than any run.
@@ -68,7 +68,8 @@ impl World {
             is_leader,
             leader,
             nofailover: n.tags.never_leads(),
-            may_confirm: howdah::ha::may_confirm_commits(obs),
+            may_confirm: howdah::ha::may_confirm_commits(obs)
+                && self.planted != Some(Planted::NoFailoverKeepsNoSlots),
             members: &members,
             use_slots: true,
             retain: true,

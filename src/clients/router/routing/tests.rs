@@ -410,7 +410,7 @@ fn a_router_is_alone_without_the_store_a_primary_and_most_members() {
 #[test]
 fn a_primary_that_drains_is_told_from_none() {
     let mut routing = healthy();
-    let about = |routing: &RoutingState| primary(routing, &routing.routes(RULES));
+    let about = |routing: &RoutingState| super::primary(routing, &routing.routes(RULES));
     assert_eq!(about(&routing), Primary::Serves);
     let drains = Availability {
         primary: false,

@@ -1,0 +1,113 @@
+//! Random histories of the production mode must find the outages and the needless failovers that these planted bugs cause.
+
+use howdah::ha::{Decision, Memory, Observation, decide};
+
+use crate::faults::Fault;
+use crate::faults::production::Lasting;
+use crate::world::{Planted, Port, World};
+
+fn search(rule: &str, known: u64, prepare: fn(&mut World), plant: fn(&mut World)) {
+    crate::search_among(World::in_production, rule, known, prepare, plant);
+}
+
+fn among_lasting(world: &mut World, fault: Lasting) {
+    world.is_skipped |= !world
+        .faults
+        .iter()
+        .any(|it| matches!(it, Fault::Lasting { what, .. } if *what == fault));
+}
+
+/// `src/host/settings.rs` compares the same file with what the production mode really sets.
+#[test]
+fn the_settings_are_those_of_the_production_mode() {
+    let settings = crate::observation::settings(
+        crate::world::production::DYNAMIC,
+        crate::world::production::ALLOWED,
+    );
+    assert_eq!(
+        format!("{settings:#?}\n"),
+        include_str!("production/settings.txt")
+    );
+}
+
+#[test]
+fn planted_promises_to_a_leader_with_a_hung_disk_are_found() {
+    search(
+        "outage",
+        0,
+        |world| among_lasting(world, Lasting::HungDisk),
+        |world| world.planted = Some(Planted::PromisesToABrokenLeader),
+    );
+}
+
+#[test]
+fn planted_promises_to_a_leader_with_a_full_disk_are_found() {
+    search(
+        "outage",
+        13,
+        |world| among_lasting(world, Lasting::FullDisk),
+        |world| world.planted = Some(Planted::PromisesToABrokenLeader),
+    );
+}
+
+#[test]
+fn planted_promises_to_a_leader_that_sends_no_wal_are_found() {
+    search(
+        "outage",
+        11,
+        |world| among_lasting(world, Lasting::SmallPackets),
+        |world| world.planted = Some(Planted::PromisesToABrokenLeader),
+    );
+}
+
+#[test]
+fn planted_router_that_loses_a_leader_without_keys_is_found() {
+    search(
+        "outage",
+        8,
+        |world| among_lasting(world, Lasting::Blocked(Port::Store)),
+        |world| world.planted = Some(Planted::RouterKnowsOnlyTheStore),
+    );
+}
+
+/// Applies `maximum_lag_on_failover` to synchronous standbys, as the core does if commits do not wait for them.
+fn fears_any_lag(obs: &Observation, memory: &Memory) -> Decision {
+    let mut obs = obs.clone();
+    obs.settings.synchronous_commit &= obs.lease.is_some();
+    decide(&obs, memory)
+}
+
+#[test]
+fn planted_fear_of_lag_after_a_bulk_load_is_found() {
+    search("outage", 35, among!(BulkLoad { .. }), |world| {
+        world.core = fears_any_lag
+    });
+}
+
+#[test]
+fn planted_voter_without_slots_is_found() {
+    search(
+        "outage",
+        640,
+        |world| {
+            world.is_skipped = world.nodes.iter().all(|it| !it.tags.never_leads());
+            among!(Stop { .. })(world);
+        },
+        |world| world.planted = Some(Planted::NoFailoverKeepsNoSlots),
+    );
+}
+
+#[test]
+fn planted_fixed_timeouts_at_140_ms_are_found() {
+    search(
+        "distance",
+        507,
+        |world| {
+            world.is_skipped = world
+                .production
+                .as_ref()
+                .is_none_or(|it| it.round_trip != 140 || !it.is_idle)
+        },
+        |world| world.planted = Some(Planted::IgnoresDistance),
+    );
+}

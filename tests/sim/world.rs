@@ -3,6 +3,7 @@
 //! `scheduler` runs it and `process` starts an agent. `dcs`, `instance`, `peers`, `init` and `watchdog` implement the agent's interfaces.
 
 mod clients;
+mod custody;
 mod dcs;
 mod decisions;
 mod disk;
@@ -41,6 +42,7 @@ use crate::postgres::Pg;
 use crate::rng::Rng;
 use crate::store::{Dynamic, Store};
 
+pub(crate) use custody::{Archive, Condition, Spool};
 pub(crate) use disk::Unreadable;
 pub(crate) use instance::Command;
 pub(crate) use listed::Disk;
@@ -102,6 +104,8 @@ pub(crate) enum Planted {
     NoFailoverKeepsNoSlots,
     /// No round trip is measured, and each request opens a new connection.
     IgnoresDistance,
+    /// A new leader lists only the refused segments of which it has a copy.
+    ForgetsRefusedSegments,
 }
 
 /// What the settings of a run allow.
@@ -173,6 +177,8 @@ pub(crate) struct World {
     pub(crate) remote: Pg,
     /// Backups and archived WAL.
     pub(crate) elsewhere: Backups,
+    /// The archive of a run that checks the custody of WAL.
+    pub(crate) wal_archive: Option<Archive>,
     /// When the cluster last became a standby cluster or stopped being one.
     pub(crate) converted: Option<Moment>,
     pub(crate) network: Network,
@@ -348,6 +354,7 @@ impl World {
             store: Store::default(),
             remote,
             elsewhere: Backups::default(),
+            wal_archive: None,
             converted: None,
             network: Network::default(),
             allowed,

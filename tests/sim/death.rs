@@ -101,7 +101,7 @@ fn opens_without_taking_the_key_up(obs: &Observation, memory: &Memory) -> Decisi
 
 #[test]
 fn planted_disregard_of_the_session_is_found() {
-    is_found_as("S1", 6, disregards_the_session, comes_back_at_once);
+    is_found_as("S1", 61, disregards_the_session, comes_back_at_once);
 }
 
 #[test]
@@ -114,7 +114,7 @@ fn planted_promotion_without_the_dead_leaders_key_is_found() {
 
 #[test]
 fn planted_start_under_the_lease_of_the_dead_is_found() {
-    is_found_as("S1", 1, opens_without_taking_the_key_up, |world| {
+    is_found_as("S1", 10, opens_without_taking_the_key_up, |world| {
         fast(world);
         world.core_alone = true;
     });

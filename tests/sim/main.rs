@@ -308,7 +308,7 @@ fn planted_endless_lease_is_found() {
 
 #[test]
 fn planted_asks_nobody_is_found() {
-    is_found_as("election", 56, planted::asks_nobody, |world| {
+    is_found_as("election", 170, planted::asks_nobody, |world| {
         world.is_skipped = world.is_synchronous()
     });
 }
@@ -337,7 +337,7 @@ fn planted_early_release_is_found() {
 
 #[test]
 fn planted_ignored_leader_is_found() {
-    is_found_as(ANY_RULE, 2, planted::ignores_the_other_leader, |world| {
+    is_found_as(ANY_RULE, 0, planted::ignores_the_other_leader, |world| {
         world.core_alone = true
     });
 }
@@ -366,7 +366,7 @@ fn planted_relaxed_names_are_found() {
 fn planted_timeline_without_reservation_is_found() {
     is_found_as(
         "twin timelines",
-        839,
+        903,
         planted::reserves_no_timeline,
         |world| world.is_skipped = !world.interrupts_jobs || world.allows_twins,
     );
@@ -384,7 +384,7 @@ fn planted_election_beside_a_paused_primary_is_found() {
 
 #[test]
 fn planted_leader_without_votes_is_found() {
-    is_found_as("S2", 2, planted::leads_without_votes, |_| {});
+    is_found_as("S2", 21, planted::leads_without_votes, |_| {});
 }
 
 #[test]
@@ -408,7 +408,7 @@ fn planted_idleness_is_found() {
 fn planted_hand_over_to_anybody_is_found() {
     is_found_as(
         "planned",
-        1000,
+        10,
         planted::hands_over_to_anybody,
         among!(Switchover { .. }),
     );
@@ -463,7 +463,7 @@ fn planted_commits_of_an_isolated_leader_are_found() {
 
 #[test]
 fn planted_release_of_held_commits_is_found() {
-    is_found_as("isolation", 877, planted::lets_held_commits_go, |world| {
+    is_found_as("isolation", 804, planted::lets_held_commits_go, |world| {
         world.is_skipped = world.is_synchronous();
         among!(CutStore { .. }, Isolate { .. })(world);
     });
@@ -498,7 +498,7 @@ fn planted_standbys_without_logical_slots_are_found() {
 
 #[test]
 fn planted_copies_ahead_of_the_consumer_are_found() {
-    is_found_outside("decoding", 2, Planted::CopiesRunAhead, |world| {
+    is_found_outside("decoding", 22, Planted::CopiesRunAhead, |world| {
         world.is_skipped = !world.decodes
     });
 }
@@ -521,7 +521,7 @@ fn planted_promise_for_the_wrong_ttl_is_found() {
 
 #[test]
 fn planted_comparison_by_numbers_is_found() {
-    is_found_outside("S3", 67, Planted::ComparesNumbers, among!(Snapshot { .. }));
+    is_found_outside("S3", 87, Planted::ComparesNumbers, among!(Snapshot { .. }));
 }
 
 #[test]
@@ -536,7 +536,7 @@ fn planted_leader_from_a_snapshot_is_found() {
 
 #[test]
 fn planted_use_of_damaged_data_is_found() {
-    is_found_as("rows", 1087, planted::overlooks_damage, |world| {
+    is_found_as("rows", 1404, planted::overlooks_damage, |world| {
         world.is_skipped = !world.allowed.rewind || world.nodes.len() > 3
     });
 }

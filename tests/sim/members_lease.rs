@@ -97,7 +97,7 @@ fn disregards_the_revocation(obs: &Observation, memory: &Memory) -> Decision {
 
 #[test]
 fn planted_disregard_of_a_revocation_is_found() {
-    is_found_as("S1", 54, disregards_the_revocation, |world| {
+    is_found_as("S1", 1608, disregards_the_revocation, |world| {
         switch_on(world);
         (world.is_skipped, world.ends_early) = (world.nodes.len() > 3, Some(21_000));
         // The leader resumes while the members' writes are in flight.

@@ -46,11 +46,8 @@ fn somebody_leads_although_everybody_ails() {
 
 #[test]
 fn planted_hidden_ailment_is_found() {
-    for (core, expected) in [
-        (howdah::ha::decide as Core, None),
-        (planted::hides_its_ailment, Some("serving")),
-    ] {
-        let mut world = World::calm(1, 3, Dynamic::PLAIN);
+    let broken_rule = |seed: u64, core: Core| {
+        let mut world = World::calm(seed, 3, Dynamic::PLAIN);
         world.after(15_000);
         let leader = world.writer().expect("a leader after the beginning");
         // With its higher priority, this member wins the election unless it reports its problem.
@@ -68,8 +65,13 @@ fn planted_hidden_ailment_is_found() {
         });
         world.after_regardless(2 * ttl());
         let rule = world.violation.as_ref().map(|violation| violation.rule);
-        assert_eq!(rule, expected, "{}", world.trace.join("\n"));
         assert!(rule.is_some() || world.writer().is_some());
+        rule
+    };
+    // The bug shows only if that member happens to have all WAL.
+    assert!((0..10).any(|seed| broken_rule(seed, planted::hides_its_ailment) == Some("serving")));
+    for seed in 0..3 {
+        assert_eq!(broken_rule(seed, howdah::ha::decide), None, "seed {seed}");
     }
 }
 

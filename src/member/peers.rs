@@ -13,6 +13,9 @@ use crate::types::{Lsn, MemberName, SystemId};
 pub trait Peers {
     /// `GET /patroni`.
     async fn status(&self, of: &Address, limit: Duration) -> Peer;
+    /// `HEAD /liveness` on the connection that is kept for requests to this member. Returns whether there was any answer.
+    async fn ping(&self, to: &Address, limit: Duration) -> bool;
+
     /// `POST /failsafe`. A member that agrees may report its WAL position.
     async fn ask_failsafe(
         &self,
@@ -51,12 +54,13 @@ pub trait Peers {
     /// Returns `true` if this PostgreSQL answers, and `false` if its host refuses the connection. Otherwise it never returns.
     async fn server_answers(&self, conn_url: &str) -> bool;
     /// Watches the container of the member that leads under `session`, and calls `watching` once its end would be noticed. Returns `Ok` when all
-    /// its processes have ended, or else why it cannot be watched any longer.
+    /// its processes have ended, or else why it cannot be watched any longer. `round_trip` gives the present distance of that member.
     async fn watch_container(
         &self,
         of: &Address,
         session: &str,
         watching: &dyn Fn(),
+        round_trip: &dyn Fn() -> Duration,
     ) -> Result<(), String>;
 }
 
@@ -93,6 +97,8 @@ pub struct FailsafePing {
     pub slots: BTreeMap<String, Lsn>,
     /// The store answers the primary, but refuses its reads.
     pub refused: bool,
+    /// The primary fails its clients.
+    pub cannot_serve: bool,
     /// Identifies the primary's term as leader. Only a release for the same term ends the member's promise.
     pub leadership: Option<String>,
     /// The time by which the primary extends its lease. A member without the store may not know that `ttl` has changed. Patroni sends none.
@@ -118,6 +124,10 @@ pub enum FailsafeOutcome {
     AnotherLeads(MemberName),
     /// 500: the store refuses the caller but answers this member, which is eligible to lead.
     Refused,
+    /// 500: the caller fails its clients, and this member could serve them.
+    CannotServe,
+    /// 500: an operator has asked for a failover to this member.
+    FailoverRequested,
     /// 500: the store shows that the caller has been removed from the cluster.
     Removed,
     /// 500: the caller is not a member of this cluster.

@@ -3,7 +3,11 @@
 //! Every wait has a limit: connecting, and each statement both in the server (`statement_timeout`) and here, so that a server
 //! that has stopped answering cannot hold the agent up. Nothing is retried here.
 
+mod blocked;
+
 use std::fmt;
+use std::pin::pin;
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use tokio::sync::oneshot;
@@ -15,6 +19,7 @@ use super::files::conninfo::Upstream;
 use super::session_settings;
 use super::tls::{Connector, SslMode, TlsError};
 use super::wire::{Address, Replication, Stream};
+use crate::lease::MAX_ROUND_TRIP;
 use crate::postgres::ready::local_address;
 use crate::postgres::{Credentials, LocalHost, Settings};
 use crate::types::{Lsn, PgVersion, SystemId, Timeline};
@@ -22,6 +27,8 @@ use crate::types::{Lsn, PgVersion, SystemId, Timeline};
 /// How long a connection may take to be established (spec §2).
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// The round trips that are added to the timeout of a connection: for TLS, SCRAM and the checks of the server.
+const ROUND_TRIPS_PER_LOGIN: u32 = 12;
 /// How long a statement may take in the server (spec §2).
 pub const STATEMENT_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -47,6 +54,8 @@ pub struct Target {
     system_id: Option<SystemId>,
     /// The session runs a user's own statements, with the server's settings for that user.
     personal: bool,
+    /// Any database will do ([`Target::any_database`]).
+    is_flexible: bool,
 }
 
 impl fmt::Debug for Target {
@@ -120,6 +129,7 @@ impl Target {
             writable: false,
             system_id: None,
             personal: false,
+            is_flexible: false,
         }
     }
 
@@ -141,6 +151,13 @@ impl Target {
     #[must_use]
     pub fn database(mut self, database: &str) -> Target {
         database.clone_into(&mut self.database);
+        self
+    }
+
+    /// Connects to `template1` while a lock keeps new sessions out of the database. Such a session is [`Session::is_stopgap`].
+    #[must_use]
+    pub fn any_database(mut self) -> Target {
+        self.is_flexible = true;
         self
     }
 
@@ -191,18 +208,33 @@ impl Target {
     /// # Errors
     /// No address accepts the connection. The error is that of the last address.
     pub async fn connect(&self) -> Result<Session, SqlError> {
+        blocked::connect(self).await
+    }
+
+    async fn connect_to_any_address(&self) -> Result<Session, SqlError> {
         let mut last = SqlError::Timeout("connecting");
         for address in &self.addresses {
-            let attempt = self.connect_to(address);
-            match tokio::time::timeout(self.connect_limit, attempt).await {
+            let round_trip = OnceLock::new();
+            let mut attempt = pin!(self.connect_to(address, &round_trip));
+            let mut outcome = tokio::time::timeout(self.connect_limit, &mut attempt).await;
+            if outcome.is_err()
+                && let Some(round_trip) = round_trip.get()
+            {
+                let distance = MAX_ROUND_TRIP.min(*round_trip) * ROUND_TRIPS_PER_LOGIN;
+                outcome = tokio::time::timeout(distance, attempt).await;
+            }
+            match outcome {
                 Ok(Ok(session)) => return Ok(session),
                 Ok(Err(error)) => last = error,
                 Err(_) => last = SqlError::Timeout("connecting"),
             }
         }
         if let Some(address) = self.detour.as_ref().filter(|_| last.is_refusal())
-            && let Ok(Ok(mut session)) =
-                tokio::time::timeout(self.connect_limit, self.connect_to(address)).await
+            && let Ok(Ok(mut session)) = tokio::time::timeout(
+                self.connect_limit,
+                self.connect_to(address, &OnceLock::new()),
+            )
+            .await
         {
             session.refused = Some(last);
             return Ok(session);
@@ -210,40 +242,65 @@ impl Target {
         Err(last)
     }
 
-    async fn connect_to(&self, address: &Address) -> Result<Session, SqlError> {
+    /// `round_trip` receives the time that the first TCP handshake has taken.
+    async fn connect_to(
+        &self,
+        address: &Address,
+        round_trip: &OnceLock<Duration>,
+    ) -> Result<Session, SqlError> {
         let mode = match address {
             Address::Unix(..) => SslMode::Disable,
             Address::Tcp(..) => SslMode::of(&self.credentials)?,
         };
         let session = match mode {
             SslMode::Disable => {
-                self.attempt(address, tokio_postgres::config::SslMode::Disable)
-                    .await?
+                self.attempt(
+                    address,
+                    round_trip,
+                    tokio_postgres::config::SslMode::Disable,
+                )
+                .await?
             }
             // `allow` and `prefer` fall back to the other kind of connection, in the same order as in libpq.
             SslMode::Allow => match self
-                .attempt(address, tokio_postgres::config::SslMode::Disable)
+                .attempt(
+                    address,
+                    round_trip,
+                    tokio_postgres::config::SslMode::Disable,
+                )
                 .await
             {
                 Err(error) if error.is_refusal() => {
-                    self.attempt(address, tokio_postgres::config::SslMode::Require)
-                        .await?
+                    self.attempt(
+                        address,
+                        round_trip,
+                        tokio_postgres::config::SslMode::Require,
+                    )
+                    .await?
                 }
                 other => other?,
             },
             SslMode::Prefer => match self
-                .attempt(address, tokio_postgres::config::SslMode::Prefer)
+                .attempt(address, round_trip, tokio_postgres::config::SslMode::Prefer)
                 .await
             {
                 Err(error) if error.is_refusal() || error.is_tls() => {
-                    self.attempt(address, tokio_postgres::config::SslMode::Disable)
-                        .await?
+                    self.attempt(
+                        address,
+                        round_trip,
+                        tokio_postgres::config::SslMode::Disable,
+                    )
+                    .await?
                 }
                 other => other?,
             },
             SslMode::Require | SslMode::VerifyCa | SslMode::VerifyFull => {
-                self.attempt(address, tokio_postgres::config::SslMode::Require)
-                    .await?
+                self.attempt(
+                    address,
+                    round_trip,
+                    tokio_postgres::config::SslMode::Require,
+                )
+                .await?
             }
         };
         if !self.replication && !self.personal {
@@ -275,6 +332,7 @@ impl Target {
     async fn attempt(
         &self,
         address: &Address,
+        round_trip: &OnceLock<Duration>,
         mode: tokio_postgres::config::SslMode,
     ) -> Result<Session, SqlError> {
         let mut config = tokio_postgres::Config::new();
@@ -298,7 +356,9 @@ impl Target {
         }
         let kind = if self.is_logical { "database" } else { "true" };
         let (heir, stream_after_driver) = self.replication.then(oneshot::channel).unzip();
+        let began = crate::clock::now();
         let stream = Replication::new(address.connect().await?, heir.map(|heir| (kind, heir)));
+        round_trip.get_or_init(|| crate::clock::now().since(began));
         let (client, before_ten, driver) = match address {
             Address::Tcp(host, _) if mode != tokio_postgres::config::SslMode::Disable => {
                 let connector = Connector::new(&self.credentials, host)?;
@@ -318,6 +378,7 @@ impl Target {
         };
         Ok(Session {
             refused: None,
+            is_stopgap: false,
             client,
             before_ten,
             driver,
@@ -518,6 +579,8 @@ impl SqlError {
 pub struct Session {
     /// Why the server refused the configured address, if this session uses the fallback.
     refused: Option<SqlError>,
+    /// The session is in `template1`, where it makes CREATE DATABASE wait, so it must not be kept.
+    pub is_stopgap: bool,
     client: Client,
     /// The version that a server before 10 has announced. Such a server knows no `SHOW` on a replication connection.
     before_ten: Option<PgVersion>,

@@ -7,6 +7,7 @@ pub mod consumers;
 pub mod content;
 pub mod history;
 pub mod logical;
+pub mod logical_slot_files;
 pub mod missing_wal;
 pub mod older_wal;
 pub mod records;

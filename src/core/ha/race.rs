@@ -174,7 +174,7 @@ fn unfit(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     }
     if request.is_none() {
         let lag = histories::lag(turn, cluster);
-        if lag > obs.settings.maximum_lag_on_failover {
+        if lag > election::tolerated_lag(turn, cluster, &obs.me) {
             return Some((Step::Rest, Why::LagsBehind { bytes: lag }));
         }
         if lag > 0
@@ -402,7 +402,10 @@ fn defer_to_readier(
             && electorate.is_none_or(|it| it.includes(peer))
     })?;
     let now = turn.obs.now;
-    let until = *turn.memory.election.readier_awaited.get_or_insert(now) + READIER_MEMBER_TIMEOUT;
+    let until = *turn.memory.election.readier_awaited.get_or_insert(now)
+        + turn
+            .obs
+            .at_distance(READIER_MEMBER_TIMEOUT, election::ROUND_TRIPS);
     (now < until).then(|| {
         turn.wake_by(until);
         (Step::Rest, Why::PeerReadier { peer: peer.clone() })

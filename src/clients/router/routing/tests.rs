@@ -1,6 +1,11 @@
 //! Tests of the routes that result from the members' reports.
 
+use std::collections::BTreeMap;
+
+use super::super::report::{Availability, ClusterSnapshot, ListedMember, Report};
 use super::*;
+use crate::peers::ReportedIdentity;
+use crate::types::{MemberName, Revision, SystemId};
 
 const RULES: Rules = Rules {
     maximum_lag: Some(100),
@@ -68,6 +73,7 @@ fn say(
     cluster: Option<ClusterSnapshot>,
 ) {
     let report = Report {
+        failsafe: Vec::new(),
         spared_ports: None,
         scope: "demo".to_owned(),
         member: name(member),
@@ -178,6 +184,7 @@ fn nobody_is_sent_to_an_address_that_somebody_else_has() {
     assert_eq!(primary(&routing).as_deref(), Some("a"), "it is back");
     // Another member of this cluster has got the address.
     let report = Report {
+        failsafe: Vec::new(),
         spared_ports: None,
         scope: "demo".to_owned(),
         member: name("c"),
@@ -196,6 +203,7 @@ fn a_namesake_of_another_cluster_gets_nobody_whatever_it_says() {
         let mut seen = store(Some((member, 99)));
         seen.as_mut().unwrap().system_ids = Some(vec![id(2)]);
         Report {
+            failsafe: Vec::new(),
             spared_ports: None,
             scope: "demo".to_owned(),
             member: name(member),
@@ -402,7 +410,7 @@ fn a_router_is_alone_without_the_store_a_primary_and_most_members() {
 #[test]
 fn a_primary_that_drains_is_told_from_none() {
     let mut routing = healthy();
-    let about = |routing: &RoutingState| routing.primary(&routing.routes(RULES));
+    let about = |routing: &RoutingState| super::primary(routing, &routing.routes(RULES));
     assert_eq!(about(&routing), Primary::Serves);
     let drains = Availability {
         primary: false,
@@ -426,4 +434,28 @@ fn a_member_that_has_yet_to_learn_a_new_clusters_identifier_is_not_called_a_stra
     });
     say(&mut routing, "c", STOPS, before);
     assert_eq!(routing.misdirected_members(), BTreeMap::new());
+}
+
+#[test]
+fn a_new_router_finds_a_leader_without_keys_through_a_member_that_has_promised() {
+    let mut seen = store(None).unwrap();
+    let leader = ListedMember {
+        availability: Availability::default(),
+        ..seen.members.remove(0)
+    };
+    let mut routing = RoutingState::default();
+    let report = Report {
+        failsafe: vec![leader],
+        spared_ports: None,
+        scope: "demo".to_owned(),
+        member: name("b"),
+        system_id: Some(id(1)),
+        itself: REPLICA,
+        cluster: Some(seen),
+    };
+    routing.hear("b", report);
+    assert!(routing.api_urls().any(|url| url == "http://a:8008/patroni"));
+    assert_eq!(primary(&routing), None);
+    say(&mut routing, "a", PRIMARY, None);
+    assert_eq!(primary(&routing).as_deref(), Some("a"));
 }

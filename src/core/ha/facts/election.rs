@@ -12,6 +12,9 @@ use super::super::observation::{PeerAnswer, Synchronous};
 use super::super::turn::Turn;
 use super::peers::limitation;
 
+/// The round trips that a member needs to ask the others, take the key, and be seen to have it.
+pub(in crate::ha) const ROUND_TRIPS: u32 = 6;
+
 /// The leader and the voters that the `sync` document names.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::ha) struct Electorate<'a> {
@@ -36,6 +39,22 @@ pub(in crate::ha) fn electorate<'a>(
         sync: &cluster.sync,
         outsiders,
     })
+}
+
+/// How many bytes of the last leader's WAL `candidate` may lack.
+///
+/// `maximum_lag_on_failover` limits the commits that a failover loses. The votes of a synchronous mode prove that it loses none, however much WAL
+/// of unfinished transactions the leader had, as in a bulk load. The last leader itself needs no votes.
+pub(in crate::ha) fn tolerated_lag(
+    turn: &Turn<'_>,
+    cluster: &Cluster,
+    candidate: &MemberName,
+) -> u64 {
+    let needs_votes = electorate(turn, cluster).is_some_and(|it| !it.leader.matches(candidate));
+    match needs_votes && turn.obs.settings.synchronous_commit {
+        true => u64::MAX,
+        false => turn.obs.settings.maximum_lag_on_failover,
+    }
 }
 
 impl Electorate<'_> {
@@ -176,10 +195,16 @@ impl Turn<'_> {
             return Err(targets);
         };
         let settings = &self.obs.settings;
-        let needed = at.unwrap_or_else(|| {
+        let request = request_in_force(self, cluster);
+        let needed = |name: &MemberName| {
+            // A request is refused rather than carried out with a long wait, or without the votes.
+            let lag = match request {
+                Some(_) => settings.maximum_lag_on_failover,
+                None => tolerated_lag(self, cluster, name),
+            };
             let mine = self.my_lsn().max(cluster.status.optime);
-            Lsn(mine.0.saturating_sub(settings.maximum_lag_on_failover))
-        });
+            at.unwrap_or(Lsn(mine.0.saturating_sub(lag)))
+        };
         let behind = |answer: &PeerAnswer| {
             settings.check_timeline
                 && cluster
@@ -189,9 +214,8 @@ impl Turn<'_> {
         let able = answers
             .into_iter()
             .filter(|(_, answer)| answer.in_recovery && limitation(answer).is_none())
-            .filter(|(_, answer)| answer.lsn >= needed && !behind(answer))
+            .filter(|(name, answer)| answer.lsn >= needed(name) && !behind(answer))
             .collect();
-        let request = request_in_force(self, cluster);
         Ok(match electorate(self, cluster) {
             Some(electorate) if request.is_none_or(|request| request.leader.is_some()) => {
                 let named = request.is_some_and(FailoverRequest::has_target);

@@ -13,7 +13,9 @@ use crate::cluster::{Cluster, Tags};
 use crate::dcs::{Freshness, Store};
 use crate::ha::decision::PeerTarget;
 use crate::ha::observation::{FailsafeView, Observation, Outcome, Promise, StoreView};
-use crate::ha::{ATTEMPTS, FailsafeRequest, Objection, Recipient, objection};
+use crate::ha::{
+    ATTEMPTS, FailsafeRequest, Objection, Recipient, is_failover_requested, objection,
+};
 use crate::mutex::lock;
 use crate::node::Snapshot;
 use crate::peers::{FailsafeOutcome, FailsafePing, FailsafeRelease};
@@ -21,8 +23,9 @@ use crate::types::{Lsn, MemberName, Moment, Role};
 
 use super::leftover::Leftover;
 use crate::agent::Agent;
+use crate::agent::distance::RoundTrips;
 
-/// How long a member waits for its own store request before it answers a leader that the store has refused. A store grants or denies access within
+/// How long a member waits for its own store request before it answers a leader to which it may object. A store grants or denies access within
 /// milliseconds, and one that hangs gives no reason to object to the leader.
 const STORE_CHECK_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a former primary waits for the members that it releases. A missed release is harmless, because their promises expire.
@@ -133,6 +136,7 @@ pub(crate) struct Standing {
     pub(crate) tags: Tags,
     pub(crate) role: Role,
     pub(crate) failsafe_mode: bool,
+    pub(crate) is_quorum_mode: bool,
     pub(crate) ttl: Duration,
     pub(crate) snapshot: Option<Snapshot>,
     pub(crate) position: Option<Lsn>,
@@ -145,6 +149,7 @@ impl Standing {
             tags: Tags::default(),
             role: Role::Uninitialized,
             failsafe_mode: false,
+            is_quorum_mode: false,
             ttl: crate::lease::DEFAULT_TTL,
             snapshot: None,
             position: None,
@@ -157,6 +162,7 @@ impl Standing {
 pub struct Responder {
     pub(crate) promise_lock: PromiseLock,
     pub(crate) standing: Arc<Mutex<Standing>>,
+    pub(crate) round_trips: RoundTrips,
     store: Store,
 }
 
@@ -166,6 +172,7 @@ impl Responder {
         Responder {
             promise_lock: PromiseLock::default(),
             standing: Arc::new(Mutex::new(Standing::starting(me))),
+            round_trips: RoundTrips::default(),
             store,
         }
     }
@@ -187,8 +194,15 @@ impl Responder {
     /// Returns the answer to a leader's request, and whether the loop must be woken.
     pub async fn answer(&self, ping: FailsafePing) -> (FailsafeOutcome, bool) {
         let view = lock(&self.standing).clone();
-        let heard = match ping.refused {
-            true => ask_own_store(&self.store, &view).await,
+        let is_named = |it: &Snapshot| is_failover_requested(&it.cluster, &view.name);
+        let may_object =
+            ping.refused || ping.cannot_serve || view.snapshot.as_ref().is_some_and(is_named);
+        let heard = match may_object {
+            true => {
+                // A read from the embedded store takes two round trips.
+                let limit = STORE_CHECK_TIMEOUT + self.round_trips.longest() * 2;
+                ask_own_store(&self.store, &view, limit).await
+            }
             false => StoreStatus::known(&view, self.store.lists_silent_members()),
         };
         answer(ping, &view, &heard, &self.promise_lock, clock::now())
@@ -227,9 +241,9 @@ impl StoreStatus {
 }
 
 /// Reads the store afresh. A member that shares the leader's credentials is refused too, but finds that out only by asking.
-async fn ask_own_store(store: &Store, view: &Standing) -> StoreStatus {
+async fn ask_own_store(store: &Store, view: &Standing, limit: Duration) -> StoreStatus {
     let known = StoreStatus::known(view, store.lists_silent_members());
-    match tokio::time::timeout(STORE_CHECK_TIMEOUT, store.load(Freshness::Latest)).await {
+    match tokio::time::timeout(limit, store.load(Freshness::Latest)).await {
         Ok(Ok(cluster)) => StoreStatus {
             snapshot: Some((Arc::new(cluster), clock::now())),
             answers: true,
@@ -264,6 +278,7 @@ fn answer(
         leader: &ping.name,
         api_url: &ping.api_url,
         refused: ping.refused,
+        cannot_serve: ping.cannot_serve,
     };
     let objection = recent.and_then(|(cluster, _)| {
         let recipient = Recipient {
@@ -272,6 +287,7 @@ fn answer(
             cluster,
             answers: heard.answers,
             lists_silent_members: heard.lists_silent_members,
+            is_quorum_mode: view.is_quorum_mode,
         };
         objection(&request, &recipient)
     });
@@ -280,6 +296,8 @@ fn answer(
             Objection::AnotherLeads(leader) => FailsafeOutcome::AnotherLeads(leader),
             Objection::Removed => FailsafeOutcome::Removed,
             Objection::Refused => FailsafeOutcome::Refused,
+            Objection::CannotServe => FailsafeOutcome::CannotServe,
+            Objection::FailoverRequested => FailsafeOutcome::FailoverRequested,
         };
         return (outcome, false);
     }
@@ -381,7 +399,10 @@ impl Agent {
     ) {
         let sent = clock::now();
         let attempt = targets.iter().map(|asked| asked.time_limit).max();
-        let attempt = attempt.unwrap_or_default();
+        let attempt = self
+            .monitors
+            .round_trips
+            .longest_timeout(attempt.unwrap_or_default());
         let limit = self.budget(attempt * ATTEMPTS);
         let refused = matches!(obs.store, StoreView::Silent { refuses: true, .. });
         let ping = self.failsafe_ping(server, refused);
@@ -493,6 +514,7 @@ impl Agent {
             api_url: self.addresses.api_url.clone(),
             slots,
             refused,
+            cannot_serve: self.memory.should_be_replaced(),
             leadership,
             ttl: Some(self.settings.ttl),
         }
@@ -524,6 +546,7 @@ mod tests {
             api_url: format!("http://{from}/patroni"),
             slots: BTreeMap::new(),
             refused: false,
+            cannot_serve: false,
             leadership: Some("first".to_owned()),
             ttl: None,
         }

@@ -16,7 +16,7 @@ cd "$(dirname "$0")/.." || exit 1
 
 if [ -z "${ALL:-}${CI:-}${TIERS:-}" ]; then
     TIERS="unit tidy stories properties postgres pid1 agent sim form"
-    export HOWDAH_SIM_SEEDS=${HOWDAH_SIM_SEEDS:-300} GATE=tests/gate.txt RETRIES=${RETRIES:-1}
+    export HOWDAH_SIM_SEEDS=${HOWDAH_SIM_SEEDS:-500} GATE=tests/gate.txt RETRIES=${RETRIES:-1}
 elif [ -n "${ALL:-}" ]; then
     export HOWDAH_SWITCHOVERS=${HOWDAH_SWITCHOVERS:-50} HOWDAH_PROPERTY_CASES=${HOWDAH_PROPERTY_CASES:-100000}
 elif [ -n "${CI:-}" ]; then

@@ -13,6 +13,7 @@ pub mod older_wal;
 pub mod records;
 pub mod recovery;
 pub mod recycled;
+mod remote_files;
 pub mod senders;
 pub mod silent_archive;
 pub mod slot_copy;

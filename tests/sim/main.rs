@@ -60,7 +60,7 @@ use coverage::Coverage;
 use world::{Core, Planted, World};
 
 /// The number of seeds if `HOWDAH_SIM_SEEDS` is not set. So many reach every step and every job.
-const SEEDS: u64 = 300;
+const SEEDS: u64 = 500;
 /// From this number of seeds on, a run must also reach the rare decisions, and the other searches go further.
 const MANY_SEEDS: u64 = 2000;
 /// How many seeds are searched for a planted bug.

@@ -54,8 +54,7 @@ crash_tests! {
     clone_an_undone_upgrade: CloneUndo,
 }
 
-#[test]
-#[tokio::main(flavor = "current_thread", start_paused = true)]
+#[tokio::test(start_paused = true)]
 async fn planted_upgrade_without_its_sync_is_found() {
     let Some(root) = std::env::var_os(ROOT_VARIABLE) else {
         return run_in_namespace("planted_upgrade_without_its_sync_is_found");

@@ -9,20 +9,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
 
-use tokio::io::AsyncWriteExt as _;
-
 use crate::postgres::control::ControlData;
+use crate::postgres::directory;
 use crate::postgres::files::write::FileError;
 use crate::postgres::sql::{Session, SqlError};
+use crate::postgres::wal::remote_files::{download, list};
 use crate::postgres::wal::spool::Spool;
-use crate::postgres::{directory, files::write};
 use crate::support::durable;
 use crate::types::Lsn;
 
 /// The most WAL that is fetched, in bytes. A slot that needs more is copied once its consumer has advanced.
 const MAX_FETCH_BYTES: u64 = 1 << 30;
-/// How many bytes are read per query.
-const CHUNK_BYTES: u32 = 4 << 20;
 const TEMP_FILE_PREFIX: &str = "xlogtemp.howdah.";
 const UNFINISHED_FILE: &str = "xlogtemp.howdah-unfinished";
 
@@ -168,7 +165,7 @@ pub async fn fetch(session: &Session, data_dir: &Path, span: Span) -> Result<(),
     let unfinished = wal.join(UNFINISHED_FILE);
     for name in span.files(&missing, &on_leader)? {
         let file = format!("pg_wal/{name}");
-        if !download(session, &file, span.segment_size, &unfinished, data_dir).await? {
+        if !download::<WalError>(session, &file, span.segment_size, &unfinished, data_dir).await? {
             return Err(WalError::Gone { from: span.from });
         }
         let draft = wal.join(format!("{TEMP_FILE_PREFIX}{name}"));
@@ -180,48 +177,6 @@ pub async fn fetch(session: &Session, data_dir: &Path, span: Span) -> Result<(),
         span.from
     );
     Ok(())
-}
-
-/// The names in a directory below the leader's data directory.
-pub(super) async fn list(session: &Session, directory: &str) -> Result<Vec<String>, SqlError> {
-    let list = format!("SELECT pg_catalog.pg_ls_dir('{directory}', true, false)");
-    let rows = session.simple(&list).await?;
-    Ok(rows.into_iter().flatten().flatten().collect())
-}
-
-/// Writes the leader's file `segment` to `path`. Returns `false` if it is shorter than `size`.
-pub(super) async fn download(
-    session: &Session,
-    segment: &str,
-    size: u32,
-    path: &Path,
-    data_dir: &Path,
-) -> Result<bool, WalError> {
-    let wrap = |action| FileError::wrap(action, path);
-    let mut file = tokio::fs::OpenOptions::new()
-        .write(true)
-        .create(true)
-        .truncate(true)
-        .mode(write::file_mode(data_dir))
-        .open(path)
-        .await
-        .map_err(wrap("create"))?;
-    let statement = format!("SELECT pg_catalog.pg_read_binary_file('{segment}', $1, $2, false)");
-    for offset in (0..size).step_by(CHUNK_BYTES as usize) {
-        let length = CHUNK_BYTES.min(size - offset);
-        let row = session
-            .query_one(&statement, &[&i64::from(offset), &i64::from(length)])
-            .await?;
-        let chunk: &[u8] = row.try_get(0).map_err(SqlError::Postgres)?;
-        if chunk.len() != length as usize {
-            return Ok(false);
-        }
-        file.write_all(chunk).await.map_err(wrap("write"))?;
-    }
-    // Only the flush reports a failure of the last write.
-    file.flush().await.map_err(wrap("write"))?;
-    file.sync_all().await.map_err(wrap("sync"))?;
-    Ok(true)
 }
 
 /// Gives the fetched segments their real names, in the data directory of a stopped server. They count as archived.

@@ -19,7 +19,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use super::{beside, if_present, names, older_wal};
+use super::{beside, if_present, names, remote_files};
 use crate::postgres::directory::{self, Removal, disk, free_space};
 use crate::postgres::files::atomic_write::sync_directory;
 use crate::postgres::files::write::FileError;
@@ -397,7 +397,7 @@ impl Remote {
         let spool = Spool::at(Path::new(super::directory_name(version)));
         let mut listings = [const { Vec::new() }; 4];
         for (listing, directory) in listings.iter_mut().zip(spool.directories()) {
-            *listing = older_wal::list(&session, &directory.to_string_lossy()).await?;
+            *listing = remote_files::list(&session, &directory.to_string_lossy()).await?;
         }
         Ok(Remote {
             session,
@@ -431,7 +431,7 @@ impl Remote {
                 self.spool.file(segment, place),
                 beside(&local, move |it| it.draft(to)).await?,
             );
-            if !older_wal::download(
+            if !remote_files::download::<anyhow::Error>(
                 &self.session,
                 &file.to_string_lossy(),
                 size,

@@ -19,6 +19,8 @@ enum Exception {
     NobodyMayLead,
     /// The primary works and keeps its lease, and only its PostgreSQL port is closed to the other hosts.
     PrimaryIsWalledIn,
+    /// A successor is recorded as the leader and was not promoted, while its predecessor answers that it has more WAL and cannot send it.
+    SuccessorSeesBetterCopy,
 }
 
 fn healthy(world: &World) -> impl Iterator<Item = usize> {
@@ -34,6 +36,17 @@ fn exception(world: &World) -> Option<Exception> {
         return Some(Exception::PrimaryIsWalledIn);
     }
     let sync = &world.store.cluster.sync;
+    let pg = |node: usize| &world.nodes[node].pg;
+    let successor = healthy(world).find(|it| sync.leader.as_ref() == Some(&world.nodes[*it].name));
+    let is_ahead_of = |successor: usize| {
+        broken.iter().any(|(node, fault)| {
+            *fault == Lasting::SmallPackets && !pg(*node).is_prefix_of(pg(successor))
+        })
+    };
+    let was_not_promoted = |node: usize| pg(node).recovery && !pg(node).was_primary;
+    if successor.is_some_and(|it| was_not_promoted(it) && is_ahead_of(it)) {
+        return Some(Exception::SuccessorSeesBetterCopy);
+    }
     let has_data =
         |node: &usize| world.nodes[*node].pg.present && world.nodes[*node].pg.damage.is_none();
     let is_there = |name: &&howdah::types::MemberName| {

@@ -18,6 +18,8 @@ use crate::postgres::wal::missing_wal::MissingWal;
 
 /// How long to wait for a cancelled job to kill its programs and end. A job that is blocked on the disk is abandoned.
 const CANCEL_TIMEOUT: Duration = Duration::from_millis(500);
+/// A job gets as much stack as the main thread, because an unoptimized build nests deep. Only the pages that it touches take memory.
+const STACK_SIZE: usize = 8 << 20;
 
 /// How a job ended, with the findings that the next observation needs.
 #[derive(Debug)]
@@ -84,7 +86,7 @@ impl JobThread {
         };
         // The job's name appears in lists of threads.
         let thread = std::thread::Builder::new().name(name.chars().take(15).collect());
-        if let Err(error) = thread.spawn(body) {
+        if let Err(error) = thread.stack_size(STACK_SIZE).spawn(body) {
             // The assignment has been dropped, so the loop reports the job as failed.
             tracing::error!("cannot start a thread for {name}: {error}");
         }

@@ -6,7 +6,6 @@
 mod blocked;
 
 use std::fmt;
-use std::pin::pin;
 use std::sync::OnceLock;
 use std::time::Duration;
 
@@ -208,14 +207,15 @@ impl Target {
     /// # Errors
     /// No address accepts the connection. The error is that of the last address.
     pub async fn connect(&self) -> Result<Session, SqlError> {
-        blocked::connect(self).await
+        // A login's future is large, and would be part of the future of every caller.
+        Box::pin(blocked::connect(self)).await
     }
 
     async fn connect_to_any_address(&self) -> Result<Session, SqlError> {
         let mut last = SqlError::Timeout("connecting");
         for address in &self.addresses {
             let round_trip = OnceLock::new();
-            let mut attempt = pin!(self.connect_to(address, &round_trip));
+            let mut attempt = Box::pin(self.connect_to(address, &round_trip));
             let mut outcome = tokio::time::timeout(self.connect_limit, &mut attempt).await;
             if outcome.is_err()
                 && let Some(round_trip) = round_trip.get()

@@ -235,10 +235,6 @@ pub(super) struct SyncMemory {
     pub(super) unmoved: BTreeMap<MemberName, (Lsn, Moment)>,
     /// A stalled standby that commits wait for, because no other can replace it.
     pub(super) holds_up_commits: Option<MemberName>,
-    /// The standbys that this new primary waits for, each with the WAL that it had left to replay at that time.
-    pub(super) backlogs: BTreeMap<MemberName, (u64, Moment)>,
-    /// Those among them that will not connect soon.
-    pub(super) held_up: BTreeSet<MemberName>,
 }
 
 /// What failsafe mode keeps across leases. The rest is in [`CurrentLeaseMemory`].

@@ -9,14 +9,13 @@ mod candidates;
 mod cross_site;
 mod names;
 mod plan;
-mod reconnecting;
 #[cfg(test)]
 mod tests;
 
 use std::time::Duration;
 
 use crate::cluster::{Cluster, Member, SyncState, WalLink};
-use crate::types::{Lsn, MemberName, Moment, PgVersion};
+use crate::types::{Lsn, MemberName, Moment, PgState, PgVersion};
 
 use super::decision::{Step, Why, Write};
 use super::facts::lease;
@@ -148,19 +147,8 @@ pub(super) fn keep(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let is_held_up = active.difference(&stalled).count() < needed;
     let culprit = active.intersection(&stalled).next().filter(|_| is_held_up);
     turn.memory.sync.holds_up_commits = culprit.map(|node| node.name.clone());
-    let missing = reconnecting::missing(turn, cluster, &in_force, &listed, &found);
-    // In strict mode commits wait in any case.
-    let is_urgent = found.len() < needed && !mode.strict;
-    if is_urgent
-        && !doubt
-        && let Some(choice) = reconnecting::find_held_up(turn, &missing)
-    {
-        return Some(choice);
-    }
-    let is_awaited =
-        |member: &&Member| !is_urgent || !turn.memory.sync.held_up.contains(&member.name);
     let situation = PlanInput {
-        reconnecting: missing.iter().any(is_awaited),
+        reconnecting: is_reconnecting(turn, cluster, &in_force, &listed, &found),
         ready: ready(&found, &in_force, &listed),
         state: State {
             me,
@@ -306,6 +294,26 @@ fn ready(found: &[Candidate], in_force: &InForce, listed: &Nodes) -> Nodes {
         })
         .map(|candidate| candidate.node.clone())
         .collect()
+}
+
+/// Whether listed standbys may still be connecting to this new primary. Dropping them and listing them again would be wasted work.
+fn is_reconnecting(
+    turn: &mut Turn<'_>,
+    cluster: &Cluster,
+    in_force: &InForce,
+    listed: &Nodes,
+    found: &[Candidate],
+) -> bool {
+    let until = in_force.primary_since + turn.obs.settings.loop_wait;
+    let missing = cluster.members.values().any(|member| {
+        let node = Node::from(&member.name);
+        member.state == Some(PgState::Running)
+            && member.name != turn.obs.me
+            && !member.tags.never_sync()
+            && listed.contains(&node)
+            && !found.iter().any(|candidate| candidate.node == node)
+    });
+    missing && turn.obs.now < until
 }
 
 /// How many standbys must confirm a commit under this value, and which ones may.

@@ -211,18 +211,16 @@ impl World {
     /// Runs one turn on the primary, whose agent may die after any step.
     pub(super) fn turn(&mut self) {
         self.now = self.now + Duration::from_millis(120);
-        let (mut tried, mut peers) = (Tried::default(), None);
+        let mut tried = Tried::default();
         for _ in 0..24 {
             let mut obs = self.primary_observation();
             obs.tried = tried;
-            obs.peers.clone_from(&peers);
             let Decision {
                 step, memory, why, ..
             } = decide(&obs, &self.memory);
             self.memory = memory;
             match step {
                 Step::Rest => return,
-                Step::AskPeers { .. } => peers = Some(Vec::new()),
                 Step::Renew => tried.renew = Some(Outcome::Done),
                 Step::Write(Write::Sync(sync)) => tried.write = Some(self.write(sync)),
                 Step::SetSynchronousNames(names) => {
@@ -471,7 +469,7 @@ pub(super) fn member(index: usize) -> Member {
         session: None,
         conn_url: Some(format!("postgres://host{index}:5432/postgres")),
         api_url: Some(format!("http://host{index}:8008/patroni")),
-        state: Some(crate::types::PgState::Running),
+        state: Some(PgState::Running),
         role: Some(Role::Replica),
         version: None,
         proxy_url: None,
@@ -570,7 +568,7 @@ pub(super) fn base_observation(me: usize, cluster: Cluster) -> Observation {
             },
             process: Process::Up,
             role: Role::Replica,
-            state: crate::types::PgState::Running,
+            state: PgState::Running,
             version: Some(PgVersion(150_000)),
             standby_configured: true,
             was_primary_on: None,

@@ -11,6 +11,12 @@ use crate::types::PgVersion;
 /// The role with which poolers look up users. It has no other privileges.
 pub const ROLE: &str = "howdah_pooler";
 
+/// Whether a row of `pg_database` is the database in which poolers look users up. It has the role's name, and nobody else works in it, so no lock on
+/// a catalog holds up the logins of every application. A cluster whose role is older than that database looks users up in the agent's.
+///
+/// The owner must be a superuser, because a database's owner decides what a query in it means.
+pub const IS_LOOKUP_DATABASE: &str = "(datname = 'howdah_pooler' AND datistemplate AND datdba IN (SELECT oid FROM pg_catalog.pg_roles WHERE rolsuper))";
+
 /// PgBouncer's `auth_query`, which returns the name and password of a role that may log in with a password. Any other role must get no row,
 /// because PgBouncer takes a NULL password for the word `md5`.
 pub const AUTH_QUERY: &str = "SELECT rolname, rolpassword FROM pg_catalog.pg_authid WHERE rolname = $1 AND rolcanlogin AND rolpassword IS NOT NULL AND (rolvaliduntil IS NULL OR rolvaliduntil >= pg_catalog.now())";
@@ -54,8 +60,10 @@ impl Defaults {
     }
 }
 
-/// The two arguments of [`Defaults::of`], for the role `r`.
-const DEFAULTS_COLUMNS: &str = "pg_catalog.shobj_description(r.oid, 'pg_authid'), EXISTS (SELECT FROM pg_catalog.pg_database d, pg_catalog.aclexplode(d.datacl) g WHERE d.datname = pg_catalog.current_database() AND g.grantee = r.oid AND g.privilege_type = 'CONNECT')";
+/// The comment on the role `r`.
+const COMMENT: &str = "pg_catalog.shobj_description(r.oid, 'pg_authid')";
+/// Whether the role `r` has its own right to connect to the current database.
+const MAY_CONNECT: &str = "EXISTS (SELECT FROM pg_catalog.pg_database d, pg_catalog.aclexplode(d.datacl) g WHERE d.datname = pg_catalog.current_database() AND g.grantee = r.oid AND g.privilege_type = 'CONNECT')";
 
 /// What a pooler needs to know of the primary.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -64,6 +72,8 @@ pub struct Survey {
     /// The connections that the server admits of ordinary roles.
     pub connections: u32,
     pub defaults: Defaults,
+    /// The database for look-ups exists, and the role has been admitted to it.
+    pub has_lookup_database: bool,
 }
 
 impl Survey {
@@ -73,8 +83,9 @@ impl Survey {
     /// The server does not answer, or not as expected.
     pub async fn take(client: &tokio_postgres::Client) -> anyhow::Result<Survey> {
         let query = format!(
-            "SELECT {DEFAULTS_COLUMNS}, pg_catalog.current_setting('server_version_num'), pg_catalog.current_setting('max_connections')::int - \
-             (SELECT pg_catalog.sum(setting::int) FROM pg_catalog.pg_settings WHERE name IN ('reserved_connections', 'superuser_reserved_connections')) \
+            "SELECT {COMMENT}, {MAY_CONNECT}, pg_catalog.current_setting('server_version_num'), pg_catalog.current_setting('max_connections')::int - \
+             (SELECT pg_catalog.sum(setting::int) FROM pg_catalog.pg_settings WHERE name IN ('reserved_connections', 'superuser_reserved_connections')), \
+             EXISTS (SELECT FROM pg_catalog.pg_database, pg_catalog.aclexplode(datacl) g WHERE {IS_LOOKUP_DATABASE} AND g.grantee = r.oid) \
              FROM pg_catalog.pg_roles r WHERE rolname = current_user"
         );
         for message in client.simple_query(&query).await? {
@@ -85,6 +96,7 @@ impl Survey {
                     defaults: Defaults::of(row.try_get(0)?, row.try_get(1)? == Some("t")),
                     version: PgVersion(number(2)?),
                     connections: number(3)?,
+                    has_lookup_database: row.try_get(4)? == Some("t"),
                 });
             }
         }
@@ -92,16 +104,16 @@ impl Survey {
     }
 }
 
-/// Creates or repairs the role, which may read the passwords in the agent's database. Returns `true` if anything had to be changed.
+/// Creates or repairs the role, which may read the passwords in the agent's database and in its own. Returns `true` if anything had to be changed.
 ///
 /// # Errors
 /// The server cannot be reached or rejects a statement.
 pub async fn provide_role(settings: &Settings, password: &Secret) -> Result<bool, SqlError> {
-    let session = session(settings, &settings.database).await?;
+    let agents = session(settings, &settings.database).await?;
     let found = format!(
-        "SELECT {DEFAULTS_COLUMNS}, rolpassword, pg_catalog.has_column_privilege(rolname, 'pg_catalog.pg_authid', 'rolpassword', 'SELECT') AND NOT rolsuper FROM pg_catalog.pg_authid r WHERE rolname = $1::text"
+        "SELECT {COMMENT}, {MAY_CONNECT}, rolpassword, NOT rolsuper FROM pg_catalog.pg_authid r WHERE rolname = $1::text"
     );
-    let found = session.query(&found, &[&ROLE]).await?;
+    let found = agents.query(&found, &[&ROLE]).await?;
     let role = quote_identifier(ROLE);
     // The defaults are recorded before the role can log in, and before the grant below hides which release has made it.
     let record = |before: &str, defaults: Defaults| {
@@ -110,25 +122,57 @@ pub async fn provide_role(settings: &Settings, password: &Secret) -> Result<bool
             "BEGIN; SET LOCAL synchronous_commit = 'local'; {before} COMMENT ON ROLE {role} IS '{comment}'; COMMIT"
         )
     };
+    let mut can_log_in = false;
     if let Some(row) = found.first() {
-        let (comment, may_connect): (Option<&str>, bool) = (row.try_get(0)?, row.try_get(1)?);
-        let defaults = Defaults::of(comment, may_connect);
+        let comment: Option<&str> = row.try_get(0)?;
+        let defaults = Defaults::of(comment, row.try_get(1)?);
         if comment != Some(defaults.comment()) {
-            session.execute(&record("", defaults)).await?;
+            agents.execute(&record("", defaults)).await?;
         }
         let stored: Option<&str> = row.try_get(2)?;
         // A stored password that cannot be compared is set again.
         let is_same = stored.and_then(|stored| is_password(stored, password.expose()));
-        if is_same == Some(true) && may_connect && row.try_get(3)? {
-            return Ok(false);
-        }
+        can_log_in = is_same == Some(true) && row.try_get(3)?;
     } else {
+        // The database comes first, because only a missing role shows that the cluster is new to poolers.
+        if !has_database(&agents, &format!("datname = '{ROLE}'")).await? {
+            let create = format!("CREATE DATABASE {role} TEMPLATE template0 IS_TEMPLATE true");
+            agents.execute(&create).await?;
+        }
         let create = record(&format!("CREATE ROLE {role};"), Defaults::Reset);
-        session.execute(&create).await?;
+        agents.execute(&create).await?;
     }
-    create_role(session.client(), ROLE, Some(password.expose()), ATTRIBUTES).await?;
+    let mut has_granted = admit(&agents, &settings.database).await?;
+    let is_open = format!("{IS_LOOKUP_DATABASE} AND datallowconn");
+    if has_database(&agents, &is_open).await? && admit(&session(settings, ROLE).await?, ROLE).await?
+    {
+        let close = format!("REVOKE ALL ON DATABASE {role} FROM PUBLIC");
+        agents.execute(&close).await?;
+        has_granted = true;
+    }
+    // The login comes last, because a pooler chooses its database as soon as it gets in.
+    if !can_log_in {
+        create_role(agents.client(), ROLE, Some(password.expose()), ATTRIBUTES).await?;
+    }
+    Ok(has_granted || !can_log_in)
+}
+
+async fn has_database(session: &Session, condition: &str) -> Result<bool, SqlError> {
+    let query = format!("SELECT FROM pg_catalog.pg_database WHERE {condition}");
+    Ok(!session.query(&query, &[]).await?.is_empty())
+}
+
+/// Lets the role read the passwords in the session's database. Returns `true` if it could not before.
+async fn admit(session: &Session, database: &str) -> Result<bool, SqlError> {
+    let is_admitted = format!(
+        "SELECT FROM pg_catalog.pg_roles r WHERE rolname = $1::text AND {MAY_CONNECT} \
+         AND pg_catalog.has_column_privilege(rolname, 'pg_catalog.pg_authid', 'rolpassword', 'SELECT') AND NOT rolsuper"
+    );
+    if !session.query(&is_admitted, &[&ROLE]).await?.is_empty() {
+        return Ok(false);
+    }
     // The role needs its own right to connect, because that of PUBLIC is often revoked.
-    let database = quote_identifier(&settings.database);
+    let (role, database) = (quote_identifier(ROLE), quote_identifier(database));
     let grant = format!(
         "GRANT SELECT ({COLUMNS}) ON pg_catalog.pg_authid TO {role}; GRANT CONNECT ON DATABASE {database} TO {role}"
     );

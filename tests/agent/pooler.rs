@@ -197,6 +197,30 @@ fn whoever_the_database_knows_is_let_in() {
 }
 
 #[test]
+fn a_lock_in_the_database_postgres_holds_up_no_login() {
+    let (mut cluster, ports) = prepare(1);
+    cluster.nodes[0].start();
+    cluster.await_healthy();
+    await_pooler(ports[0]);
+    let node = &cluster.nodes[0];
+    node.query("CREATE ROLE app LOGIN PASSWORD 'secret'");
+    node.query("CREATE DATABASE app");
+    node.query("CREATE ROLE locker SUPERUSER LOGIN PASSWORD 'secret'");
+    in_runtime(async {
+        let locker = client_of(node.port, "locker", "secret", "postgres");
+        let locker = connect(&locker).await.unwrap();
+        let lock = "VACUUM FULL pg_authid; BEGIN; LOCK pg_class, pg_attribute";
+        for statement in lock.split(';') {
+            locker.batch_execute(statement).await.unwrap();
+        }
+        let app = client_of(ports[0], "app", "secret", "app");
+        let login = tokio::time::timeout(TIMEOUT, connect(&app)).await;
+        let client = login.expect("the login is answered").unwrap();
+        client.batch_execute("SELECT 1").await.unwrap();
+    });
+}
+
+#[test]
 fn a_role_without_a_valid_password_is_kept_out() {
     let (mut cluster, ports) = prepare(1);
     cluster.nodes[0].start();

@@ -45,6 +45,8 @@ pub(super) struct Circumstances {
     pub(super) defaults: Defaults,
     /// Both the server and PgBouncer can keep a client's `search_path`.
     pub(super) tracks_search_path: bool,
+    /// Users are looked up in the database that the cluster has for this, and not in the agent's.
+    pub(super) uses_lookup_database: bool,
     /// The server connections that this pooler may have, if that is known.
     pub(super) share: Option<Share>,
     pub(super) pools: Vec<PoolUse>,
@@ -56,6 +58,7 @@ impl Circumstances {
         Circumstances {
             defaults,
             tracks_search_path: false,
+            uses_lookup_database: false,
             share: None,
             pools: Vec::new(),
         }
@@ -109,7 +112,7 @@ pub(super) struct Settings {
 }
 
 impl Settings {
-    /// Returns `None` if no pooler is configured. `database` is where users are looked up. `wait` is how long the router lets a connection wait.
+    /// Returns `None` if no pooler is configured. `database` is the agent's. `wait` is how long the router lets a connection wait.
     pub(super) fn new(
         pooler: &Pooler,
         database: &str,
@@ -178,7 +181,10 @@ impl Settings {
         Some(Settings {
             changed: changed.collect(),
             listen,
-            database: database.to_owned(),
+            database: match circumstances.uses_lookup_database {
+                true => ROLE.to_owned(),
+                false => database.to_owned(),
+            },
             all,
             password,
             key: None,

@@ -160,6 +160,9 @@ impl Upkeep {
         let place = data_dir.clone();
         let previous = tokio::task::spawn_blocking(move || password_in_use(&place?)).await?;
         let (survey, in_use) = self.await_login(program, previous).await?;
+        if survey.has_lookup_database {
+            self.try_lookup_database(program, &in_use).await?;
+        }
         // This is decided once, because a change restarts PgBouncer, and an upgrade must not disconnect its clients.
         self.circumstances.tracks_search_path =
             survey.version.at_least(REPORTS_SEARCH_PATH) && program.can_track_search_path();
@@ -211,6 +214,26 @@ impl Upkeep {
                 () = self.reloaded() => {}
             }
         }
+    }
+
+    /// Looks users up in the cluster's database for that, unless the pooler is kept out of it.
+    async fn try_lookup_database(
+        &mut self,
+        program: &Program,
+        password: &Secret,
+    ) -> anyhow::Result<()> {
+        self.circumstances.uses_lookup_database = true;
+        let wanted = self.wanted().await?.settings.with_password(password);
+        let Err(failure) = self.survey(program, &wanted).await? else {
+            return Ok(());
+        };
+        self.circumstances.uses_lookup_database = false;
+        tracing::warn!(
+            "the pooler cannot log in to the database {ROLE}, so a lock in the database {} can hold up its logins; check pg_hba.conf, and restart: {}",
+            self.loaded.config.local_database(),
+            causes::line(&failure)
+        );
+        Ok(())
     }
 
     /// Asks the primary through a PgBouncer with these settings. The outer error says that PgBouncer refuses them.

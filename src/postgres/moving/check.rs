@@ -15,6 +15,7 @@ use super::tools::Tools;
 use crate::moving::Route;
 use crate::postgres::Settings;
 use crate::postgres::files::locales::Locales;
+use crate::postgres::pooler::IS_LOOKUP_DATABASE;
 use crate::postgres::process::binaries;
 use crate::types::PgVersion;
 use crate::view::upgrade::Finding;
@@ -225,9 +226,9 @@ impl Survey {
     }
 
     async fn find_databases(&mut self, wanted: &[String]) -> anyhow::Result<()> {
-        let query = "SELECT datname, datcollate, datctype, pg_encoding_to_char(encoding), pg_has_role(datdba, 'USAGE'), datallowconn AND datconnlimit <> -2,
-                has_database_privilege(oid, 'CONNECT') FROM pg_database WHERE datname <> 'template0' ORDER BY datname";
-        let found = self.tools.rows(&self.tools.first, query).await?;
+        let query = format!("SELECT datname, datcollate, datctype, pg_encoding_to_char(encoding), pg_has_role(datdba, 'USAGE'), datallowconn AND datconnlimit <> -2,
+                has_database_privilege(oid, 'CONNECT') FROM pg_database WHERE datname <> 'template0' AND NOT {IS_LOOKUP_DATABASE} ORDER BY datname");
+        let found = self.tools.rows(&self.tools.first, &query).await?;
         let is_there = |name: &&String| {
             *name != "template1" && found.iter().any(|row| row.first() == Some(name))
         };

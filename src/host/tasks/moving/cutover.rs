@@ -160,8 +160,11 @@ impl Mover {
             }
             Route::Logical => {
                 run.lines.extend(notes_on_roles(pair).await?);
-                let all = "SELECT datname FROM pg_database WHERE datallowconn AND datname <> 'template1' ORDER BY 1";
-                let mut staying = texts(&pair.source, all).await?;
+                let all = format!(
+                    "SELECT datname FROM pg_database WHERE datallowconn AND datname <> 'template1' AND NOT {} ORDER BY 1",
+                    pooler::IS_LOOKUP_DATABASE
+                );
+                let mut staying = texts(&pair.source, &all).await?;
                 staying.retain(|it| !run.record.databases.contains(it));
                 if !staying.is_empty() {
                     run.lines.push(format!(

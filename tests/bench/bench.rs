@@ -20,6 +20,7 @@
 mod cache;
 mod commits;
 mod crowd;
+mod distance;
 mod failover;
 mod idle;
 mod images;
@@ -28,6 +29,7 @@ mod loaded;
 mod moving;
 mod outage;
 mod processes;
+mod production;
 mod report;
 mod requests;
 mod rest;
@@ -48,7 +50,7 @@ use report::Report;
 /// The name of a part of the benchmark, and the function that measures its rows. The `usize` is the number of repetitions.
 type Part = (&'static str, fn(&mut Report, usize));
 
-const PARTS: [Part; 18] = [
+const PARTS: [Part; 19] = [
     ("images", images::measure),
     ("startup", startup::measure),
     ("failover", failover::measure),
@@ -57,6 +59,7 @@ const PARTS: [Part; 18] = [
     ("silence", takeover::measure_silence),
     ("commits", commits::measure),
     ("loaded", loaded::measure),
+    ("distance", distance::measure),
     ("cache", cache::measure),
     ("lease", lease::measure),
     ("idle", idle::measure),

@@ -5,8 +5,8 @@ use std::process::Command;
 
 use crate::cluster::{Cluster, Store, TIMEOUT};
 use crate::commits::switch_over;
-use crate::docker::{docker, image, wait_until};
-use crate::loaded::{await_replay, parameters, psql, with_pgbench};
+use crate::docker::{Container, docker, image, wait_until};
+use crate::loaded::{await_replay, parameters, psql};
 use crate::report::Report;
 use crate::scene::USUAL;
 
@@ -33,16 +33,21 @@ pub(crate) fn measure(report: &mut Report, runs: usize) {
     }
     cluster.await_healthy();
     let client = with_pgbench(&cluster, "sleep infinity");
-    psql(cluster.primary(), "CREATE EXTENSION pg_prewarm");
+    psql(
+        &cluster.primary().container,
+        "postgres",
+        "CREATE EXTENSION pg_prewarm",
+    );
     let recovery = |seconds: usize| {
         let leader = cluster.primary();
         let cold = cluster.others(leader)[0];
         psql(
-            leader,
+            &leader.container,
+            "postgres",
             "SELECT pg_prewarm('pgbench_accounts'), pg_prewarm('pgbench_accounts_pkey')",
         );
-        psql(leader, "CHECKPOINT");
-        await_replay(leader, 2);
+        psql(&leader.container, "postgres", "CHECKPOINT");
+        await_replay(&leader.container, 2);
         cold.container.restart();
         cluster.await_healthy();
         let data = cold.sql("SHOW data_directory").unwrap();
@@ -92,4 +97,33 @@ pub(crate) fn measure(report: &mut Report, runs: usize) {
         "s",
         vec![recovery(SECONDS)],
     );
+}
+
+/// Creates pgbench's tables with 600 MB of data, and returns a container from which to run it.
+fn with_pgbench(cluster: &Cluster, script: &str) -> Container {
+    let leader = cluster.primary();
+    leader
+        .container
+        .exec(&["pgbench", "-U", "postgres", "-i", "-q", "-s", "40"])
+        .unwrap();
+    let password = format!("PGPASSWORD={}", leader.password);
+    let options = [
+        "--no-healthcheck",
+        "--init",
+        "--entrypoint",
+        "sh",
+        "-e",
+        &password,
+        "-e",
+        "PGUSER=postgres",
+        "-e",
+        "PGHOST=node1,node2,node3",
+        "-e",
+        "PGTARGETSESSIONATTRS=read-write",
+        "-e",
+        "PGCONNECT_TIMEOUT=2",
+    ];
+    cluster
+        .lab
+        .run("pgbench", &image(), &options, &["-c", script])
 }

@@ -7,7 +7,7 @@ use crate::outage::{Fault, measure_fault, report_phases};
 use crate::report::Report;
 use crate::scene::{USUAL, pass};
 
-const FAULTS: [Fault; 3] = [
+const FAULTS: [Fault<Cluster>; 3] = [
     Fault {
         name: "quorum commits: postmaster killed",
         begin: |cluster| cluster.primary().container.signal_postmaster("KILL"),

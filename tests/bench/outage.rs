@@ -1,19 +1,21 @@
 //! Measures one outage, and splits it into phases by the members' logs.
 
 use howdah::clock;
-use howdah::types::WallTime;
+use howdah::types::{Moment, WallTime};
 
-use crate::client::{Recorder, longest_gap};
+use crate::client::Recorder;
 use crate::cluster::{Cluster, TIMEOUT};
+use crate::docker::Container;
 use crate::report::Report;
 use crate::scene::FINE;
 
 /// The name of a phase in the table, and the text of the log line that ends it.
 pub(crate) type Phase = (&'static str, &'static str);
 
-pub(crate) struct Fault {
+/// Something that happens to a cluster of the kind `C`.
+pub(crate) struct Fault<C> {
     pub(crate) name: &'static str,
-    pub(crate) begin: fn(&Cluster),
+    pub(crate) begin: fn(&C),
     pub(crate) phases: &'static [Phase],
 }
 
@@ -21,7 +23,7 @@ pub(crate) struct Fault {
 pub(crate) type Outage = (f64, Vec<Option<f64>>);
 
 /// Injects the fault, and measures from the last commit before it to the first commit after it.
-pub(crate) fn measure_fault(cluster: &Cluster, fault: &Fault) -> Outage {
+pub(crate) fn measure_fault(cluster: &Cluster, fault: &Fault<Cluster>) -> Outage {
     let recorder = Recorder::every(FINE, cluster.primary(), &cluster.all());
     recorder.written_after(clock::now(), TIMEOUT);
     let (begin, began) = (clock::now(), clock::wall());
@@ -31,31 +33,33 @@ pub(crate) fn measure_fault(cluster: &Cluster, fault: &Fault) -> Outage {
     let first = recorder.written_after(settled, TIMEOUT);
     let acks = recorder.between(begin, first.acknowledged);
     recorder.finish();
-    let gap = longest_gap(&acks);
-    let last = acks
-        .windows(2)
-        .find(|pair| pair[1].acknowledged.since(pair[0].acknowledged) == gap)
-        .map_or(begin, |pair| pair[0].acknowledged);
+    let commits: Vec<Moment> = acks.iter().map(|it| it.acknowledged).collect();
+    let members: Vec<&Container> = cluster.nodes.iter().map(|it| &it.container).collect();
+    longest_gap(&commits, begin, phases_since(&members, began, fault.phases))
+}
+
+/// The longest gap between the commits. The `phases` are given in seconds from `begin`, and returned in seconds from the start of the gap.
+pub(crate) fn longest_gap(commits: &[Moment], begin: Moment, phases: Vec<Option<f64>>) -> Outage {
+    let gaps = commits.windows(2).map(|it| (it[1].since(it[0]), it[0]));
+    let (gap, last) = gaps.max().unwrap();
+    let offset = last.0.as_secs_f64() - begin.0.as_secs_f64();
     // A negative time means that the longest gap came after the fault's own, so the phase does not belong to it.
-    let from_last =
-        |seconds: f64| Some(seconds - last.since(begin).as_secs_f64()).filter(|it| *it >= 0.0);
-    let phases = phases_since(cluster, began, fault.phases).into_iter();
+    let from_last = |seconds: Option<f64>| Some(seconds? - offset).filter(|it| *it >= 0.0);
     (
         gap.as_secs_f64(),
-        phases.map(|seconds| from_last(seconds?)).collect(),
+        phases.into_iter().map(from_last).collect(),
     )
 }
 
 /// The seconds from `began` to the first log line of each phase.
 pub(crate) fn phases_since(
-    cluster: &Cluster,
+    members: &[&Container],
     began: WallTime,
     phases: &[Phase],
 ) -> Vec<Option<f64>> {
-    let lines: Vec<(WallTime, String)> = cluster
-        .nodes
+    let lines: Vec<(WallTime, String)> = members
         .iter()
-        .flat_map(|node| dated(&node.container.logs()))
+        .flat_map(|member| dated(&member.logs()))
         .filter(|(at, _)| *at >= began)
         .collect();
     let phase = |(_, text): &Phase| {
@@ -65,18 +69,22 @@ pub(crate) fn phases_since(
     phases.iter().map(phase).collect()
 }
 
-/// Adds a row for the outages, and one for each of their phases.
+/// Adds a row for the outages, and one for each of their phases. Returns the median outage.
 pub(crate) fn report_phases(
     report: &mut Report,
     name: &str,
     phases: &[Phase],
     outages: Vec<Outage>,
-) {
-    report.medians(name, "s", outages.iter().map(|(gap, _)| *gap).collect());
+) -> f64 {
+    let mut gaps: Vec<f64> = outages.iter().map(|(gap, _)| *gap).collect();
+    gaps.sort_by(f64::total_cmp);
+    let median = gaps[gaps.len() / 2];
+    report.medians(name, "s", gaps);
     for (at, (phase, _)) in phases.iter().enumerate() {
         let values = outages.iter().filter_map(|(_, phases)| phases[at]);
         report.medians(&format!("… until {phase}"), "s", values.collect());
     }
+    median
 }
 
 /// The log lines that begin with a timestamp, each with its time.

@@ -3,28 +3,24 @@
 //! A fault of one host is not repaired until a client of the printed connection string commits steadily again. After the repair, every member must
 //! have every acknowledged row, and no two servers may have accepted writes at the same time. It needs root, loop devices and `/dev/net/tun`.
 
-mod machines;
-mod wires;
-mod writers;
-
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use howdah::clock;
 use howdah::types::Moment;
-use serde_json::Value;
+use testkit::containers::production::machines::Machines;
+use testkit::containers::production::writers::Writers;
+use testkit::containers::production::{MEMBERS, await_whole, direct_strings, prepare_client};
 
-use crate::docker::{self, docker_output, wait_for, wait_until};
+use crate::docker::{self, wait_for, wait_until};
 use crate::judge::{self, Rows};
 use crate::rng::Rng;
-use machines::{MEMBERS, Machines, PASSWORD};
-use writers::Writers;
 
 /// The longest time without a commit that docs/guarantees.md allows.
 const OUTAGE_LIMIT: Duration = Duration::from_secs(90);
 /// How long commits must go on without a pause before a fault counts as survived. It is longer than the lease, at whose end much happens.
 const STEADY: Duration = Duration::from_secs(35);
-const REPAIR_LIMIT: Duration = Duration::from_secs(240);
+const WRITE_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Fault {
@@ -100,47 +96,6 @@ impl Fault {
     }
 }
 
-/// Waits until one member leads and the others confirm its commits. Returns the leader's index.
-fn await_whole(machines: &Machines) -> usize {
-    wait_for("the cluster is whole", REPAIR_LIMIT, || {
-        let list = machines.all[0]
-            .member
-            .exec(&["patronictl", "list", "-f", "json"])
-            .ok()?;
-        let list: Vec<Value> = serde_json::from_str(&list).ok()?;
-        let votes = |it: &&Value| it["Role"] == "Quorum Standby" && it["State"] == "streaming";
-        let leader = list
-            .iter()
-            .find(|it| it["Role"] == "Leader" && it["State"] == "running")?;
-        let is_whole = list.iter().filter(votes).count() == MEMBERS.len() - 1;
-        MEMBERS
-            .iter()
-            .position(|name| is_whole && leader["Member"] == *name)
-    })
-}
-
-/// Gives the client the cluster's authority and a table, and returns the string that `patronictl certificate` prints.
-fn prepare_client(machines: &Machines) -> String {
-    let printed = docker_output(&[
-        "exec",
-        &machines.all[0].member.full,
-        "patronictl",
-        "certificate",
-    ]);
-    let [authority, advice] =
-        [printed.stdout, printed.stderr].map(|it| String::from_utf8(it).unwrap());
-    let url = advice
-        .split_whitespace()
-        .find(|it| it.starts_with("postgresql://"))
-        .unwrap();
-    let script = r#"cd /tmp; echo "$0" >root.crt; PGPASSWORD=$2 psql -w "$1" -c 'CREATE TABLE chaos (id bigint PRIMARY KEY, padding text)'"#;
-    machines
-        .client
-        .exec(&["sh", "-c", script, &authority, url, PASSWORD])
-        .unwrap();
-    url.to_owned()
-}
-
 /// Waits until commits have been steady for a while since the fault `began`, and returns the longest pause.
 fn await_commits(
     writers: &Writers,
@@ -181,10 +136,14 @@ fn check_safety(machines: &Machines, writers: &Writers) {
 
 pub(crate) fn run(minutes: f64, seed: u64) {
     let (machines, mut rng) = (Machines::start(), Rng::new(seed));
-    await_whole(&machines);
-    let direct =
-        MEMBERS.map(|name| format!("host={name} user=app sslmode=require connect_timeout=5"));
-    let writers = Writers::start(&machines.client, &prepare_client(&machines), &direct);
+    await_whole(&machines.members());
+    let printed = prepare_client(&machines.all[0].member, &machines.client);
+    let writers = Writers::start(
+        &machines.client,
+        &printed,
+        &direct_strings(),
+        WRITE_INTERVAL,
+    );
     await_commits(&writers, clock::now(), Duration::from_secs(6), || {});
     let only = docker::setting("HOWDAH_CHAOS_ONLY")
         .unwrap_or_default()
@@ -204,7 +163,7 @@ pub(crate) fn run(minutes: f64, seed: u64) {
         let fault = left.swap_remove(rng.below(left.len() as u64) as usize);
         let round_trip = Duration::from_millis(rng.one_of(&[0, 0, 20, 80, 150, 300]));
         machines.weather.lock().unwrap().round_trip = round_trip;
-        let leader = await_whole(&machines);
+        let leader = await_whole(&machines.members());
         let at = if rng.per_mille(750) {
             leader
         } else {
@@ -231,7 +190,7 @@ pub(crate) fn run(minutes: f64, seed: u64) {
         println!("chaos: the longest time without a commit was {longest:.1?}");
         outages.entry(fault).or_default().push(longest);
         fault.repair(&machines, at);
-        await_whole(&machines);
+        await_whole(&machines.members());
         check_safety(&machines, &writers);
     }
     println!("\n| fault | longest times without a commit |\n| --- | --- |");

@@ -6,4 +6,5 @@ pub mod docker;
 pub mod judge;
 pub mod kubernetes;
 pub mod moving;
+pub mod production;
 pub mod recorder;

@@ -7,18 +7,18 @@ use std::sync::{Arc, Mutex, mpsc};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use howdah::clock;
-use howdah::types::Moment;
+use crate::clock;
+use howdah_core::types::Moment;
 
-use super::machines::{PASSWORD, pid};
-use crate::docker::Container;
-use crate::judge::Ack;
+use super::PASSWORD;
+use super::machines::pid;
+use crate::containers::docker::Container;
+use crate::containers::judge::Ack;
 
 /// How long an application waits for an answer before it connects again.
 const PATIENCE: Duration = Duration::from_secs(20);
-const PAUSE: Duration = Duration::from_millis(100);
 
-pub(super) struct Writers {
+pub struct Writers {
     shared: Arc<Shared>,
     threads: Vec<JoinHandle<()>>,
 }
@@ -26,6 +26,8 @@ pub(super) struct Writers {
 struct Shared {
     /// The process whose network and files the clients use.
     pid: String,
+    /// The time between two statements. A new session follows after five times that.
+    pause: Duration,
     stop: AtomicBool,
     next: AtomicU64,
     /// Each acknowledgement, and whether it came through the printed string.
@@ -34,11 +36,13 @@ struct Shared {
 
 impl Writers {
     /// Starts one writer on the `printed` string, and one on each of the `direct` ones, which would find two primaries.
-    pub(super) fn start(client: &Container, printed: &str, direct: &[String]) -> Writers {
+    pub fn start(client: &Container, printed: &str, direct: &[String], pause: Duration) -> Writers {
         let shared = Arc::new(Shared {
             pid: pid(client),
+            pause,
             stop: AtomicBool::new(false),
-            next: AtomicU64::new(1),
+            // Writers that come later use later numbers.
+            next: AtomicU64::new(clock::wall().0.unsigned_abs() * 1000),
             acks: Mutex::default(),
         });
         let urls = direct.iter().map(|url| (url.clone(), false));
@@ -47,7 +51,7 @@ impl Writers {
             std::thread::spawn(move || {
                 while !shared.stop.load(Ordering::Relaxed) {
                     shared.converse(&url, is_printed);
-                    std::thread::sleep(PAUSE * 5);
+                    std::thread::sleep(shared.pause * 5);
                 }
             })
         };
@@ -59,7 +63,7 @@ impl Writers {
     }
 
     /// The acknowledgements so far, in order. With `printed`, only those through the printed string.
-    pub(super) fn acks(&self, printed: bool) -> Vec<Ack> {
+    pub fn acks(&self, printed: bool) -> Vec<Ack> {
         let all = self.shared.acks.lock().unwrap();
         let wanted = all.iter().filter(|(_, is_printed)| *is_printed || !printed);
         wanted.map(|(ack, _)| ack.clone()).collect()
@@ -97,7 +101,7 @@ impl Shared {
                 .and_then(|()| lines.recv_timeout(PATIENCE).ok())
         };
         while !self.stop.load(Ordering::Relaxed) {
-            std::thread::sleep(PAUSE);
+            std::thread::sleep(self.pause);
             match ask("SELECT pg_is_in_recovery()").as_deref() {
                 Some("f") => {}
                 Some("t") => continue,

@@ -7,7 +7,7 @@ use std::io::{Read as _, Write as _};
 use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
 
-use howdah::clock;
+use crate::clock;
 use rustix::ioctl::{Updater, ioctl};
 
 use super::machines::shell;
@@ -17,14 +17,14 @@ const SUBNET: [u8; 3] = [10, 214, 0];
 const MTU: usize = 16_000;
 
 #[derive(Default)]
-pub(super) struct Weather {
+pub struct Weather {
     /// The round trip between any two of the first `distant` hosts.
-    pub(super) round_trip: Duration,
-    pub(super) distant: usize,
+    pub round_trip: Duration,
+    pub distant: usize,
     /// Nothing reaches these hosts or leaves them.
-    pub(super) unplugged: BTreeSet<usize>,
+    pub unplugged: BTreeSet<usize>,
     /// Nothing reaches this TCP port of this host.
-    pub(super) blocked: BTreeSet<(usize, u16)>,
+    pub blocked: BTreeSet<(usize, u16)>,
 }
 
 impl Weather {

@@ -10,10 +10,8 @@ use std::time::Duration;
 use rustix::ioctl::{Setter, ioctl};
 
 use super::wires::{self, Weather};
-use crate::docker::{Container, Lab, docker, docker_output, image, try_run_once, wait_until};
-
-pub(super) const MEMBERS: [&str; 3] = ["db1", "db2", "db3"];
-pub(super) const PASSWORD: &str = "chaos";
+use super::{MEMBERS, member_options};
+use crate::containers::docker::{Container, Lab, docker, docker_output, image, wait_until};
 
 fn try_shell(script: &str) -> Result<(), String> {
     let output = Command::new("sh").args(["-ec", script]).output().unwrap();
@@ -29,8 +27,8 @@ pub(super) fn pid(container: &Container) -> String {
     container.inspect()["State"]["Pid"].to_string()
 }
 
-pub(super) struct Machine {
-    pub(super) member: Container,
+pub struct Machine {
+    pub member: Container,
     /// Where its file system is mounted. The image is beside it.
     disk: PathBuf,
 }
@@ -40,23 +38,23 @@ impl Machine {
         try_shell(&format!("disk={}; {script}", self.disk.display()))
     }
 
-    pub(super) fn hang_disk(&self) {
+    pub fn hang_disk(&self) {
         self.on_disk("fsfreeze -f $disk").unwrap();
     }
 
     /// Takes all free space. The member may free some later, so this is repeated.
-    pub(super) fn fill_disk(&self) {
+    pub fn fill_disk(&self) {
         let _full = self.on_disk("fallocate -l 2G $disk/junk || cat /dev/zero >>$disk/junk");
     }
 
-    pub(super) fn repair_disk(&self) {
+    pub fn repair_disk(&self) {
         self.on_disk("fsfreeze -u $disk || true; rm -f $disk/junk")
             .unwrap();
     }
 
     /// Ends the member, and loses whatever it has not synced.
     #[allow(unsafe_code, reason = "only an ioctl shuts a file system down")]
-    pub(super) fn cut_power(&self) {
+    pub fn cut_power(&self) {
         const SHUTDOWN: u32 = 0x8004_587D;
         const WITHOUT_FLUSH: u32 = 2;
         // The ioctl must never reach the file system below.
@@ -68,7 +66,7 @@ impl Machine {
     }
 
     /// Mounts the disk again after [`Self::cut_power`].
-    pub(super) fn restore_power(&self) {
+    pub fn restore_power(&self) {
         docker(&["wait", &self.member.full]);
         wait_until("the disk is released", Duration::from_secs(60), || {
             let released =
@@ -79,19 +77,23 @@ impl Machine {
     }
 }
 
-pub(super) struct Machines {
-    pub(super) all: Vec<Machine>,
+pub struct Machines {
+    pub all: Vec<Machine>,
     /// It is near every member, and trusts the cluster's authority.
-    pub(super) client: Container,
-    pub(super) weather: Arc<Mutex<Weather>>,
+    pub client: Container,
+    pub weather: Arc<Mutex<Weather>>,
     _lab: Lab,
     _folder: tempfile::TempDir,
 }
 
 impl Machines {
+    pub fn members(&self) -> Vec<&Container> {
+        self.all.iter().map(|it| &it.member).collect()
+    }
+
     /// Starts the members with nothing but what the production mode requires, and an application's role.
-    pub(super) fn start() -> Machines {
-        let (lab, image) = (Lab::new("chaos-production"), image());
+    pub fn start() -> Machines {
+        let (lab, image) = (Lab::new("machines"), image());
         // The images are too large for memory.
         let folder = tempfile::tempdir_in("/var/tmp").unwrap();
         let names = MEMBERS.iter().enumerate();
@@ -118,8 +120,7 @@ impl Machines {
         let weather = wires::connect(&hosts.iter().map(pid).collect::<Vec<_>>());
         weather.lock().unwrap().distant = MEMBERS.len();
         let client = hosts.pop().unwrap();
-        let secret =
-            try_run_once(&["--network=none", "--entrypoint=howdah", &image, "secret"]).unwrap();
+        let common = member_options();
         let machine = |host: &Container| {
             let disk = folder.path().join(&host.name);
             shell(&format!(
@@ -127,18 +128,9 @@ impl Machines {
                  install -d -o 999 -g 999 $disk/volume; sync -f $disk",
                 disk.display()
             ));
-            let options = [
-                format!("--volume={}/volume:/var/lib/postgresql", disk.display()),
-                format!("--env=PATRONI_MEMBERS={}", MEMBERS.join(",")),
-                format!("--env=PATRONI_SECRET={secret}"),
-                format!("--env=PATRONI_APPLICATION_PASSWORD={PASSWORD}"),
-            ];
-            let mut options: Vec<&str> = options.iter().map(String::as_str).collect();
-            options.extend([
-                "--env=PATRONI_APPLICATION_USERNAME=app",
-                "--memory=1g",
-                "--no-healthcheck",
-            ]);
+            let volume = format!("--volume={}/volume:/var/lib/postgresql", disk.display());
+            let mut options: Vec<&str> = common.iter().map(String::as_str).collect();
+            options.extend([&volume, "--memory=1g"]);
             let member = lab.run_beside(host, &host.name, &image, &options);
             Machine { member, disk }
         };

@@ -1,0 +1,87 @@
+//! Measures outages of a cluster in the production mode, as a client of its printed connection string sees them.
+
+use std::time::Duration;
+
+use howdah::clock;
+use howdah::types::Moment;
+use testkit::containers::production::await_whole;
+use testkit::containers::production::writers::Writers;
+
+use crate::cluster::TIMEOUT;
+use crate::docker::{Container, wait_until};
+use crate::outage::{Fault, Outage, Phase, longest_gap, phases_since};
+
+pub(crate) const PROMOTED: Phase = ("the new leader is promoted", "promote: done in");
+pub(crate) const FOLLOWED: Phase = ("a standby streams from it", "started streaming WAL");
+pub(crate) const HANDED_OVER: &[Phase] = &[
+    (
+        "the old leader has stopped",
+        "the shutdown checkpoint is written",
+    ),
+    ("the key is handed over", "Leader key released"),
+    PROMOTED,
+    FOLLOWED,
+];
+
+/// Three members that are whole.
+pub(crate) struct Members<'a> {
+    pub(crate) all: Vec<&'a Container>,
+    pub(crate) leader: &'a Container,
+}
+
+pub(crate) const fn killed<'a>() -> Fault<Members<'a>> {
+    Fault {
+        name: "the leader's container is killed",
+        begin: |members| members.leader.kill(),
+        phases: &[
+            ("it is noticed", "taking the leader lock over"),
+            PROMOTED,
+            FOLLOWED,
+        ],
+    }
+}
+
+pub(crate) const fn switchover<'a>() -> Fault<Members<'a>> {
+    Fault {
+        name: "planned switchover",
+        begin: |members| {
+            let command = ["patronictl", "--strict-exit", "switchover", "--force"];
+            members.leader.exec(&command).unwrap();
+        },
+        phases: HANDED_OVER,
+    }
+}
+
+impl<'a> Members<'a> {
+    /// Starts those that are stopped, and waits until both standbys confirm commits.
+    pub(crate) fn whole(all: Vec<&'a Container>) -> Members<'a> {
+        (all.iter().filter(|it| !it.is_running())).for_each(|it| it.start());
+        let leader = all[await_whole(&all)];
+        Members { all, leader }
+    }
+
+    pub(crate) fn standbys(&self) -> impl Iterator<Item = &'a Container> {
+        (self.all.iter().copied()).filter(|it| it.name != self.leader.name)
+    }
+
+    /// Injects the fault. Returns the outage of the writer on the printed string, and that of all writers together.
+    pub(crate) fn harm(&self, writers: &Writers, fault: &Fault<Self>) -> [Outage; 2] {
+        let await_commit = |after: Moment| {
+            wait_until("a commit is acknowledged", TIMEOUT, || {
+                writers.acks(true).last().is_some_and(|it| it.sent > after)
+            });
+        };
+        await_commit(clock::now());
+        let earlier = [true, false].map(|printed| (printed, writers.acks(printed).len() - 1));
+        let (begin, began) = (clock::now(), clock::wall());
+        (fault.begin)(self);
+        // Sessions briefly outlive their postmaster.
+        await_commit(clock::now() + Duration::from_secs(1));
+        let phases = phases_since(&self.all, began, fault.phases);
+        earlier.map(|(printed, first)| {
+            let acks = writers.acks(printed);
+            let commits: Vec<Moment> = acks[first..].iter().map(|it| it.acknowledged).collect();
+            longest_gap(&commits, begin, phases.clone())
+        })
+    }
+}

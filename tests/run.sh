@@ -192,7 +192,7 @@ image() {
     PG_MAJOR=18 PG_OLDER="13 17" QUIET=1 docker/image.sh howdah howdah-test:pg18-upgrade || return 1
 }
 
-# Compiles the Kubernetes API server, once per machine. If that fails, the Kubernetes stores are reported as not run, and the others still run. It
+# Provides the Kubernetes API server, once per machine. If that fails, the Kubernetes stores are reported as not run, and the others still run. It
 # waits for `bases`, because otherwise it could build a base image at low priority while other jobs wait for the same image.
 kubernetes() {
     ended packages || return 1

@@ -1,9 +1,12 @@
 #!/bin/sh
-# kubernetes.sh [find]: copies the Kubernetes API server from its image to target/, for the tests, and prints its directory.
+# kubernetes.sh [find]: puts a Kubernetes API server under target/, for the tests, and prints its directory.
 #
-# If the image is missing, it is built, which takes minutes. With `find`, the script fails instead of building, for tests that cannot wait that long.
+# It comes from conda-forge if micromamba is installed. Otherwise it is compiled in an image, which takes minutes. With `find`, the script fails
+# instead of compiling, for tests that cannot wait that long.
 set -eu
 cd "$(dirname "$0")/../.."
+
+! command -v micromamba >/dev/null || exec tests/conda.sh kubernetes-1.20 kubernetes-server=1.20
 
 say() { echo "kubernetes.sh: $*" >&2; }
 

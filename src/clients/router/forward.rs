@@ -323,7 +323,7 @@ impl Forwarder {
 
     /// Applies new routes. Waiting sessions look for a server, and sessions on a server that is no longer allowed are moved or ended.
     fn follow(&mut self, routes: Routes) {
-        if routes.stopping_primary.is_some() && self.routes.primary.is_some() {
+        if routes.stopping_primary.is_some() && self.routes.stopping_primary.is_none() {
             self.pooler_logs_in_until = Some(clock::now() + POOLER_LOGIN_GRACE);
         }
         if std::mem::replace(&mut self.routes, routes).is_cut_off != self.routes.is_cut_off {

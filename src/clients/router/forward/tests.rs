@@ -23,13 +23,17 @@ struct Router {
     revision: u64,
     /// The primary is about to stop.
     is_draining: bool,
+    /// The leader says that it takes no new clients.
+    is_closed: bool,
     requests: tokio::sync::mpsc::UnboundedReceiver<ForwarderRequest>,
 }
 
 impl Router {
-    fn start(limits: Limits) -> Router {
+    /// If the limits name a pooler, every client of the primary's port is taken for it.
+    fn start(mut limits: Limits) -> Router {
         let listeners = [Port::Primary, Port::Replica].map(|port| (port, server()));
         let [address, replicas] = [0, 1].map(|at| listeners[at].1.local_addr().unwrap());
+        limits.pooler = limits.pooler.map(|_| address);
         let figures = Arc::new(LiveCounters::default());
         let (sender, requests) = tokio::sync::mpsc::unbounded_channel();
         let (forwarder, route_sender) =
@@ -44,6 +48,7 @@ impl Router {
             routing: RoutingState::default(),
             revision: 0,
             is_draining: false,
+            is_closed: false,
             requests,
         }
     }
@@ -61,10 +66,10 @@ impl Router {
                 address: Some((address.ip().to_string(), address.port())),
                 api_url: None,
                 availability: Availability {
-                    primary: at == 0,
+                    primary: at == 0 && !self.is_closed,
                     replica: at > 0,
                     runs: true,
-                    draining: false,
+                    draining: at == 0 && self.is_closed && self.is_draining,
                     isolated: false,
                     lag: 0,
                 },
@@ -555,6 +560,23 @@ fn exchange(mut client: &TcpStream, mut server: &TcpStream, tag: &str, status: u
     .concat();
     server.write_all(&answer).unwrap();
     assert_eq!(hear(client, answer.len()), answer);
+}
+
+/// A login that waited for the next primary would be ended by the pooler's pause, and PgBouncer would turn clients away after that.
+#[test]
+fn the_pooler_completes_a_login_that_began_before_the_primary_announced_its_drain() {
+    let primary = server();
+    let mut router = Router::start(Limits {
+        pooler: primary.local_addr().ok(),
+        ..LIMITS
+    });
+    router.is_closed = true;
+    router.lead_to("a", &primary);
+    let pooler = router.client(STARTUP);
+    router.is_draining = true;
+    router.lead_to("a", &primary);
+    std::thread::spawn(move || session(&primary, STARTUP).write_all(READY));
+    assert_eq!(hear(&pooler, READY.len()), READY);
 }
 
 #[test]

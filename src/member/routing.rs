@@ -436,6 +436,14 @@ impl RoutingState {
         last.max_by_key(|(at, ..)| *at).map(|(.., itself)| itself)
     }
 
+    /// Whether nobody has the leader key, and a connected member has promised this one not to take it. Only a primary that serves asks for that.
+    fn has_promise(&self, leader: &MemberName) -> bool {
+        let mut known = (self.ours().filter(|it| it.is_connected)).flat_map(|it| &it.failsafe);
+        // A leader lists the members whose promises it has, too, but without their servers.
+        known.any(|it| it.name == *leader && it.address.is_some())
+            && self.latest().is_some_and(|seen| seen.leader.is_none())
+    }
+
     /// The connected members, each with the sequence number and the availability of its last report.
     fn heard(&self) -> impl Iterator<Item = (u64, &MemberName, Availability)> {
         let heard = self.ours().filter(|received| received.is_connected);
@@ -484,6 +492,11 @@ impl RoutingState {
             |member: &ListedMember| match self.self_reported_availability(&member.name) {
                 Some(own) => own,
                 None if self.stranger(member).is_some() => Availability::default(),
+                None if self.has_promise(&member.name) => Availability {
+                    primary: true,
+                    runs: true,
+                    ..Availability::default()
+                },
                 None => member.availability,
             };
         let find = |name: &MemberName| seen.members.iter().find(|member| member.name == *name);
@@ -492,9 +505,8 @@ impl RoutingState {
             // In a paused cluster and in failsafe mode, the primary keeps running without the key.
             None => self.members().find(|member| {
                 member.address.is_some()
-                    && self
-                        .self_reported_availability(&member.name)
-                        .is_some_and(|own| own.primary)
+                    && (self.self_reported_availability(&member.name))
+                        .map_or_else(|| self.has_promise(&member.name), |own| own.primary)
             }),
         };
         let primary = holder.filter(|member| availability(member).primary);

@@ -391,7 +391,7 @@ fn a_primary_in_failsafe_mode_is_reached_after_its_keys_have_expired() {
     assert_eq!(primary(&routing).as_deref(), Some("a"));
     assert_eq!(routing.api_urls().count(), 3);
     routing.lose("a");
-    assert_eq!(primary(&routing), None, "only its own word counts");
+    assert_eq!(primary(&routing), None, "nobody has promised it anything");
 }
 
 #[test]
@@ -455,7 +455,11 @@ fn a_new_router_finds_a_leader_without_keys_through_a_member_that_has_promised()
     };
     routing.hear("b", report);
     assert!(routing.api_urls().any(|url| url == "http://a:8008/patroni"));
-    assert_eq!(primary(&routing), None);
-    say(&mut routing, "a", PRIMARY, None);
-    assert_eq!(primary(&routing).as_deref(), Some("a"));
+    assert_eq!(
+        primary(&routing).as_deref(),
+        Some("a"),
+        "its API may be blocked"
+    );
+    say(&mut routing, "a", STOPS, None);
+    assert_eq!(primary(&routing), None, "its own word counts for more");
 }

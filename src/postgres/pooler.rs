@@ -144,7 +144,8 @@ pub async fn provide_role(settings: &Settings, password: &Secret) -> Result<bool
     }
     let mut has_granted = admit(&agents, &settings.database).await?;
     let is_open = format!("{IS_LOOKUP_DATABASE} AND datallowconn");
-    if has_database(&agents, &is_open).await? && admit(&session(settings, ROLE).await?, ROLE).await?
+    if has_database(&agents, &is_open).await?
+        && admit(&session(settings, ROLE).await?, ROLE).await?
     {
         let close = format!("REVOKE ALL ON DATABASE {role} FROM PUBLIC");
         agents.execute(&close).await?;

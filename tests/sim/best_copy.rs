@@ -104,20 +104,22 @@ fn start_of_all(seed: u64, mix: Mix, plant: impl FnOnce(&mut World)) -> Result<(
             }
         }
     };
-    let tail = world.trace.len().saturating_sub(120);
+    let asks = |line: &str| line.contains("CallRoll") || line.contains("AskPeers");
+    world.trace.retain(|line| !asks(line));
     Err(format!(
         "{fault}\n{}\nseed {seed}, {mix:?}: {fault}",
-        world.trace[tail..].join("\n")
+        world.trace.join("\n")
     ))
 }
 
 #[test]
 fn no_member_leads_with_fewer_rows_than_one_that_it_can_reach() {
-    for seed in 0..crate::seeds() / 5 {
-        for mix in [Mix::StoreSurvives, Mix::StoreIsLost] {
-            start_of_all(seed, mix, |_| {}).unwrap_or_else(|fault| panic!("{fault}"));
-        }
-    }
+    let histories = (0..crate::seeds() / 5)
+        .flat_map(|seed| [Mix::StoreSurvives, Mix::StoreIsLost].map(|mix| (seed, mix)));
+    let faults: Vec<String> = histories
+        .filter_map(|(seed, mix)| start_of_all(seed, mix, |_| {}).err())
+        .collect();
+    assert!(faults.is_empty(), "{}", faults.join("\n\n"));
 }
 
 fn is_found(mix: Mix, what: &str, plant: impl Fn(&mut World)) {

@@ -13,14 +13,11 @@ use crate::holdings::{
 use crate::types::{MemberName, Moment, PgState};
 
 use super::decision::{Step, Why};
-use super::facts::{histories, lease, upstream};
+use super::facts::{election, histories, lease, upstream};
 use super::memory::Memory;
 use super::observation::{Directory, Divergence, Listed, Observation, Position};
-use super::rejoin;
 use super::turn::{Choice, PASS, Turn};
-
-/// A better copy whose server runs is passed over after this many `ttl`, if it has neither taken the key nor sent its WAL.
-const RUNNING_TIMEOUT_TTLS: u32 = 2;
+use super::{catch_up, rejoin};
 
 /// Records whether this member has served, and what keeps its data from leading.
 pub(super) fn note(turn: &mut Turn<'_>) {
@@ -29,6 +26,7 @@ pub(super) fn note(turn: &mut Turn<'_>) {
         && upstream::is_streaming(turn);
     let is_primary = matches!(turn.obs.postgres.position, Some(Position::Primary { .. }));
     turn.memory.best_copy.has_served |= follows || is_primary;
+    turn.memory.best_copy.is_best &= !turn.memory.best_copy.has_served;
     let history = &mut turn.memory.history;
     history.has_skipped.take_if(|_| follows || is_primary);
     history.differs_from = history.differs_from.take().or(history.has_skipped.clone());
@@ -99,9 +97,18 @@ pub(super) fn before_election(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice 
         return PASS;
     }
     let choice = with_roll(turn, |turn, roll, since| {
-        let own = roll.own.database()?;
+        let mut own = roll.own.database()?.clone();
+        // A clone has come after the WAL was read, and its source may have been one of the worse copies.
+        if let (WalEnd::Unknown, Some(timeline)) = (own.end, turn.my_timeline()) {
+            own.end = WalEnd::At(timeline, turn.my_lsn());
+        }
+        let own = &own;
+        let rivals = || roll.databases().map(|(_, it)| it);
+        turn.memory.best_copy.is_best = roll.is_start_of_all()
+            && rivals().any(|it| own.is_better_than(it))
+            && !rivals().any(|it| it.is_better_than(own));
         other_databases(cluster, roll, own)
-            .or_else(|| better_copy(turn, roll, own, since))
+            .or_else(|| better_copy(turn, cluster, roll, own, since))
             .or_else(|| awaited(turn, roll, own, since))
     });
     turn.memory.best_copy.is_cleared = choice.is_none();
@@ -132,7 +139,13 @@ fn other_databases(cluster: &Cluster, roll: &RollCall, own: &Database) -> Option
         .then_some(Why::OtherDatabases { hosts })
 }
 
-fn better_copy(turn: &mut Turn<'_>, roll: &RollCall, own: &Database, since: Moment) -> Option<Why> {
+fn better_copy(
+    turn: &mut Turn<'_>,
+    cluster: &Cluster,
+    roll: &RollCall,
+    own: &Database,
+    since: Moment,
+) -> Option<Why> {
     let mut better = (roll.databases()).filter(|(_, it)| it.may_lead && it.is_better_than(own));
     let runs = better.clone().any(|(_, it)| it.is_running);
     let (host, best) = better.next()?;
@@ -140,15 +153,19 @@ fn better_copy(turn: &mut Turn<'_>, roll: &RollCall, own: &Database, since: Mome
         turn.memory.history.has_skipped = MemberName::new(host).ok();
     }
     let (now, settings) = (turn.obs.now, &turn.obs.settings);
+    // The votes prove nothing at a start of all members, because the store that names the voters may be old.
+    let has_votes = !roll.is_start_of_all() && election::electorate(turn, cluster).is_some();
+    let patience = catch_up::patience(turn, has_votes && !is_in_store(cluster, host));
     let until = match runs {
-        true => {
-            *turn.memory.best_copy.running_since.get_or_insert(now)
-                + settings.ttl * RUNNING_TIMEOUT_TTLS
-        }
+        true => *turn.memory.best_copy.running_since.get_or_insert(now) + patience,
         false => since + settings.start_time_limit(),
     };
     let host = host.to_owned();
     (now < until).then_some(Why::BetterCopy { host })
+}
+
+fn is_in_store(cluster: &Cluster, host: &str) -> bool {
+    MemberName::new(host).is_ok_and(|name| cluster.members.contains_key(&name))
 }
 
 fn awaited(turn: &Turn<'_>, roll: &RollCall, own: &Database, since: Moment) -> Option<Why> {

@@ -17,8 +17,11 @@ use super::turn::{Choice, PASS, Turn};
 /// A member that reaches the store takes a free key well within this time.
 const HEAD_START: Duration = Duration::from_secs(3);
 
-/// After this many `ttl` without new WAL, the member that has more is no longer waited for. It may itself wait for one `ttl`.
-const PATIENCE_TTLS: u32 = 2;
+/// How long a member that has more WAL is waited for, while none arrives from it. It may itself wait for one `ttl` before it takes the key. That time
+/// is saved if it is dispensable: it cannot take the key, and the votes of a synchronous mode prove that no acknowledged commit depends on it.
+pub(super) fn patience(turn: &Turn<'_>, is_dispensable: bool) -> Duration {
+    turn.obs.settings.ttl * if is_dispensable { 1 } else { 2 }
+}
 
 /// Takes the next step of the catch-up, if `verdict` keeps this member from the key for lack of WAL. `targets` are the members of the election.
 pub(super) fn fetch(
@@ -50,7 +53,7 @@ pub(super) fn fetch(
     if std::mem::replace(&mut state.position, position) != position {
         state.moved = now;
     }
-    if now.since(state.since) < HEAD_START || !may_receive(turn) {
+    if now.since(state.since) < HEAD_START || !may_receive(turn, cluster) {
         return PASS;
     }
     let Some(answers) = turn.answers(&targets) else {
@@ -86,10 +89,10 @@ pub(super) fn fetch(
     Some((step, why))
 }
 
-/// Whether this standby may receive from another without a comparison, which only a primary can answer (S3).
-fn may_receive(turn: &Turn<'_>) -> bool {
+/// Whether this standby may receive from another without a further comparison, which only a primary can answer (S3).
+fn may_receive(turn: &Turn<'_>, cluster: &Cluster) -> bool {
     let history = &turn.memory.history;
-    let may_differ = history.was_primary_on.is_some()
+    let may_differ = (history.was_primary_on.is_some() && !histories::is_continued(turn, cluster))
         || history.diverged.is_some()
         || history.differs_from.is_some()
         || history.is_left_behind;
@@ -135,13 +138,19 @@ pub(super) fn is_fetching(turn: &Turn<'_>) -> bool {
 
 /// Marks the members with more WAL as unable to serve, once they have neither taken the key nor sent that WAL in time. `maximum_lag_on_failover` and
 /// the votes of a synchronous mode still bound what can be lost.
-pub(super) fn pass_over_absentees(turn: &Turn<'_>, answers: &mut [(MemberName, PeerAnswer)]) {
-    let patience = turn.obs.settings.ttl * PATIENCE_TTLS;
-    let state = turn.memory.election.catch_up.as_ref();
-    if state.is_some_and(|it| turn.obs.now.since(it.moved) >= patience) {
-        let mine = (turn.my_timeline(), turn.my_lsn());
-        for (_, answer) in answers {
-            answer.cannot_serve |= election::ahead((answer.timeline, answer.lsn), mine);
-        }
+pub(super) fn pass_over_absentees(
+    turn: &Turn<'_>,
+    cluster: &Cluster,
+    answers: &mut [(MemberName, PeerAnswer)],
+) {
+    let Some(state) = &turn.memory.election.catch_up else {
+        return;
+    };
+    let has_votes = election::electorate(turn, cluster).is_some();
+    let mine = (turn.my_timeline(), turn.my_lsn());
+    for (name, answer) in answers {
+        let patience = patience(turn, has_votes && !cluster.members.contains_key(name));
+        answer.cannot_serve |= turn.obs.now.since(state.moved) >= patience
+            && election::ahead((answer.timeline, answer.lsn), mine);
     }
 }

@@ -124,6 +124,8 @@ pub(super) struct BestCopyMemory {
     pub(super) has_served: bool,
     /// The last roll call had no objection to this member as the leader, or an operator has named it.
     pub(super) is_cleared: bool,
+    /// At a start of all members, no copy is better than this one, and some are worse.
+    pub(super) is_best: bool,
     /// When the members first answered.
     pub(super) since: Option<Moment>,
     /// When the server of a better copy was first seen running.

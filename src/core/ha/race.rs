@@ -348,7 +348,7 @@ fn elect(turn: &mut Turn<'_>, cluster: &Cluster, vacancy: &Vacancy) -> (Step, Wh
     if let Some(choice) = serving::defer_if_impaired(turn, cluster) {
         return choice;
     }
-    catch_up::pass_over_absentees(turn, &mut answers);
+    catch_up::pass_over_absentees(turn, cluster, &mut answers);
     let sync = election::electorate(turn, cluster).is_some();
     if sync
         && answers

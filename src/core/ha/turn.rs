@@ -170,6 +170,7 @@ impl<'a> Turn<'a> {
 
     /// Records what the control file shows about a stopped server, before a start as a standby changes it.
     pub(super) fn remember_stopped(&mut self) {
+        self.memory.may_stand_for_election = true;
         self.memory.sync.in_force = None;
         self.memory.received = None;
         if let Some(control) = self.control()

@@ -19,8 +19,6 @@ enum Exception {
     NobodyMayLead,
     /// The primary works and keeps its lease, and only its PostgreSQL port is closed to the other hosts.
     PrimaryIsWalledIn,
-    /// A successor is recorded as the leader and was not promoted, while its predecessor answers that it has more WAL and cannot send it.
-    SuccessorSeesBetterCopy,
 }
 
 fn healthy(world: &World) -> impl Iterator<Item = usize> {
@@ -36,17 +34,6 @@ fn exception(world: &World) -> Option<Exception> {
         return Some(Exception::PrimaryIsWalledIn);
     }
     let sync = &world.store.cluster.sync;
-    let pg = |node: usize| &world.nodes[node].pg;
-    let successor = healthy(world).find(|it| sync.leader.as_ref() == Some(&world.nodes[*it].name));
-    let is_ahead_of = |successor: usize| {
-        broken.iter().any(|(node, fault)| {
-            *fault == Lasting::SmallPackets && !pg(*node).is_prefix_of(pg(successor))
-        })
-    };
-    let was_not_promoted = |node: usize| pg(node).recovery && !pg(node).was_primary;
-    if successor.is_some_and(|it| was_not_promoted(it) && is_ahead_of(it)) {
-        return Some(Exception::SuccessorSeesBetterCopy);
-    }
     let has_data =
         |node: &usize| world.nodes[*node].pg.present && world.nodes[*node].pg.damage.is_none();
     let is_there = |name: &&howdah::types::MemberName| {
@@ -83,6 +70,7 @@ pub(crate) fn run_until_served(world: &mut World) -> u64 {
         let Some(production) = &world.production else {
             break;
         };
+        let since = since.max(production.failed_promotion.unwrap_or(since));
         let outage = |host: usize| {
             world
                 .now
@@ -92,7 +80,9 @@ pub(crate) fn run_until_served(world: &mut World) -> u64 {
             .map(|it| (outage(it), it))
             .max()
             .unwrap_or_default();
-        if longest <= Duration::from_millis(2 * world.client_interval())
+        let is_served = healthy(world).all(|it| production.clients[it].served > Some(since));
+        if is_served
+            && longest <= Duration::from_millis(2 * world.client_interval())
             && millis >= last_change + OBSERVED
         {
             break;

@@ -14,11 +14,15 @@ pub(crate) fn begun_in_pause(world: &mut World, node: usize, job: &Job) {
         Job::Restart { .. } => true,
         Job::Replace { because, .. } => because.on_request(),
         Job::Stop { purpose, .. } => {
+            let request = world.store.cluster.failover.as_ref();
+            // The candidate of a manual failover asks a primary without the key to stop.
+            let is_asked = request.is_some_and(|it| it.candidate.is_some());
+            // A server whose files cannot be read counts as a primary, which another leader overrules.
+            let is_unknown = world.nodes[node].unreadable.is_some();
             // A primary keeps to its lease until it knows that the store lists it as running without one.
             matches!(purpose, StopPurpose::Switchover | StopPurpose::Maintenance)
                 || (*purpose == StopPurpose::StoreSilent && !is_listed)
-// The candidate of a manual failover asks a primary without the key to stop.
-|| (*purpose == StopPurpose::LostLease && world.store.cluster.failover.as_ref().is_some_and(|it| it.candidate.is_some()))
+                || (*purpose == StopPurpose::LostLease && (is_asked || is_unknown))
         }
         // If an earlier agent began the promotion, this job only waits for it.
         Job::Promote => named || world.nodes[node].pg.promoting,

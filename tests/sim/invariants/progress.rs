@@ -104,7 +104,10 @@ fn everybody_follows(world: &mut World, leader: usize) {
             continue;
         }
         let pg = &world.nodes[node].pg;
-        let diverged = pg.present && !pg.is_prefix_of(&world.nodes[leader].pg);
+        // A timeline without any WAL exists only in this model. The comparison takes it for a divergence.
+        let is_empty =
+            pg.history.len() > 1 && pg.history.last().is_some_and(|it| it.start == pg.end);
+        let diverged = pg.present && (is_empty || !pg.is_prefix_of(&world.nodes[leader].pg));
         // A failed rewind is retried, but no rewind can distinguish two timelines with the same number.
         let twins = pg.has_twin_timeline(&world.nodes[leader].pg);
         let is_older = pg.edition != world.nodes[leader].pg.edition;

@@ -293,7 +293,8 @@ impl Work {
     async fn promote(&self) -> Result {
         pause(5, 20).await;
         if !self.pg(|pg| pg.promoting) {
-            may_fail(20, "pre_promote failed")?;
+            may_fail(20, "pre_promote failed")
+                .inspect_err(|_| with(World::note_failed_promotion))?;
             self.on_disk(1, 5).await?;
             with(|world| world.point(self.host.0, &Upstream::Nobody));
             self.on_disk(10, 100).await?;

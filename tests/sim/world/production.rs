@@ -43,6 +43,8 @@ pub(crate) struct Production {
     pub(crate) clients: Vec<Client>,
     /// When the last fault began or ended, in milliseconds.
     pub(crate) last_change: u64,
+    /// When a promotion last failed by chance, which is one more fault.
+    pub(crate) failed_promotion: Option<Moment>,
     /// The hosts are repaired in the end.
     pub(crate) is_repaired: bool,
 }
@@ -74,6 +76,12 @@ pub(crate) const ALLOWED: Allowed = Allowed {
 };
 
 impl World {
+    pub(super) fn note_failed_promotion(&mut self) {
+        if let Some(production) = &mut self.production {
+            production.failed_promotion = Some(self.now);
+        }
+    }
+
     pub(crate) fn in_production(seed: u64) -> World {
         let mut rng = Rng::new(seed);
         let count = rng.one_of(&[3, 3, 3, 3, 3, 5]);
@@ -90,6 +98,7 @@ impl World {
             is_idle: rng.per_mille(300),
             clients: (0..count).map(|_| Client::default()).collect(),
             last_change: story.last_change,
+            failed_promotion: None,
             is_repaired: rng.per_mille(300),
             ..Production::default()
         };

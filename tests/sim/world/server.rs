@@ -149,7 +149,9 @@ impl World {
     fn exit(&mut self, node: usize) {
         // Before they exit, the WAL senders send all remaining WAL to the connected standbys.
         for other in 0..self.nodes.len() {
-            if self.source_of(other) == Some(node) && self.reaches(node, other) {
+            // A standby that stands still has not noticed that an earlier server, with another history, has ended its connection.
+            let fits = self.nodes[other].pg.may_stream_from(&self.nodes[node].pg);
+            if self.source_of(other) == Some(node) && self.reaches(node, other) && fits {
                 self.receive(other, node, self.nodes[node].pg.end);
             }
         }

@@ -40,6 +40,7 @@ fn holdings(text: &str) -> Result<Option<Holdings>, String> {
         "away" => return Ok(None),
         "unread" => Data::Unread,
         "empty" => Data::Empty,
+        "unknown" => database(WalEnd::Unknown),
         "pending" => database(WalEnd::Pending),
         lsn => database(WalEnd::At(Timeline(1), Lsn(number(lsn)?))),
     };

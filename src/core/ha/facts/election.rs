@@ -31,7 +31,8 @@ pub(in crate::ha) fn electorate<'a>(
 ) -> Option<Electorate<'a>> {
     let outsiders = match turn.obs.settings.synchronous {
         Synchronous::Off => return None,
-        Synchronous::Priority { .. } => false,
+        // The voters may have come back from older snapshots than this member, and they leave the key to it.
+        Synchronous::Priority { .. } => turn.memory.best_copy.is_best,
         Synchronous::Quorum { .. } => true,
     };
     Some(Electorate {
@@ -44,13 +45,18 @@ pub(in crate::ha) fn electorate<'a>(
 /// How many bytes of the last leader's WAL `candidate` may lack.
 ///
 /// `maximum_lag_on_failover` limits the commits that a failover loses. The votes of a synchronous mode prove that it loses none, however much WAL
-/// of unfinished transactions the leader had, as in a bulk load. The last leader itself needs no votes.
+/// of unfinished transactions the leader had, as in a bulk load. The last leader itself needs no votes. One whose promotion has
+/// failed has had them, and the known position is still its predecessor's.
 pub(in crate::ha) fn tolerated_lag(
     turn: &Turn<'_>,
     cluster: &Cluster,
     candidate: &MemberName,
 ) -> u64 {
-    let needs_votes = electorate(turn, cluster).is_some_and(|it| !it.leader.matches(candidate));
+    let opened = cluster.timeline().unwrap_or(Timeline(1));
+    let has_failed = (cluster.primaries.causes.iter())
+        .any(|(timeline, (name, _))| *timeline > opened && name == candidate);
+    let needs_votes =
+        electorate(turn, cluster).is_some_and(|it| has_failed || !it.leader.matches(candidate));
     match needs_votes && turn.obs.settings.synchronous_commit {
         true => u64::MAX,
         false => turn.obs.settings.maximum_lag_on_failover,

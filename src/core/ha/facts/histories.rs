@@ -80,6 +80,15 @@ pub(in crate::ha) fn proven(turn: &Turn<'_>, leader: &Reference) -> bool {
     }
 }
 
+/// Whether a comparison has shown that the cluster's newest timeline continues this history. That holds after the leader who answered it is gone.
+pub(in crate::ha) fn is_continued(turn: &Turn<'_>, cluster: &Cluster) -> bool {
+    let Some((name, timeline @ Some(_))) = &turn.memory.history.compared_with else {
+        return false;
+    };
+    *timeline == cluster.timeline()
+        && matches!(&turn.obs.postgres.divergence, Divergence::Prefix { of } if of == name)
+}
+
 /// Whether this member restores WAL from an archive and is proven to be on the leader's history.
 ///
 /// The history is compared with each leader. It is compared again when the archive brings this member to another timeline, or past the point where

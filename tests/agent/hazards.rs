@@ -50,6 +50,17 @@ fn commits_that_wait_for_no_standby_are_named_with_the_statement_that_mends_them
 }
 
 #[test]
+fn a_database_that_accepts_no_connections_is_named_with_the_statement_that_opens_it() {
+    let cluster = Cluster::start(1);
+    let node = &cluster.nodes[0];
+    node.query("CREATE DATABASE \"Shop\" ALLOW_CONNECTIONS false");
+    let remedy = "ALTER DATABASE \"Shop\" ALLOW_CONNECTIONS true CONNECTION LIMIT -1";
+    assert!(check(node).contains(remedy));
+    node.query(remedy);
+    assert!(!check(node).contains("Shop"));
+}
+
+#[test]
 fn unlogged_tables_are_named_before_a_switchover_and_dead_rows_are_counted_after_it() {
     let (cluster, old, new) = Cluster::pair("{}");
     let node = &cluster.nodes[old];

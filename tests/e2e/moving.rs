@@ -440,6 +440,28 @@ fn a_difference_stops_the_cutover_and_a_schema_change_cancels_the_move() {
 }
 
 #[test]
+fn cancel_and_clean_leave_the_source_as_it_was() {
+    let mut scene = awkward_source("move-cancel", "logical");
+    let before = schema(&scene);
+    scene.start_members(1, "logical", "admin", &[]);
+    scene.await_status("Expected pause");
+    assert_ne!(schema(&scene), before);
+    scene.ctl(&["move", "cancel", "--force"]).unwrap();
+    assert_eq!(schema(&scene), before);
+
+    docker(&["rm", "-fv", &scene.members.remove(0).full]);
+    scene.start_members(1, "logical", "admin", &[]);
+    scene.await_status("Expected pause");
+    scene.members[0].kill();
+    assert_ne!(schema(&scene), before);
+    let (network, image) = (format!("--network={}", scene.lab.network()), image());
+    let options = [&network, "--env=PGPASSWORD=admin-password", &image];
+    let clean = ["patronictl", "move", "clean", "postgresql://admin@old/app"];
+    try_run_once(&[&options[..], &clean].concat()).unwrap();
+    assert_eq!(schema(&scene), before);
+}
+
+#[test]
 fn the_wal_at_the_source_has_a_limit() {
     let mut scene = awkward_source("move-wal", "physical");
     let before = schema(&scene);

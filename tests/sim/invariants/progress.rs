@@ -104,10 +104,7 @@ fn everybody_follows(world: &mut World, leader: usize) {
             continue;
         }
         let pg = &world.nodes[node].pg;
-        // A timeline without any WAL exists only in this model. The comparison takes it for a divergence.
-        let is_empty =
-            pg.history.len() > 1 && pg.history.last().is_some_and(|it| it.start == pg.end);
-        let diverged = pg.present && (is_empty || !pg.is_prefix_of(&world.nodes[leader].pg));
+        let diverged = pg.present && !pg.is_prefix_of(&world.nodes[leader].pg);
         // A failed rewind is retried, but no rewind can distinguish two timelines with the same number.
         let twins = pg.has_twin_timeline(&world.nodes[leader].pg);
         let is_older = pg.edition != world.nodes[leader].pg.edition;
@@ -119,7 +116,8 @@ fn everybody_follows(world: &mut World, leader: usize) {
         }
         let down = matches!(pg.server, Server::Down { .. });
         let reason = world.nodes[node].reason();
-        world.fail("S6 progress", format!("n{node} does not follow n{leader} at the end (down: {down}, diverged: {diverged}): {reason}"));
+        let (end, own, leaders) = (pg.end, &pg.history, &world.nodes[leader].pg.history);
+        world.fail("S6 progress", format!("n{node} does not follow n{leader} at the end (down: {down}, diverged: {diverged}): {reason}; it has {end} of {own:?}, and the leader {leaders:?}"));
         return;
     }
 }

@@ -193,6 +193,8 @@ impl World {
             let branch = self.unique();
             self.remote.reserved = self.remote.timeline() + 21;
             self.remote.open_timeline(branch);
+            // A timeline begins with the record that ends the recovery.
+            self.remote.end += 1;
         }
     }
 

@@ -53,8 +53,12 @@ pub(in crate::ha) fn tolerated_lag(
     candidate: &MemberName,
 ) -> u64 {
     let opened = cluster.timeline().unwrap_or(Timeline(1));
-    let has_failed = (cluster.primaries.causes.iter())
-        .any(|(timeline, (name, _))| *timeline > opened && name == candidate);
+    // The causes are of the data before an upgrade until a timeline is reserved for the present data.
+    let are_current =
+        (turn.system_id()).is_some_and(|it| cluster.primaries.timelines.contains_key(it));
+    let has_failed = are_current
+        && (cluster.primaries.causes.iter())
+            .any(|(timeline, (name, _))| *timeline > opened && name == candidate);
     let needs_votes =
         electorate(turn, cluster).is_some_and(|it| has_failed || !it.leader.matches(candidate));
     match needs_votes && turn.obs.settings.synchronous_commit {

@@ -66,9 +66,7 @@ impl Server for Host {
                     .set_waits_for_standbys(agent.memory.waits_for_standbys());
                 self.freeze_commits(agent);
             }
-            Notice::Announced(obs) => {
-                self.announce_primary(agent, obs.postgres.state, obs.postgres.role)
-            }
+            Notice::Announced(state, role) => self.announce_primary(agent, state, role),
             Notice::KeyTaken => self.retention.forget(),
             // The callbacks of a server that is still shutting down get the role `demoted`.
             Notice::KeyReleased => {

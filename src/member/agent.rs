@@ -2,6 +2,7 @@
 //! `leadership` has the lease, its guards, and the monitors of the other members. Nothing here decides who leads: that is `ha`.
 
 mod act;
+mod announce;
 mod authority;
 pub mod commands;
 pub mod distance;
@@ -82,6 +83,7 @@ pub struct Agent {
     changes: watch::Receiver<u64>,
     pub last_cluster: Option<Arc<Cluster>>,
     pub store_health: StoreHealth,
+    announcer: announce::Announcer,
     logged: Logged,
 
     pub role: Role,
@@ -214,6 +216,7 @@ impl Agent {
                 error: None,
                 refuses: false,
             },
+            announcer: announce::Announcer::default(),
             logged: Logged::default(),
             role: Role::Uninitialized,
             divergence: Divergence::Unchecked,

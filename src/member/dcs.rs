@@ -220,9 +220,14 @@ pub trait Dcs: Send + Sync {
         true
     }
 
-    /// Whether a [`Freshness::Recent`] read shows every document as of this member's last successful write or later. The read that follows a write
-    /// then needs no round trip.
+    /// Whether a [`Freshness::Recent`] read shows every document as of one instant, which is never before this member's last read or successful
+    /// write, nor before the start of this process. The read that follows a write then needs no round trip.
     fn has_ordered_copy(&self) -> bool {
+        false
+    }
+
+    /// Whether other calls may be made while a [`Dcs::put_member`] is unfinished and not polled. They may not if they share a session with it.
+    fn takes_concurrent_writes(&self) -> bool {
         false
     }
 

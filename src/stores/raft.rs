@@ -345,7 +345,7 @@ impl Access {
                     // Wait until the write is applied locally, so that a member reads its own writes on a Raft follower too.
                     let left = crate::clock::now().until(deadline);
                     let mut applied = running.node.shared().index.subscribe();
-                    running.node.own_write.fetch_max(index, Ordering::SeqCst);
+                    running.node.seen.fetch_max(index, Ordering::SeqCst);
                     let _ = tokio::time::timeout(left, applied.wait_for(|at| *at >= index)).await;
                 }
                 Ok(outcome)
@@ -362,12 +362,20 @@ impl Access {
     ) -> Result<Vec<(String, Record)>, String> {
         match self {
             Access::Member(running) => {
-                let lacks_own_write = *running.node.shared().index.borrow()
-                    < running.node.own_write.load(Ordering::SeqCst);
-                if freshness == Freshness::Latest || lacks_own_write || !running.node.is_recent() {
-                    running.node.catch_up(deadline).await?;
+                let node = &running.node;
+                let applied = || {
+                    node.shared()
+                        .read(|it| it.last.map_or(0, |last| last.index))
+                };
+                // A node applies its log again after each start, so its copy can be older than what this member has seen.
+                let seen = node.seen.load(Ordering::SeqCst);
+                let is_behind = seen == 0 || applied() < seen;
+                if freshness == Freshness::Latest || is_behind || !node.is_recent() {
+                    node.catch_up(deadline).await?;
                 }
-                Ok(running.node.records(prefix))
+                let records = node.records(prefix);
+                node.seen.fetch_max(applied(), Ordering::SeqCst);
+                Ok(records)
             }
             Access::Client(client) => client.records(prefix, deadline).await,
         }
@@ -515,6 +523,10 @@ impl Dcs for RaftStore {
     }
 
     fn has_ordered_copy(&self) -> bool {
+        true
+    }
+
+    fn takes_concurrent_writes(&self) -> bool {
         true
     }
 

@@ -12,6 +12,8 @@ use crate::docker::{Container, wait_until};
 use crate::outage::{Fault, Outage, Phase, longest_gap, phases_since};
 
 pub(crate) const PROMOTED: Phase = ("the new leader is promoted", "promote: done in");
+/// What follows this phase is PostgreSQL's: the login, the rest of the old timeline and the change to the new one.
+pub(crate) const POINTED: Phase = ("a standby is told to follow it", "INFO: receiving from db");
 pub(crate) const FOLLOWED: Phase = ("a standby streams from it", "started streaming WAL");
 pub(crate) const HANDED_OVER: &[Phase] = &[
     (
@@ -19,6 +21,7 @@ pub(crate) const HANDED_OVER: &[Phase] = &[
         "the shutdown checkpoint is written",
     ),
     ("the key is handed over", "Leader key released"),
+    POINTED,
     PROMOTED,
     FOLLOWED,
 ];
@@ -35,6 +38,7 @@ pub(crate) const fn killed<'a>() -> Fault<Members<'a>> {
         begin: |members| members.leader.kill(),
         phases: &[
             ("it is noticed", "taking the leader lock over"),
+            POINTED,
             PROMOTED,
             FOLLOWED,
         ],

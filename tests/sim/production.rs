@@ -1,4 +1,4 @@
-//! Random histories of the production mode must find the outages and the needless failovers that these planted bugs cause.
+//! The production mode: its settings, what distance costs it, and the planted bugs whose outages and needless failovers its random histories must find.
 
 use howdah::ha::{Decision, Memory, Observation, decide};
 
@@ -28,6 +28,27 @@ fn the_settings_are_those_of_the_production_mode() {
         format!("{settings:#?}\n"),
         include_str!("production/settings.txt")
     );
+}
+
+/// The median time in milliseconds from the death of a leader until another member is the primary.
+fn failover_time(round_trip: u64) -> u64 {
+    let time = |seed| {
+        let mut world = World::apart(seed, round_trip);
+        world.after(60_000);
+        let (leader, died) = (world.writer().expect("a leader"), world.now);
+        world.break_host(leader, Lasting::Killed);
+        world.next_writer(leader, 10_000);
+        u64::try_from(world.now.since(died).as_millis()).unwrap()
+    };
+    let mut times: Vec<u64> = (0..15).map(time).collect();
+    times.sort_unstable();
+    times[times.len() / 2]
+}
+
+#[test]
+fn distance_delays_a_promotion_by_at_most_15_round_trips() {
+    let (near, far) = (failover_time(0), failover_time(80));
+    assert!(far <= near + 15 * 80, "{far} ms against {near}");
 }
 
 #[test]

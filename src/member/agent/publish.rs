@@ -14,11 +14,8 @@ use crate::mutex::lock;
 use crate::node::Snapshot;
 use crate::types::{Lsn, Moment, PgState, Role};
 
-use super::Agent;
 use super::log_dedup::without_times;
-
-/// How soon a failed write of the member key is retried. The next regular turn may be too late if the last renewal was two turns ago.
-const WRITE_RETRY_DELAY: Duration = Duration::from_secs(2);
+use super::{Agent, End};
 
 /// How often the loop looks for a standby that has lost its connection.
 const RECONNECT_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -31,7 +28,7 @@ impl Agent {
         began: Moment,
         obs: &Observation,
         why: &Why,
-        gives_up: bool,
+        end: Option<End>,
     ) {
         let now = clock::now();
         let took = now.since(began);
@@ -59,7 +56,7 @@ impl Agent {
             .wake_at
             .take()
             .map_or(now + period, |at| at.max(soonest).min(now + period));
-        if gives_up {
+        if end == Some(End::Failure) {
             server.notify(self, Notice::GivingUp(&why.to_string()));
         } else {
             self.log_turn(server, obs, why);
@@ -68,7 +65,10 @@ impl Agent {
         self.publish_standing(obs);
         server.publish_view(self, obs, why);
         if matches!(obs.store, StoreView::Fresh(_)) && !self.duplicates.is_yielding() {
-            self.touch_member(server, obs).await;
+            match end {
+                None => self.announce(server, obs).await,
+                Some(_) => self.announce_and_wait(server, obs).await,
+            }
         }
         // Some stores reveal how long a session lasts only once there is one. Run the next turn at once, because until then the other members assume
         // that this member takes no part in a fast failover.
@@ -115,7 +115,7 @@ impl Agent {
     }
 
     /// Builds the current member document.
-    fn member(&mut self, server: &mut impl Server, obs: &Observation) -> Member {
+    pub(super) fn member(&mut self, server: &mut impl Server, obs: &Observation) -> Member {
         let local = &obs.postgres;
         let role = self.published_role(local.role);
         let standby = match &local.position {
@@ -162,43 +162,6 @@ impl Agent {
             tags.sync_priority = Some(0);
         }
         tags
-    }
-
-    pub(crate) async fn touch_member(&mut self, server: &mut impl Server, obs: &Observation) {
-        let value = wire::member_text(&self.member(server, obs));
-        let budget = self.budget(self.settings.retry_timeout.min(Duration::from_secs(2)));
-        let sent = clock::now();
-        let written = self
-            .await_within(budget, self.store.put_member(&value))
-            .await;
-        self.counters.dcs_failures += u64::from(written.as_ref().map_or(true, Write::is_failure));
-        match written {
-            Ok(Write::Done(())) => {
-                self.logged.problems.member.forget();
-                self.counters.dcs_times.observe(clock::now().since(sent));
-                server.notify(self, Notice::Announced(obs));
-            }
-            Ok(Write::Refused(refusal)) => {
-                let line = format!("the store refuses my member key: {refusal:?}");
-                if self.logged.problems.member.is_new_line(&line) {
-                    tracing::warn!("{line}");
-                }
-            }
-            Ok(Write::Unknown(error)) => {
-                self.member_is_unwritten(&format!("cannot write my member key: {error}"));
-            }
-            Err(_) => self.member_is_unwritten(&format!(
-                "cannot write my member key within {} ms",
-                budget.as_millis()
-            )),
-        }
-    }
-
-    fn member_is_unwritten(&mut self, line: &str) {
-        if self.logged.problems.member.is_new_line(line) {
-            tracing::warn!("{line}");
-        }
-        self.wake_by(clock::now() + WRITE_RETRY_DELAY);
     }
 
     /// Publishes the leader's position and slots if they have changed. A failure is no reason to demote (spec/dcs.md §4.2).

@@ -16,6 +16,7 @@ use crate::ha::{self, Step};
 use crate::types::Moment;
 
 use super::act::Next;
+use super::announce::Attempt;
 use super::leadership::leader_monitor::MonitoredLeader;
 use super::{Agent, End};
 
@@ -29,8 +30,9 @@ const ISOLATED_CALL_TIMEOUT: Duration = Duration::from_millis(500);
 const CHANGE_CHECK_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// What woke the loop. The list is complete: nothing else can start a turn.
-#[derive(Debug)]
 enum Wake<C> {
+    /// A write of the member document has ended, which needs no turn.
+    Announced(Attempt),
     /// The regular turn, or a moment the core asked for.
     Timer,
     /// Something below the base path changed.
@@ -75,7 +77,7 @@ impl Agent {
                     server.notify(self, Notice::Idle);
                 }
             }
-            Wake::Store | Wake::Timer => {}
+            Wake::Announced(_) | Wake::Store | Wake::Timer => {}
             Wake::Server(_) | Wake::Job | Wake::Command(_) | Wake::Silence | Wake::Monitor => {
                 self.timer.is_idle = false
             }
@@ -95,6 +97,7 @@ impl Agent {
         }
         tokio::select! {
             biased;
+            attempt = self.announcer.attempt() => Wake::Announced(attempt),
             event = server.event() => Wake::Server(event),
             () = self.job.changed() => Wake::Job,
             () = self.monitors.peers.fell_silent() => Wake::Silence,
@@ -117,6 +120,10 @@ impl Agent {
     async fn handle_wake<S: Server>(&mut self, server: &mut S, wake: Wake<S::Command>) -> bool {
         match wake {
             Wake::Timer | Wake::Job | Wake::Silence | Wake::Monitor => true,
+            Wake::Announced(attempt) => {
+                self.settle_announcement(server, attempt);
+                false
+            }
             Wake::Server(Event::Changed) => true,
             Wake::Server(Event::PostmasterExit) => {
                 server.forget_postmaster();
@@ -302,12 +309,14 @@ impl Agent {
             .last_cluster
             .as_ref()
             .is_some_and(|cluster| !cluster.is_unlocked());
-        // Taking the key over early, or ending a standby's cut-off, must be based on the store's latest state.
-        let alarmed = self.monitors.leader.silence().is_some()
+        // A take-over is refused if it rests on an outdated read, but a cut-off would end on one that is older than the cut. A copy that never
+        // goes back is therefore enough, and saves each of these turns its round trips.
+        let is_taking_over = self.monitors.leader.silence().is_some()
             || self.is_cut_off
-            || self.monitors.members_lease.is_frozen()
-            || self.memory.closed_edition().is_none()
             || self.has_leader_container_ended();
+        let alarmed = (is_taking_over && !self.store.has_ordered_copy())
+            || self.monitors.members_lease.is_frozen()
+            || self.memory.closed_edition().is_none();
         let is_watched = !self.monitors.peers.is_silent() && !self.store_health.refuses;
         let freshness = if (leading || led) && is_watched && !alarmed {
             Freshness::Recent
@@ -380,8 +389,7 @@ impl Agent {
         self.inbox.asked_to_step_down = false;
         self.settle_requests();
         self.update_guard(&obs);
-        let gives_up = matches!(end, Some(End::Failure));
-        self.finish(server, began, &obs, &why, gives_up).await;
+        self.finish(server, began, &obs, &why, end).await;
         if end.is_none() {
             server.upkeep(self, &mut obs).await;
             self.poll_while_leader_stops();

@@ -12,7 +12,7 @@ use crate::cluster::{Cluster, History, Member, Status};
 use crate::ha::Why;
 use crate::ha::decision::Job;
 use crate::ha::observation::{Knock, Local, Observation, Outcome, Process, StandbyNames, Upstream};
-use crate::types::{Lsn, MemberName, Moment, Revision, Timeline};
+use crate::types::{Lsn, MemberName, Moment, PgState, Revision, Role, Timeline};
 
 #[expect(async_fn_in_trait, reason = "the loop stays on one thread")]
 pub trait Server {
@@ -145,8 +145,8 @@ pub enum Notice<'a> {
     Snapshot,
     /// A decision has replaced [`Agent::memory`].
     Decided,
-    /// The store has accepted the member document for this observation.
-    Announced(&'a Observation),
+    /// The store has accepted the member document that shows PostgreSQL in this state and role.
+    Announced(PgState, Role),
     KeyTaken,
     KeyReleased,
     /// The lease is gone or PostgreSQL is being stopped. Health checks must not wait for the end of the turn.

@@ -344,7 +344,8 @@ impl LogStore {
             Ok((directory, file, memory))
         })
         .await?;
-        *lock(&shared.last_written) = memory.entries.last_key_value().map(|(_, it)| it.log_id);
+        let last = memory.entries.last_key_value().map(|(_, it)| it.log_id);
+        shared.last_written.send_replace(last);
         let (jobs, queue) = mpsc::unbounded_channel();
         tokio::spawn(write_log(directory, file, queue, Arc::clone(shared)));
         Ok(LogStore {

@@ -118,8 +118,8 @@ pub(crate) struct Node {
     has_seen_longer_log: AtomicBool,
     /// The leader is silent and no election is possible. Raft goes on naming that leader, because this node does not stand.
     is_stranded: watch::Sender<bool>,
-    /// The index of the last write by this node's own member.
-    pub(super) own_write: AtomicU64,
+    /// The highest index that this node's own member has read or written, or zero before its first call.
+    pub(super) seen: AtomicU64,
     origin: u64,
     requests: AtomicU64,
 }
@@ -193,7 +193,7 @@ pub(crate) async fn start(settings: Settings, clock: fn() -> Moment) -> anyhow::
         is_quiet: AtomicBool::new(false),
         has_seen_longer_log: AtomicBool::new(false),
         is_stranded: watch::Sender::new(false),
-        own_write: AtomicU64::new(0),
+        seen: AtomicU64::new(0),
         origin: rand::random(),
         requests: AtomicU64::new(0),
     });

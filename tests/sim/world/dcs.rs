@@ -178,8 +178,12 @@ impl Dcs for Host {
         let cluster = match with(|world| world.watched(self.0)) {
             Some(cached) if freshness == Freshness::Recent => cached,
             Some(_) | None => {
-                self.request(|world| Arc::clone(&world.store.cluster))
-                    .await?
+                let latest = self.request(|world| Arc::clone(&world.store.cluster));
+                let latest = latest.await?;
+                if self.has_ordered_copy() {
+                    self.node(|n| n.copy = None);
+                }
+                latest
             }
         };
         Ok(Arc::unwrap_or_clone(cluster))
@@ -233,6 +237,10 @@ impl Dcs for Host {
 
     fn has_ordered_copy(&self) -> bool {
         with(|world| world.production.is_some())
+    }
+
+    fn takes_concurrent_writes(&self) -> bool {
+        self.has_ordered_copy()
     }
 
     fn guarantees_full_ttl(&self) -> bool {

@@ -112,6 +112,28 @@ impl World {
         world
     }
 
+    /// Three idle hosts without faults, with this round trip between any two.
+    pub(crate) fn apart(seed: u64, round_trip: u64) -> World {
+        let mut rng = Rng::new(seed);
+        let host = |index| Node {
+            site: Some(index),
+            tags: Default::default(),
+            ..Node::new(index, &mut rng)
+        };
+        let nodes: Vec<Node> = (0..3).map(host).collect();
+        let production = Production {
+            round_trip,
+            bandwidth: 125_000,
+            is_idle: true,
+            clients: nodes.iter().map(|_| Client::default()).collect(),
+            ..Production::default()
+        };
+        let mut world = World::of(rng, nodes, ALLOWED, DYNAMIC);
+        (world.production, world.is_listed) = (Some(production), true);
+        world.soon(1000, World::serve_clients);
+        world
+    }
+
     pub(crate) fn has(&self, node: usize, fault: Lasting) -> bool {
         self.production
             .as_ref()

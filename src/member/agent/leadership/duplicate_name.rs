@@ -210,7 +210,7 @@ impl Agent {
                     self.me
                 );
                 // This write alerts the other process, before it mistakes a leader key with this name for its own.
-                self.touch_member(server, obs).await;
+                self.announce_and_wait(server, obs).await;
             }
             Some(_) => {
                 self.duplicates.exit_reason = Some(taken(&me));

@@ -29,7 +29,7 @@ pub(crate) struct Shared {
     applied: Mutex<AppliedState>,
     /// When each entry that is not applied yet was written to this node's log, by index.
     pub(super) written: Mutex<BTreeMap<u64, (LogId<NodeId>, Moment)>>,
-    pub(super) last_written: Mutex<Option<LogId<NodeId>>>,
+    pub(crate) last_written: watch::Sender<Option<LogId<NodeId>>>,
     pub(super) clock: fn() -> Moment,
     /// Counts the changes that are visible to readers.
     pub(crate) changes: watch::Sender<u64>,
@@ -118,7 +118,7 @@ impl Shared {
         Arc::new(Shared {
             applied: Mutex::default(),
             written: Mutex::default(),
-            last_written: Mutex::default(),
+            last_written: watch::Sender::default(),
             clock,
             changes: watch::Sender::new(0),
             index: watch::Sender::new(0),
@@ -135,7 +135,7 @@ impl Shared {
 
     /// The term and the index of the log's last entry.
     pub(crate) fn last_written(&self) -> Option<(u64, u64)> {
-        let last = *lock(&self.last_written);
+        let last = *self.last_written.borrow();
         last.map(|it| (it.leader_id.term, it.index))
     }
 
@@ -145,7 +145,7 @@ impl Shared {
         let mut written = lock(&self.written);
         for entry in entries {
             written.insert(entry.log_id.index, (entry.log_id, now));
-            *lock(&self.last_written) = Some(entry.log_id);
+            self.last_written.send_replace(Some(entry.log_id));
         }
     }
 

@@ -3,6 +3,9 @@
 //! Raft waits a fixed time for the answer to an append, then passes the same entries again. Entries may take longer because of a large
 //! document, a slow link or a busy processor. They would never arrive in time if each retry were queued behind the previous ones. So [`Link`] keeps
 //! the request that is in flight and goes on waiting for its answer.
+//!
+//! Raft also sends a node one request at a time, and follows each commit with a heartbeat. The next entry would wait a round trip for that answer,
+//! so a heartbeat gives way to it.
 
 use std::future::Future;
 use std::io;
@@ -38,6 +41,7 @@ impl RaftNetworkFactory<TypeConfig> for Network {
                 node: Arc::clone(&self.0),
             },
             in_flight: None,
+            is_replicating: false,
         }
     }
 }
@@ -48,6 +52,8 @@ type Rpc<T, E = RaftError<NodeId>> = Result<T, RPCError<NodeId, BasicNode, E>>;
 pub(super) struct Link {
     way: PeerRoute,
     in_flight: Option<InFlightAppend>,
+    /// The link has carried entries. One that confirms the leadership for a read never does, and needs the answer to its heartbeat.
+    is_replicating: bool,
 }
 
 /// Entries that were sent and have no answer yet.
@@ -124,6 +130,25 @@ impl PeerRoute {
     }
 }
 
+impl Link {
+    async fn heartbeat(
+        &self,
+        rpc: AppendEntriesRequest<TypeConfig>,
+    ) -> Rpc<AppendEntriesResponse<NodeId>> {
+        let sent = rpc.prev_log_id;
+        let mut written = self.way.node.shared().last_written.subscribe();
+        let has_more = async { written.wait_for(|last| *last > sent).await.is_ok() };
+        tokio::select! {
+            biased;
+            answer = self.way.append(rpc) => answer,
+            true = has_more, if self.is_replicating => {
+                let error = io::Error::from(io::ErrorKind::Interrupted);
+                Err(RPCError::Network(NetworkError::new(&error)))
+            }
+        }
+    }
+}
+
 fn unexpected<E: std::error::Error>() -> RPCError<NodeId, BasicNode, E> {
     let error = io::Error::from(io::ErrorKind::InvalidData);
     RPCError::Network(NetworkError::new(&error))
@@ -137,8 +162,9 @@ impl RaftNetwork<TypeConfig> for Link {
         _option: RPCOption,
     ) -> Rpc<AppendEntriesResponse<NodeId>> {
         let Some(last) = rpc.entries.last().map(|entry| entry.log_id) else {
-            return self.way.append(rpc).await;
+            return self.heartbeat(rpc).await;
         };
+        self.is_replicating = true;
         let (vote, after) = (rpc.vote, rpc.prev_log_id);
         let on_its_way =
             |in_flight: &InFlightAppend| in_flight.vote == vote && in_flight.after == after;

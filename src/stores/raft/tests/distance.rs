@@ -87,6 +87,46 @@ async fn nodes_that_are_300_ms_apart_read_and_write() {
 }
 
 #[tokio::test]
+async fn a_write_that_follows_another_takes_one_round_trip() {
+    let round_trip = crate::lease::MAX_ROUND_TRIP;
+    let nodes = apart(round_trip, &Partition::new(None)).await;
+    for index in 0..3 {
+        written(&nodes.store(index, "a"), "formed").await;
+    }
+    let leader = nodes.store(nodes.leader().await, "a");
+    written(&leader, "first").await;
+    // Load can only make a write slower, so the fastest one counts.
+    let mut fastest = Duration::MAX;
+    for number in 0..5 {
+        // An agent decides between two writes, and the heartbeat with the commit leaves meanwhile.
+        leader.load(Freshness::Recent).await.unwrap();
+        tokio::time::sleep(STEP).await;
+        let began = crate::clock::now();
+        written(&leader, &number.to_string()).await;
+        fastest = fastest.min(crate::clock::now().since(began));
+    }
+    assert!(fastest < round_trip * 3 / 2, "{fastest:?}");
+}
+
+#[tokio::test]
+async fn the_first_recent_read_of_a_process_is_confirmed_by_the_leader() {
+    let partition = Partition::new(None);
+    let nodes = apart(Duration::ZERO, &partition).await;
+    let leader = nodes.leader().await;
+    written(&nodes.store(leader, "a"), "formed").await;
+    let away = (leader + 1) % 3;
+    let node = &nodes.running[away].as_ref().unwrap().0.node;
+    until("the follower is up to date", || async {
+        node.is_recent().then_some(())
+    })
+    .await;
+    partition.send_replace(Some(away));
+    let store = nodes.store(away, "b");
+    store.set_timings(Duration::from_secs(30), Duration::from_millis(300));
+    assert!(store.load(Freshness::Recent).await.is_err());
+}
+
+#[tokio::test]
 async fn a_node_that_was_cut_off_returns_without_an_election() {
     let partition = Partition::new(None);
     let nodes = apart(Duration::ZERO, &partition).await;

@@ -921,6 +921,7 @@ impl Picture {
                     u32::try_from(number(timeline)?).map_err(|error| error.to_string())?,
                 ));
             }
+            ["has", "replayed", lsn] => member.replay_lsn = Some(Lsn(number(lsn)?)),
             ["is", "replica"] => member.role = Some(Role::Replica),
             ["has", "no", "checkpoint"] => member.checkpoint_after_promote = false,
             ["cannot", "serve"] => {

@@ -325,7 +325,8 @@ pub(super) struct TakeoverMemory {
     pub(super) failovers: Option<(u32, Moment)>,
     /// When this member began to leave an early take-over to a better candidate.
     pub(super) yielding_since: Option<Moment>,
-    /// The position at which this standby stopped receiving, and the other members that had at least as much WAL.
+    /// A position in this member's WAL, and the other members that had at least as much. It is where a standby stopped receiving, or what a
+    /// stopped primary's successor had.
     pub(super) continued_by: Option<(Lsn, BTreeSet<MemberName>)>,
     /// The leader whose key this member is taking before its lease ends.
     pub(super) taking_from: Option<MemberName>,

@@ -11,6 +11,7 @@ use super::decision::{Job, ReplaceReason, Step, StopMode, StopPurpose, Why};
 use super::facts::histories::{self, Diverged, Reference};
 use super::facts::upstream::named;
 use super::observation::{ControlState, Divergence, JobView, Source, Upstream};
+use super::succession;
 use super::turn::{Choice, PASS, Turn, stop};
 
 /// How soon a failed comparison is retried, if no event wakes the loop earlier.
@@ -89,7 +90,9 @@ pub(super) fn as_standby(turn: &mut Turn<'_>, cluster: &Cluster, name: &MemberNa
             false => repair(turn, leader, diverged),
         };
     }
-    let proven = histories::proven(turn, leader);
+    let is_first_start = turn.obs.postgres.state != PgState::StartFailed;
+    let proven = histories::proven(turn, leader)
+        || (is_first_start && succession::rejoins_at_once(turn, cluster, name));
     // A standby that fails to start may have received WAL that is not in the leader's history. If no comparison is possible, the start is retried,
     // because the failure may have had another cause that has passed.
     let undecided = turn.failed(|job| matches!(job, Job::CheckDivergence { .. }));

@@ -8,7 +8,7 @@ use std::time::Duration;
 use crate::cluster::{Cluster, FailoverRequest, Schedule};
 use crate::types::{Lsn, MemberName};
 
-use super::decision::{Job, Step, StopMode, StopPurpose, Why, Write};
+use super::decision::{Job, PeerTarget, Step, StopMode, StopPurpose, Why, Write};
 use super::facts::peers::Backlog;
 use super::facts::{election, sites, upstream};
 use super::memory::AwaitedReplay;
@@ -27,7 +27,7 @@ const CANDIDATE_CONNECT_TIMEOUT: Duration = Duration::from_secs(6);
 /// How often the leader checks whether its candidate has connected and caught up.
 const CONNECTION_POLL_MILLIS: u64 = 100;
 /// A candidate has almost caught up when its replay is at most this far behind. It replays that much in a fraction of the outage.
-const CAUGHT_UP_BYTES: u64 = 8 << 20;
+pub(super) const CAUGHT_UP_BYTES: u64 = 8 << 20;
 /// How long a running leader waits for a candidate whose replay does not gain on it.
 const NO_GAIN_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a stopped leader waits for a better candidate that is still receiving WAL.
@@ -64,7 +64,7 @@ pub(super) fn on_request(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
         return PASS;
     }
     let targets = sites::requested(turn, cluster, Some(request));
-    let able = match turn.able_to_lead(cluster, targets, None) {
+    let able = match turn.able_to_lead(cluster, targets.clone(), None) {
         Err(targets) => return Some((Step::AskPeers { targets }, Why::AskingCandidates)),
         Ok(able) => able,
     };
@@ -74,7 +74,14 @@ pub(super) fn on_request(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     if turn.obs.settings.standby_cluster.is_some() {
         return switch_over_standby_leader(turn, cluster, able, why);
     }
-    if awaits_connection(turn, cluster, &able) || awaits_replay(turn, cluster, &able) {
+    let waits = match able.is_empty() {
+        true => awaits_lagging(turn, cluster, targets),
+        false => {
+            awaits_connection(turn, cluster, &able)
+                || awaits_replay(turn, cluster, &able, CAUGHT_UP_BYTES)
+        }
+    };
+    if waits {
         return PASS;
     }
     begin(turn, able, why).or_else(|| refuse("no healthy candidate"))
@@ -118,12 +125,22 @@ fn awaits_connection(
     true
 }
 
-/// Whether to wait because the successor has much WAL left to replay, for which clients would wait without a primary. The wait lasts as long as
+/// Whether to wait because a member that streams from this leader is ruled out only by its lag. Any burst of WAL causes that for a moment.
+fn awaits_lagging(turn: &mut Turn<'_>, cluster: &Cluster, targets: Vec<PeerTarget>) -> bool {
+    let running = turn.obs.postgres.replication.as_ref();
+    let lagging = turn.able_to_lead(cluster, targets, Some(Lsn::ZERO));
+    let mut lagging = lagging.unwrap_or_default();
+    lagging.retain(|(name, _)| running.is_some_and(|it| it.is_streamed_by(name)));
+    awaits_replay(turn, cluster, &lagging, 0)
+}
+
+/// Whether to wait because the successor has more than `tolerated` bytes left to replay, for which clients would wait without a primary. The wait lasts as long as
 /// that member gains on this leader.
 fn awaits_replay(
     turn: &mut Turn<'_>,
     cluster: &Cluster,
     able: &[(MemberName, PeerAnswer)],
+    tolerated: u64,
 ) -> bool {
     let (now, at) = (turn.obs.now, turn.my_lsn());
     let lags = wanted(turn, cluster, able)
@@ -136,8 +153,8 @@ fn awaits_replay(
     // A candidate that is busy with its replay may miss an answer, which must not end the switchover.
     let before = turn.memory.switchover.replay_awaited.take();
     let closest = before.into_iter().chain(lags).min_by_key(|it| it.bytes);
-    let awaited = closest
-        .filter(|it| it.bytes > CAUGHT_UP_BYTES && now.since(it.gained_at) < NO_GAIN_TIMEOUT);
+    let awaited =
+        closest.filter(|it| it.bytes > tolerated && now.since(it.gained_at) < NO_GAIN_TIMEOUT);
     turn.memory.switchover.replay_awaited = awaited;
     let waits = turn.memory.switchover.replay_awaited.is_some();
     if waits {
@@ -414,6 +431,7 @@ pub(super) fn transfer_key(turn: &mut Turn<'_>, cluster: &Cluster, at: Lsn) -> C
     if let Some(choice) = await_preferred(turn, cluster, behind, (&to, &answer), at) {
         return Some(choice);
     }
+    turn.memory.takeover.continued_by = Some((answer.lsn, BTreeSet::from([to.clone()])));
     match turn.obs.tried.hand_over {
         None if turn.obs.settings.hand_over => Some((
             Step::HandOver {

@@ -134,8 +134,8 @@ fn awaits_lagging(turn: &mut Turn<'_>, cluster: &Cluster, targets: Vec<PeerTarge
     awaits_replay(turn, cluster, &lagging, 0)
 }
 
-/// Whether to wait because the successor has more than `tolerated` bytes left to replay, for which clients would wait without a primary. The wait lasts as long as
-/// that member gains on this leader.
+/// Whether to wait because the successor has more than `tolerated` bytes left to replay, for which clients would wait without a primary. The wait
+/// lasts as long as that member gains on this leader.
 fn awaits_replay(
     turn: &mut Turn<'_>,
     cluster: &Cluster,

@@ -47,6 +47,11 @@ pub(crate) struct Announcer {
 }
 
 impl Announcer {
+    /// Drops the document that an earlier turn has queued. It is out of date even if this turn publishes none.
+    pub(crate) fn drop_queued(&mut self) {
+        self.queued = None;
+    }
+
     /// Resolves when the running write has ended, and never if there is none. It may be cancelled and called again.
     pub(crate) async fn attempt(&mut self) -> Attempt {
         let Some(running) = &mut self.running else {
@@ -79,7 +84,7 @@ impl Agent {
 
     /// Returns once the store has answered, or the time for that is up.
     pub(crate) async fn announce_and_wait(&mut self, server: &mut impl Server, obs: &Observation) {
-        self.announcer.queued = None;
+        self.announcer.drop_queued();
         let announcement = self.announcement(server, obs);
         let earlier = self.announcer.running.take();
         let budget = self.budget(self.settings.retry_timeout.min(WRITE_TIMEOUT));

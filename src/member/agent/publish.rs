@@ -64,6 +64,7 @@ impl Agent {
         // Publish the view first, because the API must not wait for the store.
         self.publish_standing(obs);
         server.publish_view(self, obs, why);
+        self.announcer.drop_queued();
         if matches!(obs.store, StoreView::Fresh(_)) && !self.duplicates.is_yielding() {
             match end {
                 None => self.announce(server, obs).await,

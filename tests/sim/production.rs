@@ -122,7 +122,7 @@ fn planted_voter_without_slots_is_found() {
 fn planted_fixed_timeouts_at_140_ms_are_found() {
     search(
         "distance",
-        1161,
+        507,
         |world| {
             world.is_skipped = world
                 .production

@@ -4,14 +4,14 @@
 use std::time::Duration;
 
 use crate::backoff::Backoff;
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, Member};
 use crate::types::{MemberName, PgState};
 
 use super::decision::{Job, ReplaceReason, Step, StopMode, StopPurpose, Why};
 use super::facts::histories::{self, Diverged, Reference};
 use super::facts::upstream::named;
-use super::observation::{ControlState, Divergence, JobView, Source, Upstream};
-use super::succession;
+use super::observation::{ControlState, Divergence, JobView, Source, Synchronous, Upstream};
+use super::switchover;
 use super::turn::{Choice, PASS, Turn, stop};
 
 /// How soon a failed comparison is retried, if no event wakes the loop earlier.
@@ -91,8 +91,8 @@ pub(super) fn as_standby(turn: &mut Turn<'_>, cluster: &Cluster, name: &MemberNa
         };
     }
     let is_first_start = turn.obs.postgres.state != PgState::StartFailed;
-    let proven = histories::proven(turn, leader)
-        || (is_first_start && succession::rejoins_at_once(turn, cluster, name));
+    let proven =
+        histories::proven(turn, leader) || (is_first_start && rejoins_at_once(turn, cluster, name));
     // A standby that fails to start may have received WAL that is not in the leader's history. If no comparison is possible, the start is retried,
     // because the failure may have had another cause that has passed.
     let undecided = turn.failed(|job| matches!(job, Job::CheckDivergence { .. }));
@@ -132,6 +132,29 @@ pub(super) fn as_standby(turn: &mut Turn<'_>, cluster: &Cluster, name: &MemberNa
         of: named(&upstream),
     };
     (Step::Start(Job::StartStandby { of: upstream }), why)
+}
+
+/// Whether this stopped primary follows `leader` without waiting for its promotion. That needs no comparison if the key was handed to a member
+/// that had the shutdown checkpoint. It is done only if the first commits would wait for this member, because the start competes with the
+/// promotion where members share a machine.
+fn rejoins_at_once(turn: &Turn<'_>, cluster: &Cluster, leader: &MemberName) -> bool {
+    let (Synchronous::Priority { count, .. } | Synchronous::Quorum { count, .. }, Some(control)) =
+        (turn.obs.settings.synchronous, turn.control())
+    else {
+        return false;
+    };
+    let handed = turn.memory.takeover.continued_by.as_ref();
+    let is_continued = control.state == ControlState::ShutDown
+        && handed.is_some_and(|(lsn, names)| *lsn > control.checkpoint && names.contains(leader));
+    // A standby connects to a new upstream only once it has replayed what it has.
+    let is_ready = |it: &&Member| {
+        let left = it.replay_lsn.map(|at| control.checkpoint.ahead_of(at));
+        it.name != turn.obs.me
+            && it.name != *leader
+            && !it.tags.never_sync()
+            && left.is_some_and(|bytes| bytes <= switchover::CAUGHT_UP_BYTES)
+    };
+    is_continued && cluster.members.values().filter(is_ready).count() < count as usize
 }
 
 /// How long a server may fail to stream from its leader before the histories are compared again. A standby with delayed replay may not stream for

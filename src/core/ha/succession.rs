@@ -7,14 +7,14 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crate::cluster::{Cluster, Member};
-use crate::types::{MemberName, PgState};
+use crate::cluster::Member;
+use crate::types::PgState;
 
 use super::decision::{PeerTarget, Step, Why};
 use super::facts::{histories, upstream};
-use super::observation::{ControlState, PeerAnswer, Received, Synchronous, Upstream};
+use super::observation::{PeerAnswer, Received, Upstream};
+use super::takeover;
 use super::turn::{Choice, PASS, Turn};
-use super::{switchover, takeover};
 
 /// The timeout for the answer of the new leader, which is busy. Without an answer, this standby follows it after its promotion.
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(300);
@@ -87,27 +87,4 @@ pub(super) fn compare(turn: &mut Turn<'_>, leader: &Member, upstream: &Upstream)
         turn.memory.takeover.continued_by = Some((mine.1, BTreeSet::from([leader.name.clone()])));
     }
     PASS
-}
-
-/// Whether this stopped primary follows `leader` without waiting for its promotion. That needs no comparison if the key was handed to a member
-/// that had the shutdown checkpoint. It is done only if the first commits would wait for this member, because the start competes with the
-/// promotion where members share a machine.
-pub(super) fn rejoins_at_once(turn: &Turn<'_>, cluster: &Cluster, leader: &MemberName) -> bool {
-    let (Synchronous::Priority { count, .. } | Synchronous::Quorum { count, .. }, Some(control)) =
-        (turn.obs.settings.synchronous, turn.control())
-    else {
-        return false;
-    };
-    let handed = turn.memory.takeover.continued_by.as_ref();
-    let is_continued = control.state == ControlState::ShutDown
-        && handed.is_some_and(|(lsn, names)| *lsn > control.checkpoint && names.contains(leader));
-    // A standby connects to a new upstream only once it has replayed what it has.
-    let is_ready = |it: &&Member| {
-        let left = it.replay_lsn.map(|at| control.checkpoint.ahead_of(at));
-        it.name != turn.obs.me
-            && it.name != *leader
-            && !it.tags.never_sync()
-            && left.is_some_and(|bytes| bytes <= switchover::CAUGHT_UP_BYTES)
-    };
-    is_continued && cluster.members.values().filter(is_ready).count() < count as usize
 }

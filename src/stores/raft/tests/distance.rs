@@ -98,9 +98,6 @@ async fn a_write_that_follows_another_takes_one_round_trip() {
     // Load can only make a write slower, so the fastest one counts.
     let mut fastest = Duration::MAX;
     for number in 0..5 {
-        // An agent decides between two writes, and the heartbeat with the commit leaves meanwhile.
-        leader.load(Freshness::Recent).await.unwrap();
-        tokio::time::sleep(STEP).await;
         let began = crate::clock::now();
         written(&leader, &number.to_string()).await;
         fastest = fastest.min(crate::clock::now().since(began));

@@ -34,7 +34,7 @@ pub mod zookeeper;
 
 pub use howdah_member::dcs::*;
 pub use open::{open, open_client};
-pub use store_disk::StoreDisk;
+pub use store_disk::{AloneRequest, StoreDisk};
 
 use std::sync::Arc;
 

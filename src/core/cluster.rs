@@ -3,12 +3,14 @@
 //! Only the submodule `wire` knows how each part is formatted in the store, following spec/dcs.md §2.
 //! A part that cannot be parsed has its empty value, and is never an error (spec/dcs.md §1.3).
 
+mod fork;
 pub mod lag;
 pub mod wire;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+pub use self::fork::{Fork, ForkKind, Intent};
 use crate::types::{
     Lsn, MemberName, PgState, ReplicationState, Revision, Role, Segment, SystemId, Timeline,
     WallTime,
@@ -426,6 +428,8 @@ pub struct Waypoint {
 pub struct Primaries {
     /// The revision. It is present even when the content is unreadable.
     pub revision: Option<Revision>,
+    /// Set if `continue-alone` has made this store.
+    pub fork: Option<Fork>,
     /// The highest timeline number that was given to a promotion, for each system identifier that the cluster has had (`ha::timelines`).
     pub timelines: BTreeMap<SystemId, Timeline>,
     /// The members that may take writes without a lease, because they have seen a pause and not its end (`ha::unleased`).

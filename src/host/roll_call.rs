@@ -6,8 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use futures_util::future::join_all;
-use howdah_member::roll_call::{ANSWER_TIMEOUT, ListedMembers, Roll};
+use howdah_member::roll_call::{ListedMembers, Roll};
 use howdah_member::server::LeftServer as _;
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
@@ -138,13 +137,6 @@ impl Members {
     }
 }
 
-/// The addresses that `host:port` stands for.
-async fn resolve(address: &str) -> Vec<std::net::SocketAddr> {
-    let found = tokio::time::timeout(ANSWER_TIMEOUT, tokio::net::lookup_host(address)).await;
-    let found = found.ok().and_then(Result::ok);
-    found.map(Iterator::collect).unwrap_or_default()
-}
-
 #[async_trait(?Send)]
 impl ListedMembers for Members {
     async fn own(&self) -> Holdings {
@@ -162,12 +154,8 @@ impl ListedMembers for Members {
         let mut others = self.own().await.store.unwrap_or_default().voters;
         others.retain(|it| !nodes.contains(it));
         // A list that was changed from addresses to names still means the same hosts. A single server's address shows nothing of the kind.
-        if others.len() > 1 {
-            let listed = join_all(nodes.iter().map(|it| resolve(it))).await.concat();
-            let resolved = join_all(others.iter().map(|it| resolve(it))).await;
-            let same = others.into_iter().zip(resolved);
-            let same = same.filter(|(_, all)| all.iter().any(|it| listed.contains(it)));
-            nodes.extend(same.map(|(voter, _)| voter));
+        if let Some(disk) = self.disk.as_ref().filter(|_| others.len() > 1) {
+            nodes.extend(disk.configured_among(&others).await);
         }
         nodes
     }

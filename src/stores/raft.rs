@@ -11,6 +11,7 @@
 mod client;
 mod disk;
 mod election_timeout;
+mod fork;
 mod messages;
 mod node;
 mod peer;

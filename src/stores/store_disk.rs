@@ -5,13 +5,50 @@
     allow(dead_code, reason = "no member has a node then")
 )]
 
+use std::net::SocketAddr;
 use std::path::PathBuf;
 
+use futures_util::future::join_all;
+use howdah_member::roll_call::ANSWER_TIMEOUT;
+use serde_json::{Value, json};
+
+use crate::cluster::{Cluster, Intent};
 use crate::config::{Config, DcsSection, Raft};
 use crate::holdings::StoreCopy;
 
 #[cfg(feature = "raft")]
 use super::raft::stored;
+
+/// What `continue-alone` asks of the node. The request of a released version is empty.
+#[derive(Debug, Clone, Default)]
+pub struct AloneRequest {
+    pub intent: Intent,
+    /// The path of the member's cluster, which an empty store does not know.
+    pub prefix: Option<String>,
+}
+
+impl AloneRequest {
+    pub(super) fn text(&self) -> String {
+        let intent = match self.intent {
+            Intent::Survive => "survive",
+            Intent::Copy => "copy",
+            Intent::Replace => "replace",
+        };
+        json!({"intent": intent, "prefix": self.prefix}).to_string()
+    }
+
+    pub(super) fn parse(bytes: &[u8]) -> AloneRequest {
+        let value: Value = serde_json::from_slice(bytes).unwrap_or_default();
+        AloneRequest {
+            intent: match value["intent"].as_str() {
+                Some("copy") => Intent::Copy,
+                Some("replace") => Intent::Replace,
+                Some(_) | None => Intent::Survive,
+            },
+            prefix: value["prefix"].as_str().map(str::to_owned),
+        }
+    }
+}
 
 #[derive(Debug, Clone)]
 pub struct StoreDisk {
@@ -41,6 +78,40 @@ impl StoreDisk {
         let partners = self.section.partner_addrs.iter();
         partners.chain([&self.address]).cloned().collect()
     }
+
+    /// Those of the voters that are configured nodes, by their names or by the addresses behind them.
+    pub async fn configured_among(&self, voters: &[String]) -> Vec<String> {
+        let nodes = self.nodes();
+        let listed = join_all(nodes.iter().map(|it| resolve(it))).await.concat();
+        let resolved = join_all(voters.iter().map(|it| resolve(it))).await;
+        (voters.iter().zip(resolved))
+            .filter(|(voter, all)| {
+                nodes.contains(voter) || all.iter().any(|it| listed.contains(it))
+            })
+            .map(|(voter, _)| voter.clone())
+            .collect()
+    }
+
+    /// Whether one of the voters is on the host of a configured node. Every host has a loopback address, so there the port counts too.
+    pub async fn shares_host_with(&self, voters: &[String]) -> bool {
+        let host = |address: &str| {
+            let (host, _) = address.rsplit_once(':')?;
+            let is_loopback = address
+                .parse()
+                .is_ok_and(|it: SocketAddr| it.ip().is_loopback());
+            (!is_loopback && host != "localhost").then(|| host.to_lowercase())
+        };
+        let hosts: Vec<String> = self.nodes().iter().filter_map(|it| host(it)).collect();
+        (voters.iter().filter_map(|it| host(it))).any(|it| hosts.contains(&it))
+            || !self.configured_among(voters).await.is_empty()
+    }
+}
+
+/// The addresses that `host:port` stands for.
+async fn resolve(address: &str) -> Vec<SocketAddr> {
+    let found = tokio::time::timeout(ANSWER_TIMEOUT, tokio::net::lookup_host(address)).await;
+    let found = found.ok().and_then(Result::ok);
+    found.map(Iterator::collect).unwrap_or_default()
 }
 
 #[cfg(feature = "raft")]
@@ -51,6 +122,14 @@ impl StoreDisk {
     /// The directory is in use, damaged or cannot be written.
     pub fn inspect(&self) -> anyhow::Result<Option<StoreCopy>> {
         stored::inspect(&self.section.data_dir, &self.address)
+    }
+
+    /// What the node holds, and the cluster below `prefix` in it. The node may be running.
+    ///
+    /// # Errors
+    /// The directory is damaged or cannot be read.
+    pub fn peek(&self, prefix: &str) -> std::io::Result<(Option<StoreCopy>, Cluster)> {
+        stored::peek(&self.section.data_dir, prefix)
     }
 
     /// Renames the stopped node's directory, and returns its new name.
@@ -65,8 +144,8 @@ impl StoreDisk {
     ///
     /// # Errors
     /// The directory cannot be written.
-    pub fn request_alone(&self) -> std::io::Result<()> {
-        stored::request_alone(&self.section.data_dir)
+    pub fn request_alone(&self, request: &AloneRequest) -> std::io::Result<()> {
+        stored::request_alone(&self.section.data_dir, request)
     }
 
     #[must_use]
@@ -92,7 +171,11 @@ impl StoreDisk {
         anyhow::bail!("this build has no embedded store")
     }
 
-    pub fn request_alone(&self) -> std::io::Result<()> {
+    pub fn peek(&self, _: &str) -> std::io::Result<(Option<StoreCopy>, Cluster)> {
+        Err(std::io::ErrorKind::Unsupported.into())
+    }
+
+    pub fn request_alone(&self, _: &AloneRequest) -> std::io::Result<()> {
         Err(std::io::ErrorKind::Unsupported.into())
     }
 

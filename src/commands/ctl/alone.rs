@@ -7,12 +7,14 @@ use futures_util::future::join_all;
 use howdah_member::roll_call::ANSWER_TIMEOUT;
 
 use super::{Done, Failure, Session, error, settings};
+use crate::cluster::Intent;
 use crate::config::Config;
 use crate::holdings::{Data, Holdings, WalEnd};
 use crate::peers::roll_call::Caller;
 use crate::peers::{Client, ClientSettings};
 use crate::postgres::directory;
-use crate::stores::StoreDisk;
+use crate::stores::keys::Keys;
+use crate::stores::{AloneRequest, StoreDisk};
 
 /// A running member takes the request well within this time.
 const PICKUP_TIMEOUT: Duration = Duration::from_secs(15);
@@ -20,6 +22,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Args)]
 pub(super) struct ContinueAlone {
+    /// Make an independent copy of a cluster that still runs. This is the default on other hosts than the cluster's.
+    #[arg(long, conflicts_with = "replaces")]
+    copy: bool,
+    /// Take the original's place, although the hosts are others or this cluster was made as a copy.
+    #[arg(long)]
+    replaces: bool,
     /// Do not ask for confirmation.
     #[arg(long)]
     force: bool,
@@ -62,11 +70,26 @@ impl Session<'_> {
             )?;
             refuse_unless_alone(&config, &disk).await?;
         }
-        disk.request_alone().map_err(|cause| {
-            Failure::Error(format!(
-                "cannot write to this member's Raft directory: {cause}"
-            ))
+        let keys = Keys::new(
+            &config.base_path(),
+            config.citus.as_ref().map(|it| it.group),
+        );
+        let (stored, _) = disk.peek(keys.prefix()).map_err(|cause| {
+            Failure::Error(format!("cannot read this member's Raft directory: {cause}"))
         })?;
+        let intent = match &stored {
+            _ if arguments.replaces => Intent::Replace,
+            _ if arguments.copy => Intent::Copy,
+            Some(it) if !disk.shares_host_with(&it.voters).await => Intent::Copy,
+            Some(_) | None => Intent::Survive,
+        };
+        let prefix = Some(keys.prefix().to_owned());
+        disk.request_alone(&AloneRequest { intent, prefix })
+            .map_err(|cause| {
+                Failure::Error(format!(
+                    "cannot write to this member's Raft directory: {cause}"
+                ))
+            })?;
         let picked_up = async {
             while disk.is_alone_requested() {
                 tokio::time::sleep(POLL_INTERVAL).await;

@@ -4,6 +4,7 @@
 //! has its empty value, and [`assemble`] lists it. Documents are written as compact JSON in Patroni's key order.
 
 mod failure;
+mod fork;
 mod lenient;
 mod primaries;
 mod schedule;

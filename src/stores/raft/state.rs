@@ -229,15 +229,6 @@ impl State {
             .drain(..self.marks.len().saturating_sub(MAX_MARKS));
     }
 
-    /// Makes this the state of another store, which remembers the one that it replaces.
-    pub(crate) fn replace_identity(&mut self, identity: String, index: u64) {
-        if let Some(old) = self.identity.replace(identity) {
-            let changes = vec![Change::permanent(format!("{REPLACED_PREFIX}{old}"), "")];
-            let guards = Vec::new();
-            self.act(index, Action::Write { guards, changes });
-        }
-    }
-
     /// Applies one committed command found at `index`.
     pub(crate) fn apply(&mut self, index: u64, command: Command) -> Applied {
         if self.marks.last().is_some_and(|(_, value)| *value == 0) {
@@ -315,7 +306,7 @@ impl State {
     }
 
     /// Applies one change. Returns whether it is visible to readers.
-    fn change(&mut self, index: u64, change: Change) -> bool {
+    pub(super) fn change(&mut self, index: u64, change: Change) -> bool {
         match change {
             Change::Put {
                 key,

@@ -7,7 +7,7 @@ use serde_json::{Map, Value, json};
 use crate::cluster::{Addresses, Primaries, Waypoint};
 use crate::types::{Lsn, MemberName, Revision, Timeline};
 
-fn timeline(value: &Value) -> Option<Timeline> {
+pub(super) fn timeline(value: &Value) -> Option<Timeline> {
     Some(Timeline(value.as_u64()?.try_into().ok()?))
 }
 
@@ -24,6 +24,7 @@ pub fn parse_primaries(text: &str, revision: Revision) -> Primaries {
     };
     Primaries {
         revision: Some(revision),
+        fork: super::fork::parse(&data["fork"]),
         restored: (data["restored"]["system_id"].as_str())
             .and_then(|id| id.parse().ok())
             .zip(timeline(&data["restored"]["timeline"])),
@@ -68,7 +69,11 @@ pub fn primaries_text(primaries: &Primaries) -> String {
         .collect();
     let restored = (primaries.restored.as_ref())
         .map(|(id, first)| json!({"system_id": id.as_str(), "timeline": first.0}));
-    json!({"timelines": timelines, "unleased": unleased, "failsafe_ttl": failsafe_ttl, "restored": restored, "causes": causes}).to_string()
+    let mut data = json!({"timelines": timelines, "unleased": unleased, "failsafe_ttl": failsafe_ttl, "restored": restored, "causes": causes});
+    if let Some(fork) = &primaries.fork {
+        data["fork"] = super::fork::value(fork);
+    }
+    data.to_string()
 }
 
 pub(super) fn parse_waypoint(value: &Value) -> Option<Waypoint> {

@@ -8,10 +8,11 @@ use std::path::{Path, PathBuf};
 use anyhow::Context as _;
 use openraft::{BasicNode, LogId, SnapshotMeta, StoredMembership};
 
-use super::super::state::REPLACED_PREFIX;
 use super::machine::{AppliedState, SnapshotFile, read_snapshot};
 use super::{DIRECTORY_NAME, Directory, LogMemory, NodeFile, frame, parse_log, replace};
+use crate::cluster::Cluster;
 use crate::holdings::StoreCopy;
+use crate::stores::AloneRequest;
 
 /// The file with which an operator asks the node to become the store's only voter.
 const ALONE_REQUEST: &str = "continue-alone";
@@ -27,8 +28,12 @@ fn request_file(data_dir: &Path) -> PathBuf {
 ///
 /// # Errors
 /// The node's directory cannot be written.
-pub(in crate::stores) fn request_alone(data_dir: &Path) -> io::Result<()> {
-    replace(&data_dir.join(DIRECTORY_NAME), ALONE_REQUEST, b"")
+pub(in crate::stores) fn request_alone(data_dir: &Path, request: &AloneRequest) -> io::Result<()> {
+    replace(
+        &data_dir.join(DIRECTORY_NAME),
+        ALONE_REQUEST,
+        request.text().as_bytes(),
+    )
 }
 
 /// Whether the node has yet to carry out [`request_alone`].
@@ -47,7 +52,7 @@ pub(in crate::stores) fn inspect(
 ) -> anyhow::Result<Option<StoreCopy>> {
     let directory = Directory::open(data_dir)?;
     directory.continue_alone_if_requested(address)?;
-    let (mut applied, log) = directory.load()?;
+    let (mut applied, log) = load(&directory.path)?;
     // The rest of the log may hold the identity and the latest voters, but only committed entries are history.
     let entries = |is_committed: bool| {
         let all = log.entries.values();
@@ -73,18 +78,31 @@ pub(in crate::stores) fn set_aside(data_dir: &Path) -> anyhow::Result<PathBuf> {
     Ok(name)
 }
 
-impl Directory {
-    /// The state of the snapshot, and the log.
-    fn load(&self) -> io::Result<(AppliedState, LogMemory)> {
-        let snapshot = read_snapshot(&self.path)?.map(|(snapshot, _)| snapshot);
-        let path = self.path.join("log");
-        let log = match fs::read(&path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => LogMemory::default(),
-            bytes => parse_log(&bytes?, &path)?,
-        };
-        Ok((AppliedState::of(snapshot), log))
-    }
+/// Returns the node's copy of the store, and the cluster below `prefix` in it. The node may be running.
+///
+/// # Errors
+/// The directory is damaged or cannot be read.
+pub(in crate::stores) fn peek(
+    data_dir: &Path,
+    prefix: &str,
+) -> io::Result<(Option<StoreCopy>, Cluster)> {
+    let (mut applied, log) = load(&data_dir.join(DIRECTORY_NAME))?;
+    applied.apply_new(log.entries.values());
+    Ok((applied.copy(), applied.state.cluster(prefix)))
+}
 
+/// The state of the snapshot, and the log. The log is read first, because a running node purges what a new snapshot has.
+fn load(directory: &Path) -> io::Result<(AppliedState, LogMemory)> {
+    let path = directory.join("log");
+    let log = match fs::read(&path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => LogMemory::default(),
+        bytes => parse_log(&bytes?, &path)?,
+    };
+    let snapshot = read_snapshot(directory)?.map(|(snapshot, _)| snapshot);
+    Ok((AppliedState::of(snapshot), log))
+}
+
+impl Directory {
     /// Carries out [`request_alone`], if it is pending. One new snapshot supersedes the whole log, so a crash leaves the old store or the new one.
     pub(crate) fn continue_alone_if_requested(&self, address: &str) -> anyhow::Result<()> {
         let request = self.path.join(ALONE_REQUEST);
@@ -97,13 +115,14 @@ impl Directory {
             founder: false,
         });
         self.write_node(&node)?;
-        let (mut applied, log) = self.load()?;
+        let (mut applied, log) = load(&self.path)?;
         applied.apply_new(log.entries.values());
         let last = applied.last.unwrap_or_default();
         let last = LogId::new(last.leader_id, last.index + INDEX_GAP);
         let mut state = applied.state;
-        state.records.retain(|key, _| outlasts_the_others(key));
-        state.replace_identity(format!("{:032x}", rand::random::<u128>()), last.index);
+        let asked = AloneRequest::parse(&fs::read(&request)?);
+        let identity = format!("{:032x}", rand::random::<u128>());
+        state.fork(&identity, &asked, last.index);
         let nodes = BTreeMap::from([(node.id, BasicNode::new(address))]);
         let voters = openraft::Membership::new(vec![BTreeSet::from([node.id])], nodes);
         let meta = SnapshotMeta {
@@ -119,11 +138,4 @@ impl Directory {
         tracing::warn!("raft: this node continues as the only voter of the store, on request");
         Ok(())
     }
-}
-
-/// Whether a key still holds once the other members are given up. The others name those members, or WAL that only they may have.
-fn outlasts_the_others(key: &str) -> bool {
-    let kept = ["/config", "/initialize", "/history", "/primaries"];
-    let is_kept = kept.iter().any(|name| key.ends_with(name)) && !key.contains("/members/");
-    is_kept || key.starts_with(REPLACED_PREFIX)
 }

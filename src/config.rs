@@ -13,6 +13,7 @@ pub mod extensions;
 pub mod ignored;
 pub mod import;
 mod layers;
+pub mod limits;
 mod names;
 mod official;
 mod other_images;

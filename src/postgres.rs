@@ -25,6 +25,7 @@ pub mod idle;
 pub mod loader;
 pub mod majors;
 pub mod moving;
+pub mod needs;
 pub mod observe;
 pub(crate) mod operations;
 pub mod pooler;

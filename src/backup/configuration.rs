@@ -5,18 +5,9 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde_json::{Map, Value, json};
 
-use crate::config::value;
+use crate::config::{limits, value};
 
 type Document = Map<String, Value>;
-
-/// The settings that the data itself may depend on, such as the room for its prepared transactions.
-const LIMITS: [&str; 5] = [
-    "max_connections",
-    "max_prepared_transactions",
-    "max_locks_per_transaction",
-    "max_worker_processes",
-    "max_wal_senders",
-];
 
 /// The settings with which a server writes to an archive.
 const ARCHIVING: [&str; 4] = [
@@ -88,7 +79,7 @@ pub fn of_restored(
         }
         Kinship::Copy => {
             let number = |limit: Option<Value>| value::to_integer(&limit?);
-            for name in LIMITS {
+            for name in limits::names() {
                 if let Some(limit) = parameter(saved, name)
                     .filter(|it| value::to_integer(it) > number(parameter(initial, name)))
                 {

@@ -56,23 +56,26 @@ pub struct Limits {
 }
 
 impl Limits {
+    /// The limits that this release records, with the names of their settings.
+    pub fn by_name(self) -> impl Iterator<Item = (&'static str, u32)> {
+        let all = [
+            ("max_connections", self.max_connections),
+            ("max_prepared_transactions", self.max_prepared_transactions),
+            ("max_locks_per_transaction", self.max_locks_per_transaction),
+            ("max_worker_processes", self.max_worker_processes),
+            ("max_wal_senders", self.max_wal_senders),
+        ];
+        all.into_iter().filter_map(|(name, it)| Some((name, it?)))
+    }
+
     /// Whether any of these limits is higher than in `those`, so that a standby with `those` could not follow a primary with these.
     #[must_use]
     pub fn exceed(&self, those: &Limits) -> bool {
-        let more = |these: Option<u32>, those: Option<u32>| {
-            these.zip(those).is_some_and(|(these, those)| these > those)
-        };
-        more(self.max_connections, those.max_connections)
-            || more(
-                self.max_prepared_transactions,
-                those.max_prepared_transactions,
-            )
-            || more(
-                self.max_locks_per_transaction,
-                those.max_locks_per_transaction,
-            )
-            || more(self.max_worker_processes, those.max_worker_processes)
-            || more(self.max_wal_senders, those.max_wal_senders)
+        self.by_name().any(|(name, this)| {
+            those
+                .by_name()
+                .any(|(other, that)| other == name && this > that)
+        })
     }
 }
 

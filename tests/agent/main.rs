@@ -62,6 +62,7 @@ mod reload;
 mod replica_backups;
 mod restarts;
 mod restore;
+mod restored_limits;
 mod resume;
 mod router;
 mod secrets;

@@ -664,6 +664,23 @@ async fn crash_recovery_without_a_postmaster() {
 }
 
 #[tokio::test]
+async fn crash_recovery_has_room_for_the_origins_that_the_data_holds() {
+    drop_root();
+    let cluster = Cluster::create();
+    let postmaster = cluster.start().await;
+    cluster.psql("select pg_replication_origin_create(it) from unnest('{a,b}'::text[]) it");
+    cluster.psql("select pg_replication_origin_advance(roname, '0/1') from pg_replication_origin");
+    cluster.psql("checkpoint");
+    cluster.psql("alter system set max_replication_slots = 1");
+    let settings = &cluster.settings;
+    let stopped = stop::stop(settings, &postmaster, Mode::Immediate, None, &mut ()).await;
+    stopped.unwrap();
+    single_user::recover(settings, std::future::pending())
+        .await
+        .unwrap();
+}
+
+#[tokio::test]
 async fn the_program_says_which_settings_it_refuses_without_a_server() {
     drop_root();
     let nowhere = Cluster::create();

@@ -11,12 +11,13 @@ use serde_json::Value;
 use super::import::Findings;
 use super::restore::DataOrigin;
 use crate::ha::observation::JobEnd;
-use crate::host::instance::plan::{Restored, StartAs};
+use crate::host::instance::plan::{Layout, Restored, StartAs};
 use crate::host::instance::server_files::ServerFiles;
 use crate::host::job::Ended;
 use crate::host::tasks::backups::end_of_archive;
 use crate::postgres::copies;
 use crate::postgres::files::params::{Parameters, PendingRestart};
+use crate::postgres::needs::Needs;
 use crate::postgres::operations;
 use crate::postgres::process;
 use crate::postgres::process::start::Output;
@@ -313,8 +314,12 @@ impl JobContext {
         write::back_up(settings, &Parameters::new(), custom_conf)?;
         // Wait without a time limit: the server may take long to accept a connection, because all WAL since the backup comes from the archive.
         let recovered = async {
-            self.spawn_postmaster(&layout).await?;
-            self.end_of_recovery().await?;
+            if restored.without_hot_standby(self.version) {
+                self.recover_with_room(layout.clone()).await?;
+            } else {
+                self.spawn_postmaster(&layout).await?;
+                self.end_of_recovery().await?;
+            }
             match (origin, restore_command_without_target(section)) {
                 (DataOrigin::Backup(recovered), _) => self.check_recovery(recovered).await?,
                 (DataOrigin::Method, Some(command)) => {
@@ -333,10 +338,8 @@ impl JobContext {
         write::restore_hba(settings)?;
         recovered?;
 
-        // A primary does not need `hot_standby`. Patroni restarts the server to turn it on, which disconnects clients, so that restart is done only
-        // for a custom method.
-        let is_for_method = matches!(origin, DataOrigin::Method);
-        let restart = (is_for_method && restored.without_hot_standby(self.version))
+        // The restart ends the settings that only the recovery needed.
+        let restart = restored.without_hot_standby(self.version)
             || is_copy
             || is_own
             || self.plan.effective.parameters.get("hba_file").is_some()
@@ -355,6 +358,20 @@ impl JobContext {
             layout.raised
         };
         Ok(raised)
+    }
+
+    /// Recovers with limits that are as high as the restored data needs.
+    async fn recover_with_room(&self, mut layout: Layout) -> anyhow::Result<()> {
+        let settings = self.settings();
+        let mut needs = Needs::to_recover(settings).await;
+        loop {
+            needs.raise(settings, &mut layout.arguments).await;
+            self.spawn_postmaster(&layout).await?;
+            let ended = self.end_of_recovery().await;
+            if ended.is_ok() || !needs.grow(settings).await {
+                return ended;
+            }
+        }
     }
 
     /// Waits for the recovery to end, without a time limit.

@@ -21,6 +21,7 @@ use crate::postgres::files::conninfo;
 use crate::postgres::files::locales;
 use crate::postgres::files::params::PendingRestart;
 use crate::postgres::files::write::Recovery;
+use crate::postgres::needs::Needs;
 use crate::postgres::operations;
 use crate::postgres::process::Postmaster;
 use crate::postgres::process::hooks::Event;
@@ -210,6 +211,7 @@ impl JobContext {
         if let Err(error) = secrets::keep_with_data(&settings.data_dir) {
             tracing::warn!("cannot store the generated passwords with the data: {error}");
         }
+        let layout = &self.with_room_for_the_data(layout).await;
         marks::mark_started(&settings.data_dir)?;
         let postmaster = match self.begin(layout, tap.as_ref())? {
             Err(StartError::Survivors(_)) => {
@@ -223,6 +225,18 @@ impl JobContext {
             tracing::warn!("{error}");
         }
         Ok(postmaster)
+    }
+
+    /// Raises the limits with which the server would refuse to start. Its configuration files must have been written.
+    async fn with_room_for_the_data(&self, layout: &Layout) -> Layout {
+        let (settings, mut layout) = (self.settings(), layout.clone());
+        let needs = Needs::to_start(&settings.data_dir);
+        for (name, value) in needs.raise(settings, &mut layout.arguments).await {
+            tracing::warn!(
+                "starting with {name} = {value}, which the data directory needs although less is configured; raise it with `patronictl edit-config`"
+            );
+        }
+        layout
     }
 
     /// The newest timeline that the server may follow on its own. The server chooses a timeline when it starts, so a remote server whose timeline is

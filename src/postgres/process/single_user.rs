@@ -7,6 +7,7 @@ use std::io;
 use std::path::Path;
 
 use crate::postgres::Settings;
+use crate::postgres::needs::Needs;
 use crate::postgres::process::binaries::{ToolError, run_until};
 use crate::postgres::process::output::in_message;
 use crate::postgres::process::pidfile;
@@ -51,12 +52,15 @@ pub async fn recover(
     options.push(("archive_mode".to_owned(), "on".to_owned()));
     options.push(("archive_command".to_owned(), "false".to_owned()));
     options.sort();
+    let argument = |(name, value)| format!("--{name}={value}");
+    let mut arguments = options.into_iter().map(argument).collect();
+    Needs::to_start(data).raise(settings, &mut arguments).await;
 
     let mut command = settings.tool("postgres");
     command.envs(pidfile::stale_lock_override(&pidfile::find(settings)));
     command.arg("--single").arg("-D").arg(data);
-    for (name, value) in options {
-        command.arg("-c").arg(format!("{name}={value}"));
+    for argument in arguments {
+        command.arg("-c").arg(argument.trim_start_matches('-'));
     }
     command.arg("template1").current_dir(data);
     let output = run_until(command, cancelled).await?;

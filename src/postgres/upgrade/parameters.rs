@@ -4,6 +4,7 @@
 
 use std::collections::BTreeSet;
 
+use crate::config::limits::{self, ORIGINS, SLOTS};
 use crate::postgres::files::params::Parameters;
 use crate::postgres::sql::{Session, SqlError};
 
@@ -11,17 +12,8 @@ use crate::postgres::sql::{Session, SqlError};
 const SETTINGS_SQL: &str = "SET lc_messages = 'C';
     SELECT name, pg_catalog.current_setting(name), category, source IN ('configuration file', 'command line') FROM pg_catalog.pg_settings";
 
-/// The settings that both servers always get. Extensions may need to be preloaded, and a large schema needs as many locks as it has tables.
-const ESSENTIAL: [&str; 8] = [
-    "shared_preload_libraries",
-    "max_connections",
-    "max_locks_per_transaction",
-    "max_worker_processes",
-    "max_wal_senders",
-    "max_replication_slots",
-    "max_prepared_transactions",
-    "wal_level",
-];
+/// The settings that both servers always get, besides the limits. Extensions may need to be preloaded.
+const ESSENTIAL: [&str; 2] = ["shared_preload_libraries", "wal_level"];
 
 /// The beginnings of the categories that are left out.
 const CATEGORIES_LEFT_OUT: [&str; 13] = [
@@ -90,9 +82,9 @@ impl Running {
 
     /// The old server only has its schema dumped.
     pub(super) fn for_old_server(&self) -> Parameters {
-        ESSENTIAL
-            .iter()
-            .filter_map(|name| Some((*name, self.get(name)?.value.as_str())))
+        limits::names()
+            .chain(ESSENTIAL)
+            .filter_map(|name| Some((name, self.get(name)?.value.as_str())))
             .collect()
     }
 
@@ -130,14 +122,11 @@ impl Running {
     /// The settings that take over a part of an old one's meaning and that `new` lacks. Before PostgreSQL 18, `max_replication_slots` also limits
     /// the number of subscriptions.
     pub(super) fn successors(&self, new: &Parameters, known: &BTreeSet<String>) -> Parameters {
-        const ORIGINS: &str = "max_active_replication_origins";
-        const DEFAULT_ORIGINS: u32 = 10;
-
         let is_open =
             known.contains(ORIGINS) && self.get(ORIGINS).is_none() && new.get(ORIGINS).is_none();
         let slots = self
-            .get("max_replication_slots")
-            .filter(|it| is_open && it.value.parse().is_ok_and(|it: u32| it > DEFAULT_ORIGINS));
+            .get(SLOTS)
+            .filter(|it| is_open && it.value.parse().ok() > limits::default(ORIGINS));
         slots
             .map(|it| (ORIGINS, it.value.as_str()))
             .into_iter()

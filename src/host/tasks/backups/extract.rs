@@ -297,6 +297,7 @@ impl<'a> Task<'a> {
             destination,
             ..
         } = self.extraction;
+        super::scratch::roll_back_prepared(scratch).await?;
         let session = connect(scratch, database).await.context("at that moment")?;
         // The owner's event triggers are meant for the original.
         session

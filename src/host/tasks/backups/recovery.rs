@@ -11,11 +11,11 @@ use super::source::Found;
 use super::{end_of_archive, half_dropped, program};
 use crate::backup::options::{Address, CURRENT_TIMELINE_OPTION, WorkDirectory};
 use crate::backup::restoring;
+use crate::config::limits;
 use crate::config::restore::Target;
 use crate::postgres::Settings;
 use crate::postgres::directory::{self, Removal};
 use crate::postgres::files::write::clean_auto_conf;
-use crate::postgres::process::binaries;
 use crate::postgres::process::pidfile;
 use crate::postgres::sql::Session;
 use crate::postgres::wal::archiver;
@@ -28,16 +28,15 @@ pub(super) const ARCHIVE_WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 /// The interval between two checks of whether a file has been archived.
 pub(super) const ARCHIVE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Reads the settings that the scratch server copies from the running one. Recovery needs limits for connections and locks that are as high, and
-/// without the other settings the scratch server would not record everything that the running one does.
-const SHARED_SETTINGS_QUERY: &str = "SELECT name || '=' || setting FROM pg_catalog.pg_settings WHERE name IN (
-    'max_connections', 'max_worker_processes', 'max_wal_senders', 'max_prepared_transactions', 'max_locks_per_transaction',
-    'track_commit_timestamp', 'wal_level', 'wal_log_hints', 'password_encryption')";
+/// Reads the settings that the scratch server copies from the running one: the limits, which a dump may need, and those without which it would not
+/// record everything that the running one does.
+const SHARED_SETTINGS_QUERY: &str = "SELECT name || '=' || setting FROM pg_catalog.pg_settings
+    WHERE name = ANY($1) OR name IN ('track_commit_timestamp', 'wal_level', 'wal_log_hints', 'password_encryption')";
 
 /// The running server's settings for a scratch server, as `name=value`.
 pub(super) async fn shared_settings(session: &Session) -> anyhow::Result<Vec<String>> {
     Ok(session
-        .query(SHARED_SETTINGS_QUERY, &[])
+        .query(SHARED_SETTINGS_QUERY, &[&Vec::from_iter(limits::names())])
         .await?
         .iter()
         .map(|row| row.get(0))
@@ -123,7 +122,7 @@ impl Recovery<'_> {
                 .iter()
                 .map(|(name, value)| format!("{name}={value}"));
             let options: Vec<String> = recovery.chain(self.options.iter().cloned()).collect();
-            let mut server = std::pin::pin!(binaries::run(scratch.command(&options)));
+            let mut server = std::pin::pin!(scratch.run(&options));
             let using = async {
                 scratch.recovered().await.map_err(not_reached)?;
                 let warnings = half_dropped::find(&scratch.settings).await?;

@@ -13,8 +13,9 @@ use crate::backup::options::PROGRAM;
 use crate::clock;
 use crate::postgres::Settings;
 use crate::postgres::directory;
-use crate::postgres::process::binaries::{self, ChildKind, ToolOutput};
-use crate::postgres::sql::Target;
+use crate::postgres::needs::Needs;
+use crate::postgres::process::binaries::{self, ChildKind, ToolError, ToolOutput};
+use crate::postgres::sql::{SqlError, Target};
 use crate::postgres::subscriptions::NO_WORKERS;
 
 /// The scratch server's configuration file. It is empty, because the original server's configuration does not suit the scratch server.
@@ -81,8 +82,19 @@ impl ScratchServer {
         })
     }
 
-    /// The command that starts the server. `more` holds additional settings as `name=value`.
-    pub(super) fn command(&self, more: &[String]) -> Command {
+    /// Runs the server until it exits, with limits that are as high as the restored data needs. `more` holds additional settings as `name=value`.
+    pub(super) async fn run(&self, more: &[String]) -> Result<ToolOutput, ToolError> {
+        let mut needs = Needs::to_recover(&self.settings).await;
+        loop {
+            let options = [more, &needs.beyond(more)].concat();
+            let ended = binaries::run(self.command(&options)).await?;
+            if ended.status.success() || !needs.grow(&self.settings).await {
+                return Ok(ended);
+            }
+        }
+    }
+
+    fn command(&self, more: &[String]) -> Command {
         let mut command = binaries::command("nice", ChildKind::Server);
         command
             .args(["-n", "10"])
@@ -129,6 +141,25 @@ impl ScratchServer {
         let hours = RECOVERY_TIMEOUT.as_secs() / 3600;
         Err(format!("its recovery has not ended after {hours} h"))
     }
+}
+
+/// Rolls back the prepared transactions of a copy that is only read and then removed. Nobody else would end them, and their locks would block the
+/// reading for ever.
+pub(super) async fn roll_back_prepared(scratch: &Settings) -> Result<(), SqlError> {
+    const DATABASES_QUERY: &str = "SELECT datname::text FROM pg_catalog.pg_database
+        WHERE datallowconn AND datname IN (SELECT database FROM pg_catalog.pg_prepared_xacts)";
+    const ROLLBACKS_QUERY: &str =
+        "SELECT pg_catalog.format('ROLLBACK PREPARED %L', gid) FROM pg_catalog.pg_prepared_xacts
+        WHERE database = pg_catalog.current_database()";
+
+    let target = Target::local(scratch).statement_limit(None);
+    for row in target.connect().await?.query(DATABASES_QUERY, &[]).await? {
+        let inside = target.clone().database(row.get(0)).connect().await?;
+        for rollback in inside.query(ROLLBACKS_QUERY, &[]).await? {
+            inside.execute(rollback.get(0)).await?;
+        }
+    }
+    Ok(())
 }
 
 fn access(dir: &Path) -> PathBuf {

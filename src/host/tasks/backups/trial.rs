@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use crate::backup::inventory::BackupInfo;
 use crate::backup::options::{Address, WorkDirectory};
+use crate::postgres::needs::Needs;
 use crate::postgres::process::binaries::{self, ToolError};
 use crate::postgres::sql::{SqlError, Target};
 use crate::postgres::wal::beside;
@@ -114,23 +115,22 @@ async fn restore_and_read(
     let recovery = ["--type=immediate", "--target-action=promote"];
     let spaces = dir.join("tablespaces");
     program::restore_beside(address, made, &data_dir, &spaces, &recovery).await?;
-    let mut options = vec![
-        "archive_mode=off",
-        "max_prepared_transactions=100",
-        "fsync=off",
-    ];
+    let mut options = vec!["archive_mode=off", "fsync=off"];
     // A restore may have branched off this timeline before the backup. Before PostgreSQL 12, `current` is the default and this is not a server
     // setting.
     if directory::major_version(&data_dir).is_some_and(|major| major.at_least(12)) {
         options.push("recovery_target_timeline=current");
     }
-    let options: Vec<String> = options.into_iter().map(str::to_owned).collect();
-    let server = binaries::run(scratch.command(&options));
-    let mut server = std::pin::pin!(server);
+    let mut options: Vec<String> = options.into_iter().map(str::to_owned).collect();
+    // A dump needs as many locks as there are tables.
+    options.extend(Needs::recorded(&scratch.settings).await.beyond(&[]));
+    let mut server = std::pin::pin!(scratch.run(&options));
     let reading = async {
         scratch.recovered().await.map_err(TrialError::Server)?;
-        let quiet = silence_triggers(&scratch.settings).await;
-        quiet.map_err(|error| TrialError::Server(error.to_string()))?;
+        let failed = |error: SqlError| TrialError::Server(error.to_string());
+        let unlocked = scratch::roll_back_prepared(&scratch.settings).await;
+        unlocked.map_err(failed)?;
+        silence_triggers(&scratch.settings).await.map_err(failed)?;
         read(&scratch.settings).await
     };
     // Whichever finishes first, the server is killed when this function returns.

@@ -1,16 +1,7 @@
 //! Sorts the settings of the source's server into those that the new cluster takes over and those that it does not.
 
 use super::{ALL_WAYS, DUMPS, Survey, listed};
-
-/// The limits that are taken over if the source has raised them, each with its default.
-const LIMITS: [(&str, i64); 6] = [
-    ("max_connections", 100),
-    ("max_prepared_transactions", 0),
-    ("max_locks_per_transaction", 64),
-    ("max_worker_processes", 8),
-    ("max_wal_senders", 10),
-    ("max_replication_slots", 10),
-];
+use crate::config::limits;
 
 /// The settings that are taken over because they change what a query answers.
 const CARRIED: [&str; 4] = [
@@ -33,9 +24,9 @@ impl Survey {
             let Ok([name, value, is_set, matters]) = <[String; 4]>::try_from(row) else {
                 continue;
             };
-            let limit = LIMITS.iter().find(|(limit, _)| *limit == name);
+            let limit = limits::default(&name);
             let is_carried = match (name.as_str(), limit) {
-                (_, Some((_, default))) => value.parse().is_ok_and(|value: i64| value > *default),
+                (_, Some(default)) => value.parse().is_ok_and(|value: u32| value > default),
                 ("wal_level", _) => value == "logical",
                 ("track_commit_timestamp", _) => value == "on",
                 (name, _) => is_set == "t" && CARRIED.contains(&name),

@@ -4,6 +4,7 @@
 //! acknowledged and is dropped at the next start. Damage anywhere else is an error and is never skipped. Blocking calls run on the blocking pool,
 //! never on the runtime.
 
+mod hole;
 mod machine;
 pub(in crate::stores) mod stored;
 
@@ -24,7 +25,7 @@ use openraft::{
 };
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
 
 use super::state::{Command, Outcome};
 use crate::mutex::lock;
@@ -80,6 +81,8 @@ fn io_corrupt(text: String) -> io::Error {
 pub(crate) struct Directory {
     path: PathBuf,
     _lock: File,
+    /// Held while a snapshot is written, because Raft builds one beside installing another.
+    saving: Mutex<()>,
 }
 
 /// The identity of the node that uses this disk, as stored in `node.json`.
@@ -94,7 +97,7 @@ pub(crate) struct NodeFile {
 }
 
 impl Directory {
-    /// Creates and locks the node's directory below `data_dir`. Blocking.
+    /// Creates and locks the node's directory below `data_dir`, and closes a [hole] in it. Blocking.
     ///
     /// # Errors
     /// Fails if the directory cannot be written, or if another process has locked it.
@@ -115,7 +118,15 @@ impl Directory {
             .with_context(|| format!("cannot open {}", lock_path.display()))?;
         rustix::fs::flock(&lock, rustix::fs::FlockOperation::NonBlockingLockExclusive)
             .with_context(|| format!("the Raft directory {} is in use by another process; stop it or set raft.data_dir", path.display()))?;
-        Ok(Directory { path, _lock: lock })
+        let directory = Directory {
+            path,
+            _lock: lock,
+            saving: Mutex::default(),
+        };
+        directory
+            .close_hole()
+            .with_context(|| format!("cannot repair the log in {}", directory.path.display()))?;
+        Ok(directory)
     }
 
     /// The directory's path, for messages.
@@ -197,6 +208,12 @@ struct LogMemory {
 }
 
 impl LogMemory {
+    /// The last entry, even if it is purged.
+    fn last(&self) -> Option<LogId<NodeId>> {
+        let last = self.entries.last_key_value().map(|(_, it)| it.log_id);
+        last.or(self.purged)
+    }
+
     fn take(&mut self, line: Line) {
         match line {
             Line::Vote(vote) => self.vote = Some(vote),
@@ -321,6 +338,8 @@ pub(crate) struct LogStore {
     memory: Arc<Mutex<LogMemory>>,
     jobs: mpsc::UnboundedSender<WriteJob>,
     shared: Arc<Shared>,
+    /// The last index in the snapshot on disk.
+    saved: watch::Receiver<Option<u64>>,
 }
 
 impl LogStore {
@@ -328,6 +347,7 @@ impl LogStore {
     pub(crate) async fn open(
         directory: &Arc<Directory>,
         shared: &Arc<Shared>,
+        machine: &Machine,
     ) -> io::Result<LogStore> {
         let directory = Arc::clone(directory);
         let (directory, file, memory) = blocking(move || {
@@ -352,6 +372,7 @@ impl LogStore {
             memory: Arc::new(Mutex::new(memory)),
             jobs,
             shared: Arc::clone(shared),
+            saved: machine.saved.subscribe(),
         })
     }
 
@@ -538,10 +559,9 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>> {
         let memory = lock(&self.memory);
-        let last = memory.entries.last_key_value().map(|(_, e)| e.log_id);
         Ok(LogState {
             last_purged_log_id: memory.purged,
-            last_log_id: last.or(memory.purged),
+            last_log_id: memory.last(),
         })
     }
 
@@ -567,9 +587,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn read_committed(&mut self) -> Result<Option<LogId<NodeId>>> {
         let memory = lock(&self.memory);
-        let last = memory.entries.last_key_value().map(|(_, e)| e.log_id);
         // Never report a position beyond the end of the log.
-        Ok(memory.committed.min(last.or(memory.purged)))
+        Ok(memory.committed.min(memory.last()))
     }
 
     async fn append<I>(&mut self, entries: I, callback: LogFlushed<TypeConfig>) -> Result<()>
@@ -589,10 +608,15 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             .map_err(|e| storage_error(ErrorSubject::Logs, ErrorVerb::Delete, e))
     }
 
+    /// Waits for the snapshot that covers the entries, because openraft purges them while it is still installing that. If the installation fails,
+    /// openraft drops the state machine, which ends the wait.
     async fn purge(&mut self, log_id: LogId<NodeId>) -> Result<()> {
-        self.write(Line::Purge(log_id))
-            .await
-            .map_err(|e| storage_error(ErrorSubject::Logs, ErrorVerb::Delete, e))
+        let failed = |e| storage_error(ErrorSubject::Logs, ErrorVerb::Delete, e);
+        let covered = self.saved.wait_for(|it| *it >= Some(log_id.index));
+        if covered.await.is_err() {
+            return Err(failed(io::Error::other("the snapshot was not saved")));
+        }
+        self.write(Line::Purge(log_id)).await.map_err(failed)
     }
 }
 
@@ -612,6 +636,8 @@ mod tests {
         async fn build(&self) -> Result<(tempfile::TempDir, LogStore, Machine)> {
             let scratch = tempfile::tempdir().unwrap();
             let (log, machine) = open(scratch.path()).await.unwrap();
+            // The suite purges entries without making snapshots.
+            machine.saved.send_replace(Some(u64::MAX));
             Ok((scratch, log, machine))
         }
     }
@@ -620,7 +646,10 @@ mod tests {
         let directory = Arc::new(Directory::open(path)?);
         let shared = Shared::new(crate::clock::now);
         let machine = Machine::open(&directory, &shared).await?;
-        Ok((LogStore::open(&directory, &shared).await?, machine))
+        Ok((
+            LogStore::open(&directory, &shared, &machine).await?,
+            machine,
+        ))
     }
 
     /// openraft's own conformance suite for storage.
@@ -684,10 +713,13 @@ mod tests {
     #[tokio::test]
     async fn votes_and_entries_survive_a_restart() {
         let scratch = tempfile::tempdir().unwrap();
-        let (mut log, machine) = open(scratch.path()).await.unwrap();
+        let (mut log, mut machine) = open(scratch.path()).await.unwrap();
         log.save_vote(&Vote::new(7, 3)).await.unwrap();
         append(&log, vec![entry(0, "a"), entry(1, "b"), entry(2, "c")]).await;
         log.truncate(entry(2, "").log_id).await.unwrap();
+        let sent = snapshot_up_to(0).await;
+        let installed = machine.install_snapshot(&sent.meta, sent.snapshot).await;
+        installed.unwrap();
         log.purge(entry(0, "").log_id).await.unwrap();
         let mut log = reopen(scratch.path(), Some((log, machine))).await.unwrap();
         assert_eq!(log.read_vote().await.unwrap(), Some(Vote::new(7, 3)));
@@ -785,6 +817,43 @@ mod tests {
         std::fs::write(&path, bytes).unwrap();
         let error = Machine::open(&directory, &again).await.err().unwrap();
         assert!(error.to_string().contains("damaged"), "{error}");
+    }
+
+    /// A snapshot as the leader sends it.
+    async fn snapshot_up_to(index: u64) -> openraft::Snapshot<TypeConfig> {
+        let scratch = tempfile::tempdir().unwrap();
+        let (_log, mut machine) = open(scratch.path()).await.unwrap();
+        machine.apply([entry(index, "new")]).await.unwrap();
+        let mut builder = machine.get_snapshot_builder().await;
+        builder.build_snapshot().await.unwrap()
+    }
+
+    #[tokio::test]
+    async fn the_log_is_not_purged_for_a_snapshot_that_cannot_be_saved() {
+        let scratch = tempfile::tempdir().unwrap();
+        let (mut log, mut machine) = open(scratch.path()).await.unwrap();
+        append(&log, vec![entry(0, "a")]).await;
+        let before = std::fs::read(log_path(scratch.path())).unwrap();
+        std::fs::create_dir(scratch.path().join("howdah.raft/snapshot.new")).unwrap();
+        let sent = snapshot_up_to(9).await;
+        let installing = async move { machine.install_snapshot(&sent.meta, sent.snapshot).await };
+        let (purged, installed) = tokio::join!(log.purge(entry(9, "").log_id), installing);
+        assert!(purged.is_err() && installed.is_err());
+        assert_eq!(std::fs::read(log_path(scratch.path())).unwrap(), before);
+    }
+
+    #[tokio::test]
+    async fn a_snapshot_that_is_built_late_does_not_replace_a_newer_one() {
+        let scratch = tempfile::tempdir().unwrap();
+        let (_log, mut machine) = open(scratch.path()).await.unwrap();
+        machine.apply([entry(1, "old")]).await.unwrap();
+        let mut builder = machine.get_snapshot_builder().await;
+        let sent = snapshot_up_to(9).await;
+        let installed = machine.install_snapshot(&sent.meta, sent.snapshot).await;
+        installed.unwrap();
+        builder.build_snapshot().await.unwrap();
+        let kept = machine.get_current_snapshot().await.unwrap().unwrap();
+        assert_eq!(kept.meta, sent.meta);
     }
 
     /// A clock that the tests set.

@@ -22,7 +22,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use openraft::error::{CheckIsLeaderError, ClientWriteError, RaftError};
 use openraft::metrics::RaftServerMetrics;
-use openraft::{BasicNode, Raft, ServerState, SnapshotPolicy};
+use openraft::{BasicNode, LogId, Raft, ServerState, SnapshotPolicy};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
@@ -104,6 +104,8 @@ pub(crate) struct Node {
     clock: fn() -> Moment,
     life: watch::Sender<Option<Raft<TypeConfig>>>,
     founder: Mutex<bool>,
+    /// Where the log ended before a hole in it was closed. No candidate with a shorter log gets this node's vote.
+    end_before_repair: Mutex<Option<LogId<NodeId>>>,
     peers: Mutex<HashMap<(String, Option<NodeId>), Peer>>,
     pub(super) troubles: Arc<ProblemLog>,
     contact: Mutex<LastContact>,
@@ -184,6 +186,7 @@ pub(crate) async fn start(settings: Settings, clock: fn() -> Moment) -> anyhow::
         clock,
         life: watch::Sender::new(None),
         founder: Mutex::new(file.as_ref().is_some_and(|f| f.founder)),
+        end_before_repair: Mutex::default(),
         peers: Mutex::default(),
         troubles: Arc::default(),
         contact: Mutex::default(),
@@ -385,8 +388,16 @@ impl Node {
     ) -> anyhow::Result<Raft<TypeConfig>> {
         *lock(&self.contact) = LastContact::default();
         let machine = Machine::open(directory, &self.who.shared).await?;
-        let log = LogStore::open(directory, &self.who.shared).await?;
+        let log = LogStore::open(directory, &self.who.shared, &machine).await?;
         log.resign(me.id);
+        *lock(&self.end_before_repair) = directory.end_before_repair(me.id).await?;
+        if self.lacks_entries() {
+            tracing::warn!(
+                "raft: {} lacks entries between its snapshot and its log; this node does not lead the store until another has sent them. \
+                 If no other node is left, run `patronictl continue-alone`",
+                directory.path().display()
+            );
+        }
         let settings = self.settings();
         let milliseconds = |d: Duration| u64::try_from(d.as_millis()).unwrap_or(u64::MAX);
         let lease = milliseconds(time_limit.max).max(3);
@@ -419,7 +430,7 @@ impl Node {
         });
         if alone.await? {
             // The only voter need not wait for an election timeout.
-            raft.trigger().elect().await?;
+            self.stand(&raft).await;
         }
         Ok(raft)
     }

@@ -1,6 +1,7 @@
 //! Clusters of real nodes on loopback, in one process.
 
 mod distance;
+mod holes;
 mod rotation;
 mod voters;
 

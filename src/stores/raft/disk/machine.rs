@@ -186,10 +186,19 @@ pub(super) struct SnapshotFile {
     pub(super) state: State,
 }
 
+impl SnapshotFile {
+    fn index(&self) -> Option<u64> {
+        self.meta.last_log_id.map(|it| it.index)
+    }
+}
+
 /// The state machine. A new one is opened each time the node starts Raft.
+#[derive(Clone)]
 pub(crate) struct Machine {
     shared: Arc<Shared>,
     directory: Arc<Directory>,
+    /// The last index in the snapshot on disk.
+    pub(super) saved: watch::Sender<Option<u64>>,
 }
 
 impl Machine {
@@ -201,9 +210,12 @@ impl Machine {
         let machine = Machine {
             shared: Arc::clone(shared),
             directory: Arc::clone(directory),
+            saved: watch::Sender::default(),
         };
-        let stored = machine.load().await?;
-        machine.restore(stored.map(|(stored, _)| stored));
+        let stored = machine.load().await?.map(|(stored, _)| stored);
+        let index = stored.as_ref().and_then(SnapshotFile::index);
+        machine.saved.send_replace(index);
+        machine.restore(stored);
         Ok(machine)
     }
 
@@ -212,6 +224,27 @@ impl Machine {
             *position = AppliedState::of(stored);
             1
         });
+    }
+
+    /// Writes a snapshot durably, unless the disk has a newer one. Returns the bytes that are sent to other nodes.
+    async fn save(&self, stored: SnapshotFile) -> io::Result<Vec<u8>> {
+        let (directory, index) = (Arc::clone(&self.directory), stored.index());
+        let payload = blocking(move || {
+            let mut bytes = Vec::new();
+            frame(&stored, &mut bytes)?;
+            let _saving = lock(&directory.saving);
+            let present = read_snapshot(&directory.path).ok().flatten();
+            if present.and_then(|(it, _)| it.index()) <= index {
+                replace(&directory.path, "snapshot", &bytes)?;
+            }
+            Ok(bytes.split_off(HEADER_BYTES))
+        });
+        let payload = payload.await.inspect_err(|error| {
+            let path = self.directory.path.display();
+            tracing::error!("raft: cannot write the snapshot in {path}: {error}");
+        })?;
+        self.saved.send_modify(|saved| *saved = index.max(*saved));
+        Ok(payload)
     }
 
     async fn load(&self) -> io::Result<Option<(SnapshotFile, Vec<u8>)>> {
@@ -238,20 +271,9 @@ pub(super) fn read_snapshot(directory: &Path) -> io::Result<Option<(SnapshotFile
     Ok(Some((stored, payload.to_vec())))
 }
 
-/// Writes a snapshot durably and returns the bytes that are sent to other nodes.
-async fn save_snapshot(directory: Arc<Directory>, stored: SnapshotFile) -> io::Result<Vec<u8>> {
-    blocking(move || {
-        let mut bytes = Vec::new();
-        frame(&stored, &mut bytes)?;
-        replace(&directory.path, "snapshot", &bytes)?;
-        Ok(bytes.split_off(HEADER_BYTES))
-    })
-    .await
-}
-
 /// Builds one snapshot of the state as it was when the builder was created.
 pub(crate) struct Builder {
-    directory: Arc<Directory>,
+    machine: Machine,
     stored: Option<SnapshotFile>,
 }
 
@@ -265,7 +287,9 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
             )
         })?;
         let meta = stored.meta.clone();
-        let payload = save_snapshot(Arc::clone(&self.directory), stored)
+        let payload = self
+            .machine
+            .save(stored)
             .await
             .map_err(|e| storage_error(ErrorSubject::Snapshot(None), ErrorVerb::Write, e))?;
         Ok(Snapshot {
@@ -316,7 +340,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
             state: position.state.clone(),
         });
         Builder {
-            directory: Arc::clone(&self.directory),
+            machine: self.clone(),
             stored: Some(stored),
         }
     }
@@ -337,9 +361,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
             meta: meta.clone(),
             state: stored.state,
         };
-        save_snapshot(Arc::clone(&self.directory), stored.clone())
-            .await
-            .map_err(failed)?;
+        self.save(stored.clone()).await.map_err(failed)?;
         self.restore(Some(stored));
         Ok(())
     }

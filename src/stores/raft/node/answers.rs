@@ -44,6 +44,11 @@ impl Node {
                     Err(error) => failed(&error),
                 }
             }
+            Request::Vote(request)
+                if self.lacks_entries() && request.last_log_id < *lock(&self.end_before_repair) =>
+            {
+                Reply::Failed("this node has acknowledged a longer log".to_owned())
+            }
             Request::Vote(request) => match raft.vote(request).await {
                 Ok(response) => Reply::Vote(response),
                 Err(error) => failed(&error),
@@ -63,6 +68,7 @@ impl Node {
                 let metrics = raft.metrics();
                 let metrics = metrics.borrow();
                 let formed = !*lock(&self.founder)
+                    || self.lacks_entries()
                     || metrics.last_log_index.is_some_and(|index| index > 0)
                     || metrics.vote.is_committed();
                 Reply::Status(Status {
@@ -131,9 +137,9 @@ impl Node {
                 if !follows {
                     return Reply::Failed("the term is over".to_owned());
                 }
-                match raft.trigger().elect().await {
-                    Ok(()) => Reply::Standing,
-                    Err(error) => failed(&error),
+                match self.stand(&raft).await {
+                    true => Reply::Standing,
+                    false => Reply::Failed("this node cannot lead yet".to_owned()),
                 }
             }
             Request::Watch { after } => {

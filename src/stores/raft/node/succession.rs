@@ -90,7 +90,7 @@ impl Node {
                 tracing::info!("raft: {}, which led the store, is gone", ended.address);
             }
             // Raft answers the state query after the election request, so this node's vote is on disk by then.
-            let stands = raft.trigger().elect().await.is_ok();
+            let stands = self.stand(&raft).await;
             if !stands || raft.with_raft_state(|_| ()).await.is_err() {
                 return;
             }

@@ -84,13 +84,24 @@ impl Node {
             match canvassed.filter(|_| is_leaderless) {
                 Some(took) => {
                     round_trip = took.min(crate::lease::MAX_ROUND_TRIP);
-                    let _ = raft.trigger().elect().await;
+                    self.stand(raft).await;
                 }
                 None if is_leaderless => self.set_stranded(true),
                 None => {}
             }
             asked = (self.clock)();
         }
+    }
+
+    /// Stands for election, if this node may lead. Returns whether it does.
+    pub(super) async fn stand(&self, raft: &Raft<TypeConfig>) -> bool {
+        !self.lacks_entries() && raft.trigger().elect().await.is_ok()
+    }
+
+    /// Whether this node has lost entries that it may have acknowledged, and has not got them again.
+    pub(super) fn lacks_entries(&self) -> bool {
+        let written = *self.shared().last_written.borrow();
+        written.max(self.shared().read(|it| it.last)) < *lock(&self.end_before_repair)
     }
 
     pub(super) fn set_stranded(&self, is_stranded: bool) {

@@ -3,6 +3,7 @@
 use rustix::process::Signal;
 
 use crate::cluster::{Cluster, Node, TIMEOUT, wait_until};
+use crate::etcd::{Etcd, Wire};
 use crate::readings;
 
 /// Logical decoding, and one permanent logical slot.
@@ -468,4 +469,55 @@ fn what_a_user_makes_on_the_primary_stays_where_the_cluster_keeps_it() {
     for at in [old, new] {
         await_slots(&cluster, at, "cdc pgoutput");
     }
+}
+
+/// A leader and a standby that both use all of their four slots: one for the other member, and `a`, `b` and `c`.
+fn pair_at_the_limit(etcd: &Etcd) -> (Cluster, Vec<Wire>, usize, usize) {
+    let settings = "{ttl: 20, loop_wait: 1, retry_timeout: 5, keep_user_slots: true, \
+        postgresql: {parameters: {wal_level: logical, max_replication_slots: 4}}}";
+    let (cluster, wires) = Cluster::start_over(etcd, 2, &[("PATRONI_BOOTSTRAP_DCS", settings)]);
+    let leader = cluster.await_primary();
+    cluster.nodes[leader].query("SELECT count(pg_create_logical_replication_slot(it, 'pgoutput')) FROM unnest('{a,b,c}'::name[]) AS it");
+    await_slots(&cluster, 1 - leader, "a pgoutput, b pgoutput, c pgoutput");
+    cluster.await_healthy();
+    (cluster, wires, leader, 1 - leader)
+}
+
+/// Replaces the slots `b` and `c` with `d` and `e`.
+fn replace_two_slots(leader: &Node) {
+    leader.query(
+        "SELECT pg_drop_replication_slot('b'), pg_drop_replication_slot('c'), \
+         pg_create_logical_replication_slot('d', 'pgoutput'), pg_create_logical_replication_slot('e', 'pgoutput')",
+    );
+    leader.await_log("the logical replication slot e was created by a user");
+    await_turns(leader);
+}
+
+#[test]
+fn at_the_limit_old_copies_go_before_new_ones_come() {
+    let etcd = Etcd::start();
+    let (mut cluster, _wires, leader, standby) = pair_at_the_limit(&etcd);
+    assert!(cluster.nodes[standby].stop().success());
+    replace_two_slots(&cluster.nodes[leader]);
+    cluster.nodes[standby].start();
+    await_slots(&cluster, standby, "a pgoutput, d pgoutput, e pgoutput");
+    cluster.await_healthy();
+    let node = &cluster.nodes[standby];
+    assert_eq!(node.query("SHOW max_replication_slots"), "4");
+    assert!(!node.log().contains("there is no room"), "{}", node.log());
+}
+
+#[test]
+fn a_standby_with_copies_beyond_the_limit_starts_and_drops_the_old_ones() {
+    let etcd = Etcd::start();
+    let (mut cluster, _wires, leader, standby) = pair_at_the_limit(&etcd);
+    assert!(cluster.nodes[standby].stop().success());
+    replace_two_slots(&cluster.nodes[leader]);
+    let [from, to] = [leader, standby].map(|at| cluster.nodes[at].data().join("pg_replslot"));
+    let mut copy = std::process::Command::new("cp");
+    copy.arg("-a").args([from.join("d"), from.join("e"), to]);
+    assert!(copy.status().unwrap().success());
+    cluster.nodes[standby].start();
+    await_slots(&cluster, standby, "a pgoutput, d pgoutput, e pgoutput");
+    cluster.await_healthy();
 }

@@ -226,6 +226,35 @@ pub struct Copies {
     pub missing: Vec<String>,
 }
 
+impl Copies {
+    /// Keeps only those missing slots that fit into `free` places, after the physical slots that `actions` create. Copies are files, so PostgreSQL
+    /// cannot refuse one that exceeds `max_replication_slots`. Returns the slots for which no room is in sight.
+    pub fn fit(
+        &mut self,
+        free: usize,
+        present: &[PresentSlot],
+        actions: &[SlotAction],
+    ) -> Vec<String> {
+        let created = actions
+            .iter()
+            .filter(|it| matches!(it, SlotAction::Create { .. }));
+        // A broken copy is replaced where it is.
+        let is_new = |name: &&String| !present.iter().any(|slot| slot.name == **name);
+        let new = self.missing.iter().filter(is_new).cloned();
+        let excess: Vec<String> = new.skip(free.saturating_sub(created.count())).collect();
+        let drops = actions
+            .iter()
+            .any(|it| matches!(it, SlotAction::Drop { .. }));
+        if drops && !excess.is_empty() {
+            // Each round of copies costs a restart, so all of them wait for the room.
+            self.missing.clear();
+            return Vec::new();
+        }
+        self.missing.retain(|name| !excess.contains(name));
+        excess
+    }
+}
+
 /// Compares the copies with the positions that the leader published. `replayed` is this standby's replay position. Slots in `broken` have lost their
 /// WAL here.
 #[must_use]
@@ -465,6 +494,28 @@ mod tests {
             with(present_logical("gone"), false),
             "-gone c>50 +perm(app pgoutput)"
         );
+    }
+
+    #[test]
+    fn copies_are_made_only_as_far_as_there_is_room() {
+        let fitted = |free, actions: &[SlotAction]| {
+            let mut copies = Copies {
+                missing: ["a", "b", "broken"].map(str::to_owned).into(),
+                ..Copies::default()
+            };
+            let excess = copies.fit(free, &[present_logical("broken")], actions);
+            format!("{} | {}", copies.missing.join(" "), excess.join(" "))
+        };
+        let create = [SlotAction::Create { name: "c".into() }];
+        let drop = [SlotAction::Drop {
+            name: "old".into(),
+            reason: "",
+        }];
+        assert_eq!(fitted(2, &[]), "a b broken | ");
+        assert_eq!(fitted(2, &drop), "a b broken | ");
+        assert_eq!(fitted(2, &create), "a broken | b");
+        assert_eq!(fitted(0, &[]), "broken | a b");
+        assert_eq!(fitted(1, &drop), " | ");
     }
 
     #[test]

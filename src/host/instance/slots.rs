@@ -24,7 +24,7 @@ use crate::postgres::sql::{Session, SqlError, Target};
 use crate::postgres::wal::logical::{self, Readiness, SlotCheck};
 use crate::postgres::wal::older_wal;
 use crate::postgres::wal::slots::{carry_out, clear_xmin};
-use crate::postgres::{Settings, files::conninfo};
+use crate::postgres::{Settings, files::conninfo, files::params};
 use crate::slots::{
     self, IgnoreSlot, LogicalSlot, PlanInputs, PresentSlot, SlotAction, SlotInputs, SlotMember,
 };
@@ -265,6 +265,7 @@ impl Host {
             return;
         };
         let version = sample.version;
+        let lasting = present.iter().filter(|slot| !slot.temporary).count();
         let (synced, present): (Vec<&Slot>, Vec<&Slot>) =
             (present.iter()).partition(|slot| slot.failover && slot.synced);
         let synced: Vec<PresentSlot> = synced.into_iter().map(present_slot).collect();
@@ -406,9 +407,14 @@ impl Host {
                     })
                 })
                 .zip(feedback_slot);
+            // The restart for the copies applies the configured limit.
+            let limit = params::slot_limit(&self.instance.plan().effective.parameters);
             let slots = &mut self.slots;
             slots.record_copies(found, address.as_ref(), &present, &logical, &mut problems);
-            let copies = slots::copies(&present, &logical, published, &slots.broken, replayed);
+            let mut copies = slots::copies(&present, &logical, published, &slots.broken, replayed);
+            let excess = copies.fit(limit.saturating_sub(lasting), &present, &actions);
+            let excess: Vec<&str> = excess.iter().map(String::as_str).collect();
+            problems.extend(slot_limit_message(&excess));
             slots.missing = copies.missing;
             copy.behind = copies.behind;
             copy.ask = address.filter(|_| slots.readiness.waiting().next().is_some());

@@ -7,6 +7,7 @@ mod recovery;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::config::limits::SLOTS;
 use crate::postgres::control::Limits;
 use crate::postgres::files::quantity;
 use crate::postgres::files::version_rules::{self, Problem, Verdict};
@@ -159,6 +160,19 @@ impl Controlled {
 #[must_use]
 pub fn is_controlled(name: &str) -> bool {
     CONTROLLED.iter().any(|c| c.name.eq_ignore_ascii_case(name))
+}
+
+/// The `max_replication_slots` that these settings give a server.
+#[must_use]
+pub fn slot_limit(configured: &Parameters) -> usize {
+    let setting = CONTROLLED.iter().find(|it| it.name == SLOTS);
+    let limit = setting.and_then(|it| {
+        let value = configured
+            .get(SLOTS)
+            .and_then(|value| normalised(it.valid, value));
+        value.as_deref().unwrap_or(it.default).parse().ok()
+    });
+    limit.unwrap_or_default()
 }
 
 /// How `synchronous_standby_names` is decided (§5.3).

@@ -394,6 +394,11 @@ fn f936d37() {
 }
 
 #[test]
-fn the_latest_1b3dd43() {
+fn release_1b3dd43() {
     differs_only_as_listed("1b3dd43", &[on_a_host, alone, in_production]);
+}
+
+#[test]
+fn the_latest_d313282() {
+    differs_only_as_listed("d313282", &[on_a_host, alone, in_production]);
 }

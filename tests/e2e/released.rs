@@ -76,11 +76,12 @@ fn a_single_node_opens_under_another_host_name() {
 }
 
 /// Starts the single member of a release that made backups, and checks its rows, its backups and that its archive goes on. `check` adds to that.
+/// The container gets the name `host`, `more` options and the `arguments`.
 fn opens_with_its_backups(
     release: &str,
     system: &str,
     (rows, backups): (u32, usize),
-    arguments: &[&str],
+    (host, more, arguments): (&str, &[&str], &[&str]),
     check: fn(&Node),
 ) {
     let lab = Lab::new(&format!("one-{release}"));
@@ -98,7 +99,7 @@ fn opens_with_its_backups(
         "PATRONI_BACKUP_REPOSITORY=/backups",
     ];
     let node = Node {
-        container: lab.run("elsewhere", &image(), &options, arguments),
+        container: lab.run(host, &image(), &[&options, more].concat(), arguments),
         password: String::new(),
     };
     node.await_primary();
@@ -129,12 +130,24 @@ fn assert_kept(member: &Container, label: &str) {
 
 #[test]
 fn a_single_node_of_a2119ff_opens_with_its_backups() {
-    opens_with_its_backups("a2119ff", "7722218180949446706", (1001, 2), &[], |_| {});
+    opens_with_its_backups(
+        "a2119ff",
+        "7722218180949446706",
+        (1001, 2),
+        ("elsewhere", &[], &[]),
+        |_| {},
+    );
 }
 
 #[test]
 fn a_single_node_of_f936d37_opens_with_its_backups() {
-    opens_with_its_backups("f936d37", "7723749045967204391", (1002, 3), &[], |_| {});
+    opens_with_its_backups(
+        "f936d37",
+        "7723749045967204391",
+        (1002, 3),
+        ("elsewhere", &[], &[]),
+        |_| {},
+    );
 }
 
 #[test]
@@ -144,13 +157,51 @@ fn a_single_node_of_1b3dd43_opens_with_its_backups() {
         "1b3dd43",
         "7724922129273081911",
         (1001, 2),
-        &arguments,
+        ("elsewhere", &[], &arguments),
         |node| {
             assert_eq!(sql(node, "show max_connections"), "120");
             assert_eq!(sql(node, SLOTS), "audit");
             assert_kept(&node.container, "20261230-024316F");
         },
     );
+}
+
+#[test]
+fn a_single_node_of_d313282_opens_with_its_backups() {
+    let options = [
+        "-e",
+        "PATRONI_POOLER_LISTEN=0.0.0.0:6432",
+        "-e",
+        "PATRONI_POSTGRESQL_PARAMETERS_WAL_LEVEL=logical",
+    ];
+    let start = ("bee08ccc6002", &options[..], &[][..]);
+    opens_with_its_backups("d313282", "7725280703148101696", (1001, 2), start, |node| {
+        assert_eq!(sql(node, "select count(*) from cache"), "10");
+        assert_eq!(sql(node, SLOTS), "audit");
+        assert_kept(&node.container, "20261231-015455F");
+        sql(node, "create role reader login password 'reader'");
+        let pooler = "host=127.0.0.1 port=6432 user=reader password=reader dbname=postgres";
+        let psql = [
+            "psql",
+            pooler,
+            "-XwAtq",
+            "-c",
+            "set work_mem = '9MB'",
+            "-c",
+            "show work_mem",
+        ];
+        wait_until("the pooler answers and resets", TIMEOUT, || {
+            node.container
+                .exec(&psql)
+                .is_ok_and(|it| it.trim() == "5MB")
+        });
+        wait_until("the lost slot is reported", TIMEOUT, || {
+            let findings = node.container.shell("patronictl check || true");
+            findings.is_ok_and(|it| it.contains("slot-lost"))
+        });
+        let usable = "select count(*) from pg_replication_slots where slot_name = 'gone' and wal_status <> 'lost'";
+        assert_eq!(sql(node, usable), "0");
+    });
 }
 
 /// Starts the three members of a release with `more` options, and checks that they are the cluster that they were.
@@ -246,26 +297,29 @@ fn three_members_of_f936d37_open() {
     assert!(history.contains("pg2"), "{history}");
 }
 
-#[test]
-fn three_members_of_1b3dd43_open_in_the_production_mode() {
-    let lab = Lab::new("three-1b3dd43");
-    let (archive, names) = ("1b3dd43/three.tar.xz", ["db1", "db3", "db4"]);
+/// Like [`three_members`], in the production mode and with `more` variables. `db1` has taken over once.
+fn three_in_production(
+    lab: &Lab,
+    release: &str,
+    system: &str,
+    names: [&str; 3],
+    more: &[&str],
+) -> Vec<Node> {
+    let archive = &format!("{release}/three.tar.xz");
     let unpack = "tar -xJOf /tmp/archive $volume.tar | tar -x";
-    let repository = volumes(&lab, archive, &["backups"], unpack)[0].replace(VOLUME, "/backups");
+    let repository = volumes(lab, archive, &["backups"], unpack)[0].replace(VOLUME, "/backups");
     let secrets = volumes(
-        &lab,
+        lab,
         archive,
         &["secrets"],
         "tar -xJf /tmp/archive secret root.crt",
     )[0]
     .replace(VOLUME, "/etc/howdah");
+    let members = format!("PATRONI_MEMBERS={}", names.join(","));
     let variables = [
-        "PATRONI_MEMBERS=db1,db3,db4",
+        members.as_str(),
         "PATRONI_SECRET_FILE=/etc/howdah/secret",
         "PATRONI_BACKUP_REPOSITORY=/backups",
-        "PATRONI_APPLICATION_USERNAME=app",
-        "PATRONI_APPLICATION_PASSWORD=app-password",
-        "PATRONI_POSTGRESQL_PARAMETERS_WAL_LEVEL=logical",
     ];
     let start = |(name, mount): (&&str, &String)| {
         let mut options = vec![
@@ -278,7 +332,7 @@ fn three_members_of_1b3dd43_open_in_the_production_mode() {
             "-v",
             &secrets,
         ];
-        options.extend(variables.iter().flat_map(|it| ["-e", it]));
+        options.extend(variables.iter().chain(more).flat_map(|it| ["-e", it]));
         Node {
             container: lab.run(name, &image(), &options, &[]),
             password: String::new(),
@@ -286,13 +340,13 @@ fn three_members_of_1b3dd43_open_in_the_production_mode() {
     };
     let nodes: Vec<Node> = names
         .iter()
-        .zip(&volumes(&lab, archive, &names, unpack))
+        .zip(&volumes(lab, archive, &names, unpack))
         .map(start)
         .collect();
     await_healthy(&nodes);
     await_quorum(&nodes);
     for node in &nodes {
-        assert_eq!(sql(node, SYSTEM), "7724918381131395113");
+        assert_eq!(sql(node, SYSTEM), system);
         let log = node.container.logs();
         assert!(
             !log.contains("basebackup"),
@@ -334,12 +388,49 @@ fn three_members_of_1b3dd43_open_in_the_production_mode() {
         .container
         .exec(&["patronictl", "voters", "list"])
         .unwrap();
-    assert!(
-        names.iter().all(|it| voters.contains(it)) && !voters.contains("db2"),
-        "{voters}"
-    );
-    assert_kept(&leader.container, "20261230-022901F");
+    for name in ["db1", "db2", "db3", "db4"] {
+        assert_eq!(
+            voters.contains(&format!("{name}:2222")),
+            names.contains(&name),
+            "{voters}"
+        );
+    }
     the_archive_goes_on(leader);
+    nodes
+}
+
+#[test]
+fn three_members_of_1b3dd43_open_in_the_production_mode() {
+    let lab = Lab::new("three-1b3dd43");
+    let more = [
+        "PATRONI_APPLICATION_USERNAME=app",
+        "PATRONI_APPLICATION_PASSWORD=app-password",
+        "PATRONI_POSTGRESQL_PARAMETERS_WAL_LEVEL=logical",
+    ];
+    let names = ["db1", "db3", "db4"];
+    let nodes = three_in_production(&lab, "1b3dd43", "7724918381131395113", names, &more);
+    assert_kept(&primary(&nodes).container, "20261230-022901F");
+}
+
+#[test]
+fn three_members_of_d313282_open_and_archive_what_was_left() {
+    let lab = Lab::new("three-d313282");
+    let names = ["db1", "db2", "db3"];
+    let nodes = three_in_production(&lab, "d313282", "7725277482391896100", names, &[]);
+    let leader = primary(&nodes);
+    assert_kept(&leader.container, "20261231-014222F");
+    let feed =
+        "select failover, confirmed_flush_lsn from pg_replication_slots where slot_name = 'feed'";
+    assert_eq!(sql(leader, feed), "t|0/8000098");
+    for file in ["00000001000000000000000C", "00000002000000000000000D"] {
+        let find = format!("find /backups/archive -name '{file}' -o -name '{file}-*'");
+        wait_until(&format!("{file} is archived"), TIMEOUT, || {
+            leader
+                .container
+                .shell(&find)
+                .is_ok_and(|it| it.contains(file))
+        });
+    }
 }
 
 /// An image with the released binary. Dropping this removes the image.

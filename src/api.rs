@@ -334,6 +334,7 @@ fn routes(api: &Arc<Api>) -> Router {
         .route("/backup", post(backups::post))
         .route("/replica_backup", post(backups::post_task))
         .route("/restore", post(backups::restore))
+        .route("/take_stanza", post(backups::take))
         .route("/keep_backup", post(backups::keep))
         .route("/extract", post(extraction::extract))
         .route("/drops", post(extraction::drops))

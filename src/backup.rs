@@ -1,6 +1,7 @@
 //! Backups and the WAL archive. pgBackRest does the work; these modules build its input and parse its output, without any I/O.
 //!
 //! - `options` builds its configuration and commands.
+//! - `gate` has the files that let only the stanza's owner use those commands.
 //! - `inventory` lists the contents of a repository.
 //! - `planning` decides when a backup is due and how many are kept.
 //! - `restoring` chooses the backup that a restore starts from.
@@ -14,6 +15,7 @@
 
 pub mod configuration;
 pub mod extraction;
+pub mod gate;
 pub mod inventory;
 pub mod options;
 pub mod planning;

@@ -242,7 +242,7 @@ tests_of() {
     local name=$1 threads=$2 filter="binary(=$1)"
     shift 2
     [ "$name" != unit ] || filter="kind(lib) or kind(bin)"
-    [ "$name" != archive ] || filter="$filter and test(planted::)"
+    [ "$name" != archive ] || filter="$filter and not test(whatever_is_offered)"
     # shellcheck disable=SC2046  # a list
     cargo-nextest nextest run --binaries-metadata "$logs/binaries.json" --cargo-metadata "$logs/packages.json" --color never \
         --test-threads "$threads" --retries "${RETRIES:-0}" --filterset "$filter" "$@" $(selected "$name")

@@ -306,6 +306,27 @@ tests:
             exp_annotations: {summary: "The archive of demo has a gap, and nothing after it can be restored. Run patronictl backup now."}
       - {eval_time: 45m, alertname: ArchiveGap, exp_alerts: []}
 
+  - name: another cluster uses the stanza
+    interval: 1m
+    input_series:
+      - {series: 'patroni_primary{scope="demo", name="db1"}', values: '1x10'}
+      - {series: 'howdah_archive_contested{scope="demo", name="db1"}', values: '1x5 0x5'}
+      - {series: 'howdah_archive_foreign_histories{scope="demo", name="db1"}', values: '1x5 0x5'}
+      - {series: 'howdah_archive_foreign_histories{scope="demo", name="db2"}', values: '1x10'}
+    alert_rule_test:
+      - eval_time: 3m
+        alertname: ArchiveContested
+        exp_alerts:
+          - exp_labels: {severity: critical, scope: demo}
+            exp_annotations: {summary: "Another cluster has the stanza of demo, which keeps its WAL and takes no backups. Run patronictl backup list."}
+      - eval_time: 3m
+        alertname: ArchiveHasForeignHistory
+        exp_alerts:
+          - exp_labels: {severity: warning, scope: demo}
+            exp_annotations: {summary: "The archive of demo has WAL of another history. Run patronictl check."}
+      - {eval_time: 8m, alertname: ArchiveContested, exp_alerts: []}
+      - {eval_time: 8m, alertname: ArchiveHasForeignHistory, exp_alerts: []}
+
   - name: the newest backup that any member knows counts
     interval: 5m
     input_series:

@@ -171,6 +171,19 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "The archive of {{ $labels.scope }} has a gap, and nothing after it can be restored. Run patronictl backup now."
+      - alert: ArchiveContested
+        expr: max by (scope) (howdah_archive_contested) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Another cluster has the stanza of {{ $labels.scope }}, which keeps its WAL and takes no backups. Run patronictl backup list."
+      # A standby reads the repository only every ten minutes, so the leader's count decides.
+      - alert: ArchiveHasForeignHistory
+        expr: max by (scope) (howdah_archive_foreign_histories and on (scope, name) patroni_primary == 1) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The archive of {{ $labels.scope }} has WAL of another history. Run patronictl check."
       # A new cluster has an hour for its first backup.
       - alert: BackupTooOld
         expr: time() - max by (scope) (howdah_backup_last_timestamp_seconds) > 2 * 86400

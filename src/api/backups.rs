@@ -53,6 +53,8 @@ pub(super) fn document(report: &Report) -> Value {
         "backups": backups,
         "earlier": report.inventory.iter().flat_map(Inventory::earlier).filter(|it| !it.backups.is_empty()).map(earlier).collect::<Vec<Value>>(),
         "gaps": report.gaps().into_iter().map(|(is_open, text)| json!({"text": text, "needs_backup": is_open})).collect::<Vec<Value>>(),
+        "foreign": report.foreign().into_iter().map(|(is_news, text)| json!({"text": text, "reviewed": !is_news})).collect::<Vec<Value>>(),
+        "contested": report.is_contested,
         "extraction": report.extraction.as_ref().map(|it| json!({
             "since": iso_utc(it.since),
             "done": it.end.as_ref().and_then(|end| end.as_ref().ok()),
@@ -187,6 +189,15 @@ pub(super) async fn keep(State(api): State<Arc<Api>>, request: Request) -> Answe
         .ok_or_else(|| api.text(400, "backup should be a label, and keep true or false"))?;
     let request = |reply| BackupRequest::Keep(label.to_owned(), is_kept, reply);
     let taken = ask_through(&api.backups()?.requests, Some(WORKER_TIMEOUT), request).await;
+    Ok(answer_to(&api, taken))
+}
+
+/// `POST /take_stanza`: makes this cluster the stanza's owner, and its history the one that restores follow.
+pub(super) async fn take(State(api): State<Arc<Api>>) -> Answer {
+    let backups = api.backups()?;
+    // Whatever is foreign must be in the record before that counts as complete.
+    ask_through(&backups.requests, Some(WORKER_TIMEOUT), BackupRequest::Look).await;
+    let taken = ask_through(&backups.takes, Some(WORKER_TIMEOUT), |reply| reply).await;
     Ok(answer_to(&api, taken))
 }
 

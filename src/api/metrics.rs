@@ -334,6 +334,20 @@ fn backup_metrics(page: &mut Page, report: &Report) {
                 .count(),
         );
     }
+    page.gauge(
+        "howdah_archive_foreign_histories",
+        "Pieces of other histories in the stanza that no operator has looked at.",
+        report
+            .foreign()
+            .iter()
+            .filter(|(is_news, _)| *is_news)
+            .count(),
+    );
+    page.gauge(
+        "howdah_archive_contested",
+        "1 if this primary keeps its WAL because another cluster has the stanza.",
+        u8::from(report.is_contested),
+    );
     let proven = report.trial().filter(|(_, failed)| failed.is_none());
     page.gauge(
         "howdah_backup_restored_timestamp_seconds",

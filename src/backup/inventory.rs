@@ -1,13 +1,15 @@
 //! The contents of a repository for one cluster, as reported by `pgbackrest info`.
 
 use std::collections::BTreeMap;
+use std::io::{self, BufReader, Read};
 
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
 use super::timelines::{Cause, Epoch, Gap, after};
+use crate::stanza::branch::Foreign;
 use crate::timestamps::{self, Parsed};
-use crate::types::{Lsn, PgVersion, SystemId, Timeline, WallTime};
+use crate::types::{Lsn, PgVersion, Segment, SystemId, Timeline, WallTime};
 
 /// How a backup was made.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -153,9 +155,102 @@ pub struct Part {
     pub segment_bytes: Option<u32>,
     /// The archive's segments, or none if they have not been listed.
     pub segments: std::sync::Arc<BTreeMap<String, WallTime>>,
+    /// The WAL that is known not to be the owner's.
+    pub foreign: Vec<Foreign>,
+    /// The timelines that may be the owner's just as well as that of the last epoch.
+    pub rivals: Vec<Timeline>,
+    /// The backups of other histories. They are not among `backups`.
+    pub strays: Vec<BackupInfo>,
 }
 
 impl Part {
+    /// The size of a WAL segment, or PostgreSQL's default if that is unknown.
+    #[must_use]
+    pub fn segment_size(&self) -> u32 {
+        self.segment_bytes.unwrap_or(16 << 20)
+    }
+
+    /// The archive's segments, each with the time of its arrival.
+    pub fn arrivals(&self) -> impl Iterator<Item = (Segment, WallTime)> {
+        (self.segments.iter()).filter_map(|(name, at)| Some((name.parse().ok()?, *at)))
+    }
+
+    /// Whether all of a timeline is another history's.
+    #[must_use]
+    pub fn is_foreign(&self, timeline: Timeline) -> bool {
+        (self.foreign.iter()).any(|it| it.is_whole() && it.timeline() == timeline)
+    }
+
+    /// The backups of all histories, in pgBackRest's order.
+    #[must_use]
+    pub fn all_backups(&self) -> Vec<&BackupInfo> {
+        let mut all: Vec<&BackupInfo> = self.backups.iter().chain(&self.strays).collect();
+        if !self.strays.is_empty() {
+            all.sort_by_key(|made| &made.label);
+        }
+        all
+    }
+
+    /// Sorts the backups into the strays and those of the history that ends with `head`.
+    pub fn set_strays_apart(&mut self, head: &Epoch) {
+        let is_stray = |made: &BackupInfo| {
+            let last = Segment::at(
+                made.timeline,
+                Lsn(made.end.0.saturating_sub(1)),
+                self.segment_size().into(),
+            );
+            self.foreign.iter().any(|it| it.contains(last))
+                || (self.rivals.contains(&made.timeline) && !made.is_in(head))
+        };
+        (self.strays, self.backups) = self.all_backups().into_iter().cloned().partition(is_stray);
+    }
+
+    /// The part as a restore sees it for which a user has named the timeline of `head`. Whatever the archive has on that timeline is wanted.
+    #[must_use]
+    pub fn as_named(&self, head: &Epoch) -> Part {
+        let mut part = self.clone();
+        let is_foreign = self.is_foreign(head.timeline);
+        part.foreign
+            .retain(|it| !is_foreign && it.timeline() != head.timeline);
+        part.rivals.clear();
+        part.set_strays_apart(head);
+        part
+    }
+
+    /// The foreign WAL, each stretch with whether any of it is news to the operator.
+    pub fn foreign_wal(&self) -> impl Iterator<Item = (&Foreign, bool)> {
+        self.foreign.iter().map(|foreign| {
+            let has_grown = |since| {
+                self.arrivals()
+                    .any(|(segment, at)| foreign.contains(segment) && at > since)
+            };
+            (foreign, foreign.reviewed.is_none_or(has_grown))
+        })
+    }
+
+    /// The timelines among which a user has to choose, as text for users, or `None` if the history is clear.
+    #[must_use]
+    pub fn choices(&self) -> Option<String> {
+        let head = self.epochs.last().filter(|_| !self.rivals.is_empty())?;
+        let describe = |timeline: &Timeline| {
+            let own = self.arrivals().filter(|(it, _)| it.timeline == *timeline);
+            match own.map(|(_, at)| at).max() {
+                Some(at) => format!(
+                    "timeline {timeline} (last archived at {})",
+                    timestamps::iso_utc(at)
+                ),
+                None => format!("timeline {timeline} (no WAL of its own)"),
+            }
+        };
+        let all: Vec<String> = self
+            .rivals
+            .iter()
+            .chain([&head.timeline])
+            .map(describe)
+            .collect();
+        Some(all.join(" and "))
+    }
+
     /// The time ranges in which every moment can be restored. `newest` is when the last WAL was archived.
     #[must_use]
     pub fn ranges(&self, newest: Option<WallTime>) -> Vec<(WallTime, WallTime)> {
@@ -426,7 +521,7 @@ const READABLE_STATUS_CODES: [u32; 4] = [0, 1, 2, 3];
 ///
 /// # Errors
 /// [`InfoError`] if the output cannot be parsed, or if none of the repositories could be read.
-pub fn read(text: &str) -> Result<Inventory, InfoError> {
+pub fn read(text: impl Read) -> Result<Inventory, InfoError> {
     let stanzas = stanzas(text)?;
     let repositories = match stanzas.first() {
         Some(stanza) => stanza
@@ -456,16 +551,34 @@ pub fn read(text: &str) -> Result<Inventory, InfoError> {
 ///
 /// # Errors
 /// [`InfoError::Unreadable`] if the output cannot be parsed.
-pub fn has_tablespaces(text: &str) -> Result<bool, InfoError> {
+pub fn has_tablespaces(text: impl Read) -> Result<bool, InfoError> {
     let stanzas = stanzas(text)?;
     let mut backups = stanzas.iter().flat_map(|stanza| &stanza.backup);
     Ok(backups.any(|it| it.tablespace.as_ref().is_some_and(|all| !all.is_empty())))
 }
 
-fn stanzas(text: &str) -> Result<Vec<Stanza>, InfoError> {
-    // pgBackRest may quote arbitrary bytes from a file, and does not escape them.
-    let text = text.replace(char::is_control, " ");
-    serde_json::from_str(&text).map_err(|error| InfoError::Unreadable(error.to_string()))
+/// Parses the output as it arrives. Each backup lists all that it depends on, so the text grows with the square of their number.
+fn stanzas(text: impl Read) -> Result<Vec<Stanza>, InfoError> {
+    serde_json::from_reader(BufReader::new(Printable(text)))
+        .map_err(|error| InfoError::Unreadable(error.to_string()))
+}
+
+/// Replaces control characters and invalid UTF-8. pgBackRest may quote arbitrary bytes from a file, and does not escape them.
+struct Printable<R>(R);
+
+impl<R: Read> Read for Printable<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let length = self.0.read(buffer)?;
+        let mut rest = &mut buffer[..length];
+        rest.iter_mut()
+            .filter(|it| it.is_ascii_control())
+            .for_each(|it| *it = b' ');
+        while let Err(error) = std::str::from_utf8(rest) {
+            rest = &mut rest[error.valid_up_to()..];
+            rest[0] = b'?';
+        }
+        Ok(length)
+    }
 }
 
 /// Parts of pgBackRest's messages when it decrypts a file with the wrong passphrase, reads an encrypted file as plain text, or the reverse.
@@ -512,11 +625,10 @@ fn part(database: &Database, stanza: &Stanza) -> Part {
     Part {
         owner: database.system_id.to_string().parse().ok(),
         segment_bytes: segment_bytes(backups.clone()),
-        segments: std::sync::Arc::default(),
         backups: backups.filter_map(made).collect(),
         archive: archive.map(|wal| wal.id.clone()),
-        epochs: Vec::new(),
         major: PgVersion::from_major(&database.version).ok(),
+        ..Part::default()
     }
 }
 
@@ -602,6 +714,14 @@ fn end_of(segment: &str) -> Option<Lsn> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn read(text: &str) -> Result<Inventory, InfoError> {
+        super::read(text.as_bytes())
+    }
+
+    fn has_tablespaces(text: &str) -> Result<bool, InfoError> {
+        super::has_tablespaces(text.as_bytes())
+    }
     use crate::types::history::HistoryEntry;
 
     /// The output of pgBackRest 2.45.
@@ -733,6 +853,7 @@ mod tests {
             opened: since,
             newest: None,
             gaps: Vec::new(),
+            barred: Vec::new(),
         };
         let epochs = vec![
             epoch(1, Vec::new(), None, Some(at(30))),

@@ -4,6 +4,7 @@
 
 use std::path::{Path, PathBuf};
 
+use super::gate;
 use super::inventory::BackupInfo;
 use crate::config::backup::{Backup, Location, Repository, Stanza};
 use crate::config::restore::Restore;
@@ -44,21 +45,9 @@ impl WorkDirectory {
     }
 }
 
-/// What happens to WAL that is ready to be archived.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Archive {
-    /// PostgreSQL keeps the WAL until it is in the repository.
-    Kept,
-    /// The WAL is dropped, because this repository will never accept it and the disk would fill up.
-    Dropped,
-}
-
 #[must_use]
-pub fn configuration(backup: &Backup, data_dir: &Path, archive: Archive) -> String {
-    let mut more = vec!["compress-type=zst", "start-fast=y"];
-    if archive == Archive::Dropped {
-        more.push("archive-push-queue-max=0");
-    }
+pub fn configuration(backup: &Backup, data_dir: &Path) -> String {
+    let more = ["compress-type=zst", "start-fast=y"];
     file(&backup.repository, &backup.stanza, data_dir, &more)
 }
 
@@ -212,7 +201,7 @@ impl Address {
     /// PostgreSQL's `archive_command`.
     #[must_use]
     pub fn archive_command(&self) -> String {
-        archiving(&format!("{} archive-push", self.in_postgresql()))
+        self.archiving("archive-push")
     }
 
     /// The `restore_command` of a recovery, for which the archive is the only source of WAL.
@@ -232,7 +221,7 @@ impl Address {
     #[must_use]
     pub fn archive_command_at(&self, data_dir: &Path) -> String {
         let place = quoted(&format!("--pg1-path={}", text(data_dir))).replace('%', "%%");
-        archiving(&format!("{} {place} archive-push", self.in_postgresql()))
+        self.archiving(&format!("{place} archive-push"))
     }
 
     /// The `restore_command` of a standby cluster that follows only the archive. PostgreSQL retries it after every failure.
@@ -246,8 +235,28 @@ impl Address {
     pub fn restore_command_of_standby(&self) -> String {
         // Every failure must become exit status 1. A signal, or a status that looks like one, would make the server exit.
         format!(
-            "{ARCHIVE_GET_TIMEOUT_PREFIX} {}",
+            r#"if {{ read -r _ barred <{}; }} 2>/dev/null && [ "$barred" ">" %f ]; then exit 1; fi; {ARCHIVE_GET_TIMEOUT_PREFIX} {}"#,
+            self.beside(gate::STANDBY),
             self.restore_command_of_follower()
+        )
+    }
+
+    /// The member's work directory.
+    #[must_use]
+    pub fn directory(&self) -> &Path {
+        self.configuration.parent().unwrap_or(&self.configuration)
+    }
+
+    /// A file of the work directory, as a word of one of PostgreSQL's commands.
+    fn beside(&self, name: &str) -> String {
+        quoted(&text(&self.directory().join(name))).replace('%', "%%")
+    }
+
+    fn archiving(&self, push: &str) -> String {
+        format!(
+            r#"/bin/sh {} %f "%p" {} {push}"#,
+            self.beside(gate::SCRIPT.0),
+            self.in_postgresql()
         )
     }
 
@@ -276,13 +285,6 @@ impl Address {
 /// From 2.55 on, pgBackRest refuses a backup that is not in the history of the latest timeline, such as one that an earlier restore has
 /// left behind. This option turns the check off. It also makes pgBackRest write recovery settings, which the agent replaces with its own.
 pub const CURRENT_TIMELINE_OPTION: &str = "--target-timeline=current";
-
-/// pgBackRest ends with status 45 when the archive has other content under the same name, and PostgreSQL then archives nothing else. That is
-/// right for a whole segment. A partial one is repeated whenever two servers leave a timeline in the same segment, and the second can be
-/// dropped: the new timeline's first segment has the same records.
-fn archiving(push: &str) -> String {
-    format!(r#"{push} "%p"; s=$?; case $s-%f in 45-*.partial) exit 0;; esac; exit $s"#)
-}
 
 /// Builds a recovery's `restore_command` from the command `get`.
 ///
@@ -331,15 +333,13 @@ mod tests {
     #[test]
     fn a_directory_takes_one_line() {
         let backup = backup(&[("PATRONI_BACKUP_REPOSITORY", "/backups")]);
-        let text = configuration(&backup, Path::new("/pg/data"), Archive::Kept);
+        let text = configuration(&backup, Path::new("/pg/data"));
         assert_eq!(
             text,
             "[global]\nrepo1-type=posix\nrepo1-path=/backups\nrepo1-bundle=y\nlock-path=/pg/data.pgbackrest/lock\n\
              spool-path=/pg/data.pgbackrest/spool\nlog-level-file=off\nlog-level-console=off\nlog-level-stderr=warn\ncompress-type=zst\nstart-fast=y\n\n\
              [demo]\npg1-path=/pg/data\n"
         );
-        let text = configuration(&backup, Path::new("/pg/data"), Archive::Dropped);
-        assert!(text.contains("\narchive-push-queue-max=0\n"));
     }
 
     #[test]
@@ -383,7 +383,7 @@ mod tests {
                 .iter()
                 .map(|(name, value)| (name.as_str(), *value))
                 .collect();
-            let text = configuration(&backup(&variables), Path::new("/pg/data"), Archive::Kept);
+            let text = configuration(&backup(&variables), Path::new("/pg/data"));
             for line in lines.split_whitespace() {
                 assert!(text.lines().any(|given| given == line), "{line} in {text}");
             }
@@ -424,20 +424,6 @@ mod tests {
     }
 
     #[test]
-    fn only_a_repeated_partial_segment_is_dropped() {
-        let run = |status: i32, suffix: &str| {
-            let name = format!("000000010000000000000007{suffix}");
-            let command = archiving(&format!("sh -c 'exit {status}'")).replace("%f", &name);
-            let mut shell = std::process::Command::new("/bin/sh");
-            shell.args(["-c", &command]).status().unwrap().code()
-        };
-        assert_eq!(run(0, ""), Some(0));
-        assert_eq!(run(45, ".partial"), Some(0));
-        assert_eq!(run(45, ""), Some(45));
-        assert_eq!(run(103, ".partial"), Some(103));
-    }
-
-    #[test]
     fn a_recovery_goes_on_to_the_end_or_fails() {
         let dir = tempfile::tempdir().unwrap();
         let command = recovering("./get").replace("%f", "000000010000000000000007");
@@ -464,13 +450,11 @@ mod tests {
         let backup = backup(&[("PATRONI_BACKUP_REPOSITORY", "/backups")]);
         assert_eq!(
             Address::of(&backup, Path::new("/pg/data")).archive_command(),
-            archiving(
-                "pgbackrest --config=/pg/data.pgbackrest/pgbackrest.conf --stanza=demo archive-push"
-            )
+            r#"/bin/sh /pg/data.pgbackrest/gate.sh %f "%p" pgbackrest --config=/pg/data.pgbackrest/pgbackrest.conf --stanza=demo archive-push"#
         );
         assert_eq!(
             Address::of(&backup, Path::new("/my pg/50% 'x'")).restore_command_of_standby(),
-            r#"timeout --kill-after=2 30 pgbackrest '--config=/my pg/50%% '\''x'\''.pgbackrest/pgbackrest.conf' --stanza=demo archive-get %f "%p" || exit 1"#
+            r#"if { read -r _ barred <'/my pg/50%% '\''x'\''.pgbackrest/standby.gate'; } 2>/dev/null && [ "$barred" ">" %f ]; then exit 1; fi; timeout --kill-after=2 30 pgbackrest '--config=/my pg/50%% '\''x'\''.pgbackrest/pgbackrest.conf' --stanza=demo archive-get %f "%p" || exit 1"#
         );
         assert!(is_fetch(
             "timeout\0--kill-after=2\x0030\0pgbackrest\0--config=x\0archive-get"

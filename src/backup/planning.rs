@@ -3,7 +3,7 @@
 
 use chrono::{DateTime, Duration, TimeZone};
 
-use super::inventory::{BackupInfo, Inventory, Kind, Repository};
+use super::inventory::{BackupInfo, Inventory, Kind, Part, Repository};
 use super::timelines::Epoch;
 use crate::config::Backup;
 use crate::config::backup::Schedule;
@@ -20,8 +20,8 @@ pub struct Due<Z: TimeZone> {
 /// The next scheduled backup for a repository, or `None` if no backup is scheduled.
 ///
 /// The first backup is due at once. So is the first one after a restore, because until then a recovery would have to replay all WAL from a backup
-/// that predates the restore. The same goes for a gap in the archive. A cluster that had backups before an upgrade gets one after it, even without
-/// a schedule.
+/// that predates the restore. The same goes for a gap in the archive. A cluster that had backups before an upgrade or a fork gets one after it, even
+/// without a schedule.
 #[must_use]
 pub fn next<Z: TimeZone>(backup: &Backup, there: &Repository, now: &DateTime<Z>) -> Option<Due<Z>> {
     let made = there.backups();
@@ -31,11 +31,19 @@ pub fn next<Z: TimeZone>(backup: &Backup, there: &Repository, now: &DateTime<Z>)
             kind: Kind::Full,
         });
     }
-    let schedule = backup.schedule.as_ref()?;
     let has_gap = there
         .present()
         .is_some_and(|part| part.lost().iter().any(|(_, has_backup)| !has_backup));
     let epoch = there.present().and_then(|part| part.epochs.last());
+    let has_only_strays =
+        made.is_empty() && there.present().is_some_and(|it| !it.strays.is_empty());
+    if has_only_strays || (has_gap && epoch.is_some_and(|it| !it.barred.is_empty())) {
+        return Some(Due {
+            at: now.clone(),
+            kind: Kind::Full,
+        });
+    }
+    let schedule = backup.schedule.as_ref()?;
     let at = match made.last() {
         None => now.clone(),
         Some(_) if has_gap => now.clone(),
@@ -123,16 +131,38 @@ pub fn kept(backup: &Backup, there: &Repository, kind: Kind, now: WallTime) -> u
     let back_to_sound = damaged.map_or(0, |damaged| damaged + 1 + usize::from(kind == Kind::Full));
     let recent = all.filter(|made| made.kind == Kind::Full && made.ended.0 > since);
     let recent = recent.count() + usize::from(kind == Kind::Full && backup.keep_days > 0);
-    u32::try_from(back_to_sound.max(recent + 1))
-        .unwrap_or(u32::MAX)
-        .max(backup.keep)
+    let own = back_to_sound.max(recent + 1).max(backup.keep as usize);
+    // pgBackRest counts other histories' backups too. The oldest that it keeps must be this cluster's, because it removes all WAL before that.
+    let older = own - usize::from(kind == Kind::Full);
+    let strays = there.parts.iter().flat_map(|part| &part.strays);
+    let is_later =
+        |stray: &&BackupInfo| fulls.iter().filter(|it| it.label > stray.label).count() < older;
+    u32::try_from(
+        own + strays
+            .filter(|it| it.kind == Kind::Full)
+            .filter(is_later)
+            .count(),
+    )
+    .unwrap_or(u32::MAX)
+}
+
+/// Whether the next backup may build on the last one, which pgBackRest takes for this cluster's.
+#[must_use]
+pub fn has_base(there: &Repository) -> bool {
+    let all = there.present().map(Part::all_backups).unwrap_or_default();
+    let set = all.iter().rposition(|made| made.kind == Kind::Full);
+    set.is_some_and(|at| {
+        there
+            .present()
+            .is_some_and(|part| all[at..].iter().all(|made| !part.strays.contains(made)))
+    })
 }
 
 /// The backups to remove so that `kept` full ones remain besides those that are exempt from expiry, or `None` if there is none of those. pgBackRest
 /// removes the backups that depend on one along with it.
 #[must_use]
 pub fn expired(there: &Repository, kept: u32) -> Option<Vec<&BackupInfo>> {
-    let all: Vec<&BackupInfo> = there.parts.iter().flat_map(|part| &part.backups).collect();
+    let all: Vec<&BackupInfo> = there.parts.iter().flat_map(Part::all_backups).collect();
     let sets: Vec<&[&BackupInfo]> = all.chunk_by(|_, next| next.kind != Kind::Full).collect();
     let old = &sets[..sets
         .len()
@@ -227,6 +257,7 @@ mod tests {
             opened: Some(wall("02 15:00")),
             newest: None,
             gaps: Vec::new(),
+            barred: Vec::new(),
         });
         let next = |there: &Repository| next(&nightly, there, &at("02 15:01")).unwrap().at;
         assert_eq!(next(&there), at("02 15:01"));

@@ -29,6 +29,8 @@ pub struct Report {
     pub doubts: Vec<String>,
     /// Why there are no backups, or no new ones.
     pub trouble: Option<String>,
+    /// This member is the primary, and keeps its WAL because another cluster has the stanza.
+    pub is_contested: bool,
     /// The number of backups that have failed on this member since it started.
     pub failures: u64,
     /// The state of WAL archiving. Only the leader knows it.
@@ -152,6 +154,23 @@ impl Report {
         told.collect()
     }
 
+    /// One sentence for each piece of another history in the stanza, with whether an operator has yet to look at it.
+    #[must_use]
+    pub fn foreign(&self) -> Vec<(bool, String)> {
+        let mut told = Vec::new();
+        for part in self.inventory.iter().flat_map(Inventory::present) {
+            told.extend(part.foreign_wal().map(|(foreign, is_news)| {
+                (is_news, format!("The archive has WAL of another history, which restores leave out: {foreign}"))
+            }));
+            told.extend(part.choices().map(|choices| {
+                (true, format!("More than one cluster has written to the archive, so a restore into a new cluster must choose between {choices}"))
+            }));
+        }
+        told.sort();
+        told.dedup();
+        told
+    }
+
     /// Messages for users about what can be restored and what is wrong.
     #[must_use]
     pub fn remarks(&self, now: WallTime) -> Vec<Remark> {
@@ -190,7 +209,7 @@ impl Report {
             ),
             None => {}
         }
-        for (is_warning, text) in self.gaps() {
+        for (is_warning, text) in self.gaps().into_iter().chain(self.foreign()) {
             say(is_warning, text);
         }
         for made in self
@@ -311,6 +330,8 @@ pub struct Backups {
     /// The current state of the backups.
     pub report: watch::Receiver<Arc<Report>>,
     pub requests: mpsc::Sender<BackupRequest>,
+    /// An operator's requests to make this cluster the stanza's owner.
+    pub takes: mpsc::Sender<oneshot::Sender<RequestOutcome>>,
     pub extractions: mpsc::Sender<super::extraction::Request>,
     /// The queue for backups that the leader asks this replica to make.
     pub tasks: mpsc::Sender<(Task, oneshot::Sender<Progress>)>,

@@ -68,6 +68,12 @@ pub enum Unreachable {
         /// The last backup before the upgrade.
         label: String,
     },
+    /// Two clusters have written to the archive.
+    #[error(
+        "more than one cluster has written to this archive, and it does not show which one is wanted: there are {choices}. Choose one with \
+         PATRONI_RESTORE_FROM and PATRONI_RESTORE_TARGET_TIMELINE, or run `patronictl backup take` in the right cluster if it still runs"
+    )]
+    Ambiguous { choices: String },
     /// There is nothing to undo.
     #[error(
         "the archive has no restore to undo: there was none, or the backups from before it have expired"
@@ -443,6 +449,7 @@ mod tests {
             opened: since,
             newest: None,
             gaps: Vec::new(),
+            barred: Vec::new(),
         };
         let at = Some(WallTime(30_000_000));
         Part {

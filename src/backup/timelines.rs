@@ -8,9 +8,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Deserialize;
 
+use crate::stanza::branch::Foreign;
 use crate::timestamps;
 use crate::types::history::HistoryEntry;
 use crate::types::{Lsn, Timeline, WallTime};
+use crate::wal::history::Lineage;
 
 /// The reason that PostgreSQL writes into a history file when a standby is promoted. After a restore to a target, it writes the target instead.
 const PROMOTION_REASON: &str = "no recovery target specified";
@@ -82,6 +84,8 @@ pub struct Epoch {
     pub newest: Option<String>,
     /// The WAL that the archive lacks on the way to the epoch's end, oldest first.
     pub gaps: Vec<Gap>,
+    /// The names on this epoch's timelines under which the archive has another history.
+    pub barred: Vec<Foreign>,
 }
 
 /// Segments in a row that the archive lacks.
@@ -114,6 +118,20 @@ impl Epoch {
     pub fn has(&self, timeline: Timeline, position: Lsn) -> bool {
         let is_before = |it: &HistoryEntry| it.timeline == timeline && position <= it.switch_point;
         timeline == self.timeline || self.ancestors.iter().any(is_before)
+    }
+
+    #[must_use]
+    pub fn lineage(&self) -> Lineage {
+        Lineage::new(&self.ancestors, self.timeline)
+    }
+
+    /// Notes those of `foreign` that are on this epoch's timelines.
+    pub fn bar(&mut self, foreign: &[Foreign]) {
+        self.barred = foreign
+            .iter()
+            .filter(|it| self.has(it.timeline(), Lsn::ZERO))
+            .copied()
+            .collect();
     }
 
     /// Whether the cluster was in this epoch at the given time.
@@ -222,6 +240,15 @@ pub fn whole_segments(text: &str) -> Result<Vec<(String, WallTime)>, serde_json:
         .collect())
 }
 
+/// The file of a whole segment in the output of `repo-ls --output=json` for its folder.
+///
+/// # Errors
+/// Fails if the text is not such a listing.
+pub fn file_of(text: &str, segment: &str) -> Result<Option<String>, serde_json::Error> {
+    let mut names = serde_json::from_str::<Folder>(text)?.into_keys();
+    Ok(names.find(|it| it.starts_with(&format!("{segment}-")) && !it.ends_with(".tmp")))
+}
+
 /// The top-level entries of an archive.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Tree {
@@ -266,17 +293,38 @@ impl Tree {
     }
 
     /// The newest timeline that is older than this one.
-    fn before(&self, timeline: Timeline) -> Option<Timeline> {
+    #[must_use]
+    pub fn before(&self, timeline: Timeline) -> Option<Timeline> {
+        self.timelines().filter(|it| *it < timeline).max()
+    }
+
+    /// The timeline of each entry.
+    pub fn timelines(&self) -> impl Iterator<Item = Timeline> {
         let of_wal = self.folders.iter().filter_map(|it| timeline_of(it));
-        let all = self.histories.keys().copied().chain(of_wal);
-        all.filter(|it| *it < timeline).max()
+        self.histories.keys().copied().chain(of_wal)
+    }
+
+    /// When each history file was archived.
+    #[must_use]
+    pub fn histories(&self) -> &BTreeMap<Timeline, WallTime> {
+        &self.histories
+    }
+
+    /// The folder with a timeline's newest WAL.
+    #[must_use]
+    pub fn last_folder(&self, timeline: Timeline) -> Option<&str> {
+        let folder = self
+            .folders
+            .iter()
+            .rfind(|it| timeline_of(it) == Some(timeline));
+        folder.map(String::as_str)
     }
 
     /// The name of the timeline's history file, if the archive has it.
     #[must_use]
     pub fn history(&self, timeline: Timeline) -> Option<String> {
         let is_there = self.histories.contains_key(&timeline);
-        is_there.then(|| format!("{:08X}.history", timeline.0))
+        is_there.then(|| timeline.history_name())
     }
 
     /// When the timeline's history file was archived.
@@ -302,17 +350,17 @@ impl Tree {
             .filter(|it| begun.is_none_or(|begun| *it >= begun))
             .collect();
         of_epoch.reverse();
-        let folder = |timeline: &Timeline| {
-            let mut folders = self.folders.iter().rev();
-            folders.find(|it| timeline_of(it) == Some(*timeline))
-        };
         Epoch {
             timeline,
             since: begun.and_then(|begun| self.histories.get(&begun).copied()),
             until,
             opened: self.history_archived_at(timeline),
-            newest: of_epoch.iter().find_map(folder).cloned(),
+            newest: of_epoch
+                .iter()
+                .find_map(|it| self.last_folder(*it))
+                .map(str::to_owned),
             gaps: Vec::new(),
+            barred: Vec::new(),
             ancestors,
         }
     }

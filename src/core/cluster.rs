@@ -430,6 +430,8 @@ pub struct Primaries {
     pub revision: Option<Revision>,
     /// Set if `continue-alone` has made this store.
     pub fork: Option<Fork>,
+    /// The name under which the cluster owns its backups.
+    pub stanza: Option<crate::stanza::Identity>,
     /// The highest timeline number that was given to a promotion, for each system identifier that the cluster has had (`ha::timelines`).
     pub timelines: BTreeMap<SystemId, Timeline>,
     /// The members that may take writes without a lease, because they have seen a pause and not its end (`ha::unleased`).

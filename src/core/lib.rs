@@ -12,4 +12,5 @@ pub mod moving;
 pub mod origin;
 pub mod percent;
 pub mod slots;
+pub mod stanza;
 pub mod wal;

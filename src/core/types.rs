@@ -77,6 +77,14 @@ impl FromStr for Lsn {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Timeline(pub u32);
 
+impl Timeline {
+    /// The name of its history file.
+    #[must_use]
+    pub fn history_name(self) -> String {
+        format!("{:08X}.history", self.0)
+    }
+}
+
 impl fmt::Display for Timeline {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.fmt(f)

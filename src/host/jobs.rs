@@ -104,6 +104,8 @@ pub(super) struct JobContext {
     pub(super) restart_upstream: Option<Upstream>,
     /// The newest timeline that a standby started here may follow on its own, or `None` for any.
     pub(super) newest_history: Option<Timeline>,
+    /// This agent has seen the server run, so the disk has not gone back in time.
+    pub(super) has_run: bool,
     /// The timeline on which the server was a primary, if that is not known to be part of the cluster's history.
     pub(super) was_primary_on: Option<Timeline>,
     /// The position up to which the running standby has replayed.

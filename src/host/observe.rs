@@ -248,6 +248,7 @@ impl Host {
             keeps_ending,
             restart_upstream: self.instance.follows.clone(),
             newest_history: self.newest_history(agent),
+            has_run: agent.memory.has_run(),
             was_primary_on: agent.memory.was_primary_on(),
             replayed: self
                 .instance
@@ -360,7 +361,7 @@ impl Host {
                     .run_callback(|known| known.followed(standby_role, Event::OnStart, true));
             }
             Job::Restart {
-                data: Data::Upgraded,
+                data: Data::Upgraded | Data::OnNewTimeline,
                 ..
             } => {}
             Job::Restart { .. } => self.instance.run_callback(CallbackState::restarted),

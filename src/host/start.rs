@@ -273,7 +273,7 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
             view.clone(),
         ));
     }
-    let backups = tasks::backups::start(context.clone(), backup_config);
+    let backups = tasks::backups::start(context.clone(), store.clone(), backup_config);
     view.send_modify(|view| {
         let mut next = (**view).clone();
         next.live = Some(live);

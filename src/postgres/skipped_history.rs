@@ -74,7 +74,7 @@ fn skipped(settings: &Settings, version: PgVersion) -> impl Iterator<Item = Time
 /// A status file cannot be written.
 pub fn archive_placeholders(settings: &Settings, version: PgVersion) -> io::Result<()> {
     let spool = Spool::at(&archive::wal_dir(settings, version));
-    let name = |number: Timeline| format!("{:08X}.history", number.0);
+    let name = Timeline::history_name;
     let is_archive_behind =
         newest_timeline(settings, version).is_some_and(|it| spool.waits_since(&name(it)).is_some());
     for number in skipped(settings, version).filter(|it| !spool.is_archived(&name(*it))) {
@@ -105,7 +105,7 @@ pub async fn supply(
         let path = history_file(settings, version, timeline);
         // A placeholder has to go to the archive only if that lacks the real file.
         let real = path.with_extension("fetched");
-        let name = format!("{:08X}.history", timeline.0);
+        let name = timeline.history_name();
         let never = std::future::pending::<()>();
         let is_known = path.exists() && !is_placeholder(settings, version, timeline);
         if !is_known && archive::fetch(settings, restore_command, &name, &real, never).await? {

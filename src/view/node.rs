@@ -4,8 +4,8 @@
 //! never asks the agent, PostgreSQL or the store for a health check. Commands go the other way through an mpsc channel.
 //!
 //! The API writes the documents that *users* own (`config`, and a new request in `failover`) directly to the store, with the preconditions of
-//! spec/rest-api.md §10 and §12, so that a hung loop cannot delay them. It then sends [`Command::Wake`]. The agent makes all other writes to the
-//! store, including clearing a `failover` request.
+//! spec/rest-api.md §10 and §12, so that a hung loop cannot delay them. It then sends [`Command::Wake`]. The agent and its tasks make all other writes
+//! to the store, including clearing a `failover` request.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -178,6 +178,8 @@ pub struct NodeView {
     pub data_dir: Option<std::path::PathBuf>,
     /// Why this standby cluster will never get newer data.
     pub outdated: Option<String>,
+    /// The newest timeline that is known to be the owner's in the archive that this standby cluster follows.
+    pub followed_timeline: Option<Timeline>,
     /// Whether this member has cut itself off from the leader's WAL. A failover before the end of the lease depends on this and on `suspects`.
     pub wal_link: WalLink,
     /// The leader that this member suspects of having failed, because it has been silent.
@@ -381,6 +383,7 @@ impl NodeView {
             holdings: Holdings::default(),
             data_dir: None,
             outdated: None,
+            followed_timeline: None,
             wal_link: WalLink::Unknown,
             suspects: None,
             leader_watched: false,

@@ -244,3 +244,36 @@ fn a_member_that_returns_after_the_restore_keeps_its_unarchived_commits() {
         survivor.log()
     );
 }
+
+#[test]
+fn a_configuration_that_no_argument_could_hold_comes_back() {
+    for encryption in [&[][..], &[("PATRONI_BACKUP_PASSPHRASE", "correct horse")]] {
+        let dir = repository();
+        let variables = [at(dir.path()), ("PATRONI_BACKUP_RESTORE_IF_LOST", "on")];
+        let mut cluster = Cluster::start_with(1, &[&variables, encryption].concat());
+        cluster.nodes[0].await_backups(&["full"]);
+        cluster.configure(&format!(r#"{{"notes": "{}"}}"#, "x".repeat(150_000)));
+        let file = || {
+            files(dir.path())
+                .into_iter()
+                .find(|it| it.to_string_lossy().contains("howdah-configuration"))
+        };
+        wait_until("the configuration is in the repository", TIMEOUT, || {
+            file().is_some()
+        });
+        await_record(&cluster.nodes[0]);
+        assert_eq!(
+            fs::read(file().unwrap()).unwrap().is_ascii(),
+            encryption.is_empty()
+        );
+        lose(&mut cluster);
+        cluster.nodes[0].start();
+        cluster.await_primary();
+        assert_eq!(
+            configuration(&cluster.nodes[0])["notes"]
+                .as_str()
+                .map(str::len),
+            Some(150_000)
+        );
+    }
+}

@@ -71,6 +71,7 @@ mod shutdown;
 mod sites;
 mod slots;
 mod standby_cluster;
+mod stanzas;
 mod subscribers;
 mod synchronous;
 mod tags;

@@ -27,6 +27,12 @@ pub(crate) enum Step {
     LoseEverything,
     /// Archives the current segment as a partial one, as another server would that forks from the timeline here and then disappears.
     StrayPartial,
+    /// Runs a copy of the leader's disk beside the cluster, with the same repositories.
+    CopyDisk(CopyStore),
+    /// Calls `pg_promote()` on the standby, and writes there.
+    PromoteByHand,
+    /// Takes all hosts back to snapshots. With `is_blind`, the cluster writes before it sees its repositories again.
+    Revert { is_blind: bool },
     /// Restores the cluster in place to an earlier moment.
     Restore(u64),
     /// Undoes the last restore.
@@ -40,6 +46,16 @@ pub(crate) enum Step {
     },
     /// Repairs all repositories.
     Mend,
+}
+
+/// Where the store of a copied disk comes from.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum CopyStore {
+    /// It is a single server's, and needs no command.
+    Copied,
+    ContinuedAlone,
+    /// It is empty, as another etcd would be.
+    New,
 }
 
 /// How `pg_upgrade` ends.
@@ -144,17 +160,19 @@ pub(crate) fn of(seed: u64, may_upgrade: bool) -> History {
         }
     }
     if members.per_mille(250) {
-        let is_healthy = |at: &usize| {
-            let mut before = steps[..*at].iter().rev();
-            matches!(
-                before.find(|it| matches!(it, Step::RepositoryFault { .. } | Step::Mend)),
-                None | Some(Step::Mend)
-            )
+        insert(&mut steps, &mut members, Step::LoseEverything);
+    }
+    if members.per_mille(500) {
+        let step = match (members.below(6), has_standby) {
+            (0 | 1, true) => Step::PromoteByHand,
+            (2, true) => Step::CopyDisk(CopyStore::ContinuedAlone),
+            (0 | 1, false) => Step::CopyDisk(CopyStore::Copied),
+            (2 | 3, _) => Step::CopyDisk(CopyStore::New),
+            (choice, _) => Step::Revert {
+                is_blind: choice == 4,
+            },
         };
-        let places: Vec<usize> = (1..=steps.len()).filter(is_healthy).collect();
-        let at =
-            places[usize::try_from(members.next() % u64::try_from(places.len()).unwrap()).unwrap()];
-        steps.splice(at..at, [Step::LoseEverything, Step::Write(1)]);
+        insert(&mut steps, &mut members, step);
     }
     History {
         has_standby,
@@ -169,6 +187,20 @@ pub(crate) fn of(seed: u64, may_upgrade: bool) -> History {
             _ => Extent::Sample,
         },
     }
+}
+
+/// Inserts a step at a random place at which no repository has a fault.
+fn insert(steps: &mut Vec<Step>, rng: &mut Rng, step: Step) {
+    let is_healthy = |at: &usize| {
+        let mut before = steps[..*at].iter().rev();
+        matches!(
+            before.find(|it| matches!(it, Step::RepositoryFault { .. } | Step::Mend)),
+            None | Some(Step::Mend)
+        )
+    };
+    let places: Vec<usize> = (1..=steps.len()).filter(is_healthy).collect();
+    let at = places[usize::try_from(rng.next() % u64::try_from(places.len()).unwrap()).unwrap()];
+    steps.splice(at..at, [step, Step::Write(1)]);
 }
 
 fn event(rng: &mut Rng) -> Step {

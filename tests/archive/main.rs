@@ -19,6 +19,7 @@ mod rng;
 
 mod ask;
 mod copies;
+mod foreign;
 mod history;
 mod members;
 mod model;

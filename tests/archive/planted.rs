@@ -14,7 +14,7 @@ const FULL: Step = Step::Backup { full: true };
 /// A restore by time to the first moment that is offered.
 const BACK: Step = Step::Restore(3);
 
-fn history(fault: Option<Fault>, steps: &[Step], time_limit: Duration) -> History {
+pub(crate) fn history(fault: Option<Fault>, steps: &[Step], time_limit: Duration) -> History {
     History {
         keep: Some(2),
         repositories: 1,

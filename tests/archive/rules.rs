@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use serde_json::json;
 
-use crate::ask::{Checked, written};
+use crate::ask::{Checked, backups, written};
 use crate::copies::{Outcome, restore};
 use crate::history::Step;
 use crate::model::{Rows, shown};
@@ -28,6 +28,12 @@ pub(crate) fn at_the_end(site: &mut Site, seed: u64, extent: Extent) -> Checked<
     site.archive_all()?;
     site.has_its_backups(New::Exactly(0))?;
     site.await_standby()?;
+    let foreign = &backups(site.node())["foreign"];
+    if !site.may_have_fork && *foreign != json!([]) {
+        return Err(format!(
+            "the cluster reports another history in its archive: {foreign}"
+        ));
+    }
     refuses_what_is_gone(site, &mut rng)?;
     match extent {
         Extent::Sample => restores_a_sample(site, seed, &mut rng)?,
@@ -100,7 +106,7 @@ fn refuses_what_is_gone(site: &mut Site, rng: &mut Rng) -> Checked<()> {
 }
 
 /// Checks that a new cluster, restored to `restore_spec` or to the end of the archive, has the `expected` rows.
-fn a_copy_has(
+pub(crate) fn a_copy_has(
     site: &mut Site,
     from: Range<usize>,
     restore_spec: Option<&RestoreSpec>,

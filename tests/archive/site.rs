@@ -90,6 +90,8 @@ pub(crate) struct Site {
     pub(crate) unsure: Rows,
     /// Whether a step that may use the repositories began while one had a fault. A backup may then be overdue.
     backup_overdue: bool,
+    /// The cluster has written on an earlier state of itself without seeing its archive.
+    pub(crate) may_have_fork: bool,
     /// A readable log of the steps, for the failure report.
     pub(crate) told: Vec<String>,
 }
@@ -169,6 +171,7 @@ impl Site {
             time_limit: history.time_limit,
             unsure: Rows::new(),
             backup_overdue: false,
+            may_have_fork: false,
             told: Vec::new(),
         };
         site.find_leader()?;
@@ -261,6 +264,9 @@ impl Site {
             Step::Failover { lost } => self.fail_over(lost)?,
             Step::NewLeader { is_lost, lags } => self.new_leader(is_lost, lags)?,
             Step::LoseEverything => self.lose_everything()?,
+            Step::CopyDisk(store) => self.copy_disk(store)?,
+            Step::PromoteByHand => self.promote_by_hand()?,
+            Step::Revert { is_blind } => self.revert(is_blind)?,
             Step::StrayPartial => self.archive_a_partial()?,
             Step::Restore(choice) => self.restore_in_place(choice)?,
             Step::Undo => self.undo()?,

@@ -33,6 +33,14 @@ impl Template {
         made.upgrade().unwrap_or_else(|| {
             let template =
                 Arc::new(Template::make(&[DROP_TEMPLATES, CREATE_TABLE].concat()).unwrap());
+            // These histories begin with repositories as older releases leave them.
+            for number in 0..REPOSITORIES {
+                fs::remove_file(
+                    place(template.dir.path(), number)
+                        .join("repository/archive/demo/howdah-owner.json"),
+                )
+                .unwrap();
+            }
             *made = Arc::downgrade(&template);
             template
         })

@@ -422,7 +422,11 @@ fn three_members_of_d313282_open_and_archive_what_was_left() {
     let feed =
         "select failover, confirmed_flush_lsn from pg_replication_slots where slot_name = 'feed'";
     assert_eq!(sql(leader, feed), "t|0/8000098");
-    for file in ["00000001000000000000000C", "00000002000000000000000D"] {
+    for file in [
+        "00000001000000000000000C",
+        "00000002.history",
+        "00000002000000000000000D",
+    ] {
         let find = format!("find /backups/archive -name '{file}' -o -name '{file}-*'");
         wait_until(&format!("{file} is archived"), TIMEOUT, || {
             leader

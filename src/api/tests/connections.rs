@@ -345,6 +345,7 @@ async fn upgrades_restores_and_reindexing_are_long_calls() {
             }))
             .1,
             requests: to_backups,
+            takes: tokio::sync::mpsc::channel(1).0,
             extractions: mpsc::channel(1).0,
             tasks: mpsc::channel(1).0,
             tls_identity: watch::channel(None).1,

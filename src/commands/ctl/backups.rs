@@ -43,6 +43,17 @@ enum Action {
     Release(Labelled),
     /// List the commits that dropped or truncated tables, to find a recovery target.
     Drops(Drops),
+    /// Make this cluster the owner of its stanza, so that restores follow its history.
+    Take(Take),
+}
+
+#[derive(Debug, Args)]
+struct Take {
+    #[command(flatten)]
+    cluster: ClusterArgument,
+    /// Do not ask for confirmation.
+    #[arg(long)]
+    force: bool,
 }
 
 #[derive(Debug, Args)]
@@ -199,7 +210,30 @@ impl Session<'_> {
             Action::Keep(backup) => self.keep_backup(&backup, true).await,
             Action::Release(backup) => self.keep_backup(&backup, false).await,
             Action::Drops(drops) => self.list_drops(drops).await,
+            Action::Take(take) => self.take_stanza(take).await,
         }
+    }
+
+    async fn take_stanza(&mut self, arguments: Take) -> Done {
+        let target = self.open_default(&arguments.cluster).await?;
+        let leader = Leader::of(&target, "takes the stanza").await?;
+        if !arguments.force {
+            self.screen.line(
+                "Restores will follow this cluster's history. Any other cluster that uses the stanza stops archiving, and its backups expire in \
+                 time.\nThis takes no backup; `patronictl backup now` does.",
+            )?;
+            self.screen.confirm_or(
+                "Is this the cluster whose data the backups must protect?",
+                "Nothing was changed",
+            )?;
+        }
+        leader
+            .post("take_stanza", &json!({}), REQUEST_TIMEOUT * 2)
+            .await?;
+        self.screen.line(&format!(
+            "{} owns its stanza, and restores follow its history",
+            target.name
+        ))
     }
 
     async fn keep_backup(&mut self, Labelled { label, cluster }: &Labelled, is_kept: bool) -> Done {
@@ -476,6 +510,7 @@ fn remarks(reported: &Value) -> Vec<String> {
     }
     lines.extend(
         items(&reported["gaps"])
+            .chain(items(&reported["foreign"]))
             .filter_map(|gap| Some(format!("Warning: {}", gap["text"].as_str()?))),
     );
     if let Value::Object(running) = &reported["running"] {

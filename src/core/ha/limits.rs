@@ -58,7 +58,7 @@ fn limit(job: &Job, settings: &Settings) -> Limit {
         Job::Stop { .. }
         | Job::StartPrimary { .. }
         | Job::Restart {
-            data: Data::Present | Data::Restored,
+            data: Data::Present | Data::Restored | Data::OnNewTimeline,
             ..
         } => Limit::WithinTheJob,
         Job::Restart {

@@ -396,6 +396,12 @@ impl Memory {
         self.history.was_primary_on
     }
 
+    /// Whether this agent has seen the server run.
+    #[must_use]
+    pub fn has_run(&self) -> bool {
+        self.history.has_run
+    }
+
     /// Whether the primary must keep clients from writing, because its standbys may lack the end of its WAL.
     #[must_use]
     pub fn waits_for_standbys(&self) -> bool {

@@ -154,6 +154,8 @@ pub enum Data {
     Restored,
     /// The current data, converted to another major version. The server stays down until the store records the upgrade (`ha::upgrade`).
     Upgraded,
+    /// The current data, whose timeline another history has in the archive. The server stays down as a standby, which the leader starts and promotes.
+    OnNewTimeline,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -26,6 +26,26 @@ impl Segment {
         }
     }
 
+    /// The lowest name of a timeline.
+    #[must_use]
+    pub fn first_of(timeline: Timeline) -> Segment {
+        Segment {
+            high: 0,
+            low: 0,
+            timeline,
+        }
+    }
+
+    /// The highest name of a timeline.
+    #[must_use]
+    pub fn last_of(timeline: Timeline) -> Segment {
+        Segment {
+            high: u32::MAX,
+            low: u32::MAX,
+            timeline,
+        }
+    }
+
     /// Its first position, or `None` if segments of this size have no such name.
     #[must_use]
     pub fn start(self, segment_bytes: u64) -> Option<Lsn> {

@@ -10,6 +10,8 @@
 //!    compared with what `restore_command` supplies. If that proves nothing while the archive takes other files, the segment is set aside, where
 //!    it holds nothing up. Every member keeps a copy, and every leader lists it and offers it again, until the archive has it.
 
+mod histories;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
@@ -54,6 +56,8 @@ pub struct Stock {
     pub inherited: BTreeSet<Segment>,
     /// The inherited segments that this member lacks.
     pub missing: BTreeSet<Segment>,
+    /// The timelines whose history file a predecessor may not have archived.
+    pub histories: BTreeSet<Timeline>,
     /// A file that is not inherited waits for PostgreSQL's archiver.
     pub has_queue: bool,
     /// The copies in [`Place::Spare`].
@@ -78,7 +82,11 @@ impl Stock {
     /// Where the WAL begins that a primary has yet to archive.
     #[must_use]
     pub fn first_unarchived(&self, layout: &Layout, flushed: Lsn) -> Lsn {
-        (self.waiting().filter_map(|it| layout.locate(*it))).fold(layout.floor(flushed), Lsn::min)
+        let begins =
+            (layout.lineage.begins()).filter(|(timeline, _)| self.histories.contains(timeline));
+        (self.waiting().filter_map(|it| layout.locate(*it)))
+            .chain(begins.map(|(_, begin)| layout.floor(begin)))
+            .fold(layout.floor(flushed), Lsn::min)
     }
 
     /// What the primary `by` publishes when it has flushed its WAL up to `flushed`.
@@ -138,6 +146,8 @@ pub enum Place {
 pub enum Change {
     /// Makes a segment or its spare copy inherited.
     Inherit(Segment),
+    /// Makes the history file of a timeline inherited, or ends that.
+    History(Timeline, HistoryFile),
     /// Notes that an inherited segment is missing.
     Miss(Segment),
     /// Notes that a refused segment with this checksum is sought.
@@ -157,6 +167,14 @@ pub enum Change {
     /// Removes all spare copies, and the position.
     DropSpares,
     SetPosition(Option<Lsn>),
+}
+
+/// What becomes of a history file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum HistoryFile {
+    Inherited,
+    PassedToArchiver,
+    Released,
 }
 
 /// A fact that costs a query, and is asked for only when it matters.
@@ -195,6 +213,8 @@ pub enum Action {
     },
     /// Runs the archive command for the segment in this place.
     Offer(Segment, Place),
+    /// Runs the archive command for the history file of this timeline.
+    OfferHistory(Timeline),
     /// Archives the first file of PostgreSQL's queue that is not inherited, because the archiver is stuck before it.
     OfferQueued,
     Ask(Question),
@@ -476,7 +496,8 @@ impl Duty {
     /// Whether the loop should look again soon, because inherited WAL waits for the predecessor's last word.
     #[must_use]
     pub fn is_waiting(&self, stock: &Stock) -> bool {
-        matches!(self, Duty::Archive(it) if it.awaits_predecessor) && !stock.inherited.is_empty()
+        matches!(self, Duty::Archive(it) if it.awaits_predecessor)
+            && !(stock.inherited.is_empty() && stock.histories.is_empty())
     }
 }
 
@@ -539,6 +560,11 @@ pub fn inherit(
         let missing =
             (layout.segments(from..layout.lineage.last_begin())).filter(|it| !stock.has(*it));
         changes.extend(missing.take(MAX_MISSING).map(Change::Miss));
+        // A server archives a history file before the first segment of its timeline.
+        let begun = (layout.lineage.begins().skip(1))
+            .filter(|(it, begin)| *it < timeline && layout.floor(*begin) >= from);
+        let owed = begun.filter(|(it, _)| !is_own(&Segment::first_of(*it)));
+        changes.extend(owed.map(|(it, _)| Change::History(it, HistoryFile::Inherited)));
     }
     changes.push(Change::DropSpares);
     changes
@@ -555,6 +581,7 @@ pub struct Planner {
     delivered: u64,
     refusals: BTreeMap<Segment, Refusal>,
     lacks: BTreeSet<(Segment, MemberName)>,
+    histories: histories::Offers,
     round: Round,
 }
 
@@ -628,6 +655,9 @@ impl Planner {
                 self.archived.insert(*segment);
                 self.delivered += u64::from(outcome == Outcome::Done);
             }
+            (Action::OfferHistory(timeline), _) => {
+                self.histories.note(*timeline, outcome, accepted)
+            }
             (Action::OfferQueued, Outcome::Done) => self.delivered += 1,
             (Action::Offer(segment, place), _) => {
                 // A command that hangs or cannot be run says as little about the segment as an outage does.
@@ -666,6 +696,7 @@ impl Planner {
         let holds = match action {
             Action::Change(Change::Copy(..))
             | Action::Offer(..)
+            | Action::OfferHistory(_)
             | Action::OfferQueued
             | Action::Ask(_) => false,
             // What follows a change may rely on it.
@@ -769,6 +800,9 @@ impl Planner {
         listed
             .filter(|it| is_accepted(it))
             .for_each(|it| change(Change::Accept(*it)));
+        self.histories
+            .settled(stock, layout, left)
+            .for_each(&mut change);
         let notes = stock.accepted.iter().rev().skip(MAX_ACCEPTED);
         notes.for_each(|it| change(Change::Drop(*it, Place::Refused)));
 
@@ -844,14 +878,18 @@ impl Planner {
             .filter(|it| refusal(it).is_none_or(|it| now >= it.retry.0))
             .map(|it| Action::Offer(*it, Place::Refused))
             .collect();
-        if primary.awaits_predecessor || (stock.inherited.is_empty() && set_aside.is_empty()) {
+        if primary.awaits_predecessor
+            || (stock.inherited.is_empty() && stock.histories.is_empty() && set_aside.is_empty())
+        {
             return Vec::new();
         }
         match self.round.archiver {
             None => return vec![Action::Ask(Question::Archiver)],
             Some((false, _)) => {
                 let passed = stock.inherited.iter().map(|it| Change::PassToArchiver(*it));
-                return passed.map(Action::Change).collect();
+                let histories = (stock.histories.iter())
+                    .map(|it| Change::History(*it, HistoryFile::PassedToArchiver));
+                return histories.chain(passed).map(Action::Change).collect();
             }
             Some((true, _)) => {}
         }
@@ -865,9 +903,8 @@ impl Planner {
             .filter(|it| Some(*it) == first || refusal(it).map_or(!is_down, is_stale))
             .collect();
         due.sort_by_key(|it| refusal(it).map(|it| it.at));
-        let mut actions: Vec<_> = due
-            .into_iter()
-            .map(|it| Action::Offer(*it, Place::Wal))
+        let mut actions: Vec<_> = (stock.histories.iter().map(|it| Action::OfferHistory(*it)))
+            .chain(due.into_iter().map(|it| Action::Offer(*it, Place::Wal)))
             .collect();
         let mut with_archiver = stock.inherited.intersection(&stock.ready);
         if stock.has_queue && with_archiver.any(|it| refusal(it).is_some()) {

@@ -53,6 +53,27 @@ impl Lineage {
         self.0.last().map_or(Timeline(1), |it| it.0)
     }
 
+    /// The timelines, oldest first, each with the position at which it begins.
+    pub fn begins(&self) -> impl Iterator<Item = (Timeline, Lsn)> {
+        self.0.iter().copied()
+    }
+
+    pub fn timelines(&self) -> impl Iterator<Item = Timeline> {
+        self.begins().map(|(timeline, _)| timeline)
+    }
+
+    #[must_use]
+    pub fn has(&self, timeline: Timeline) -> bool {
+        self.timelines().any(|it| it == timeline)
+    }
+
+    /// Whether both have this timeline, and it begins at the same position in both.
+    #[must_use]
+    pub fn shares(&self, other: &Lineage, timeline: Timeline) -> bool {
+        self.begins()
+            .any(|it| it.0 == timeline && other.0.contains(&it))
+    }
+
     /// Where the newest timeline begins.
     #[must_use]
     pub fn last_begin(&self) -> Lsn {
@@ -71,6 +92,12 @@ impl Lineage {
                 .iter()
                 .any(|(number, _)| theirs.iter().any(|it| it.0 == *number)),
         }
+    }
+}
+
+impl FromIterator<(Timeline, Lsn)> for Lineage {
+    fn from_iter<T: IntoIterator<Item = (Timeline, Lsn)>>(begins: T) -> Lineage {
+        Lineage(begins.into_iter().collect())
     }
 }
 
@@ -127,6 +154,20 @@ impl Layout {
     pub fn locate(&self, segment: Segment) -> Option<Lsn> {
         let start = segment.start(self.segment_bytes)?;
         (self.segment(start) == segment).then_some(start)
+    }
+
+    /// How many bytes at the start of a segment's file belong to this history. A timeline's last file has leftovers behind them.
+    #[must_use]
+    pub fn bytes_in(&self, segment: Segment) -> u64 {
+        let mut later = self
+            .lineage
+            .begins()
+            .filter(|(it, _)| *it > segment.timeline);
+        let end = later.next().map_or(Lsn(u64::MAX), |(_, begin)| begin);
+        let start = segment
+            .start(self.segment_bytes)
+            .filter(|_| self.lineage.has(segment.timeline));
+        start.map_or(0, |start| end.ahead_of(start).min(self.segment_bytes))
     }
 
     /// The files that may hold a position, in the order in which PostgreSQL tries them. A timeline's first file begins with a copy of its

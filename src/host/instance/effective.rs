@@ -676,7 +676,7 @@ mod tests {
             value.unwrap_or_default().to_owned()
         };
         assert_eq!(archive(&ours, "archive_mode"), "on");
-        assert!(archive(&ours, "archive_command").starts_with("pgbackrest "));
+        assert!(archive(&ours, "archive_command").ends_with(" archive-push"));
         assert!(ours.recovery_conf.get("restore_command").is_some());
         let theirs = build(
             "parameters: {archive_command: 'cp %p /a', archive_timeout: 0, recovery_min_apply_delay: 1h}",

@@ -7,6 +7,7 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::task::{JoinHandle, spawn_blocking};
 
+use crate::backup::options::Address;
 use crate::clock;
 use crate::cluster::{Cluster, History, HistoryEntry};
 use crate::ha::observation::{Observation, Position};
@@ -82,8 +83,11 @@ impl Host {
         let leader = leader.filter(|leader| leader.name != agent.me);
         let here = self.instance.place();
         if leader.is_none() && agent.settings.standby_cluster.is_some() {
-            // If the remote server's timeline is unknown, set no limit: only the archive shows which timeline that cluster is on.
-            let remote = self.remote.timeline?;
+            // If nothing tells the remote cluster's timeline, set no limit: only the archive shows it.
+            let remote = self
+                .remote
+                .timeline
+                .or_else(|| self.followed_timeline(here))?;
             return Some(here.map_or(remote, |here| remote.max(here.timeline)));
         }
         newest(
@@ -91,6 +95,30 @@ impl Host {
             cluster.and_then(|cluster| cluster.history.as_ref()),
             here,
         )
+    }
+
+    /// The timeline of the cluster whose stanza this one follows, as far as it is known. It is `None` with any other source.
+    fn followed_timeline(&self, here: Option<DataPosition>) -> Option<Timeline> {
+        let config = &self.loaded.config;
+        let source = Address::of_source(
+            config.bootstrap.restore.as_ref()?,
+            &config.postgresql.data_dir,
+        );
+        let command =
+            crate::config::value::at(&self.dynamic.document, "standby_cluster.restore_command")?;
+        let known = self
+            .view
+            .borrow()
+            .followed_timeline
+            .or(here.map(|it| it.timeline));
+        known.filter(|_| {
+            config
+                .bootstrap
+                .restore
+                .as_ref()
+                .is_some_and(|it| it.follow)
+                && *command == source.restore_command_of_follower()
+        })
     }
 
     /// Updates the remote server's timeline: from the WAL receiver while it streams, otherwise by a query beside the loop.

@@ -302,8 +302,8 @@ impl JobContext {
         // The data includes the original's subscriptions and scheduled jobs, which a copy must not run a second time.
         let is_copy = matches!(origin, DataOrigin::Backup(it) if !it.restore.replaces);
         // A timeline that reached the cluster's own archive from an incomplete recovery would pass for the newest state.
-        let is_own = matches!(origin, DataOrigin::Backup(it) if it.is_own);
-        if is_own {
+        let is_backup = matches!(origin, DataOrigin::Backup(_));
+        if is_backup {
             layout.arguments.push("--archive_command=".to_owned());
         }
         if is_copy {
@@ -340,8 +340,7 @@ impl JobContext {
 
         // The restart ends the settings that only the recovery needed.
         let restart = restored.without_hot_standby(self.version)
-            || is_copy
-            || is_own
+            || is_backup
             || self.plan.effective.parameters.get("hba_file").is_some()
             || !layout.raised.is_empty();
         let postmaster = self

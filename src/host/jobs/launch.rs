@@ -15,6 +15,7 @@ use crate::host::instance::extensions;
 use crate::host::instance::lineage::remote_timeline;
 use crate::host::instance::plan::{Layout, StartAs};
 use crate::host::job::{Ended, Reporter};
+use crate::host::tasks::backups::ownership::close_gate;
 use crate::mutex::lock;
 use crate::postgres::directory;
 use crate::postgres::files::conninfo;
@@ -212,6 +213,14 @@ impl JobContext {
             tracing::warn!("cannot store the generated passwords with the data: {error}");
         }
         let layout = &self.with_room_for_the_data(layout).await;
+        if let Some(Err(error)) = self
+            .plan
+            .backup
+            .as_ref()
+            .map(|_| close_gate(&settings.data_dir))
+        {
+            tracing::warn!("PostgreSQL may archive before the stanza's owner is checked: {error}");
+        }
         marks::mark_started(&settings.data_dir)?;
         let postmaster = match self.begin(layout, tap.as_ref())? {
             Err(StartError::Survivors(_)) => {
@@ -374,7 +383,7 @@ impl JobContext {
             self.prepare_stop(PREPARATION_TIMEOUT, reporter).await;
             let sessions = match data {
                 Data::Upgraded => SessionShutdown::DrainedForUpgrade,
-                Data::Present | Data::Restored => SessionShutdown::Drained,
+                Data::Present | Data::Restored | Data::OnNewTimeline => SessionShutdown::Drained,
             };
             self.stop_server(&postmaster, Mode::Fast, None, sessions, &mut ())
                 .await?;
@@ -383,15 +392,14 @@ impl JobContext {
         let exchanged = match data {
             Data::Present => Ok(()),
             Data::Restored => self.take_restored_files(),
-            // The loop starts the upgraded server, once the cluster knows which data it succeeds.
-            Data::Upgraded => match self.upgrade().await {
-                Ok(()) => {
-                    self.caller.run_callback(&self.plan, CallbackState::stopped);
-                    return Ok(JobEnd::Done.into());
-                }
-                failed => failed,
-            },
+            Data::Upgraded => self.upgrade().await,
+            Data::OnNewTimeline => self.turn_into_standby().await,
         };
+        // The loop starts these servers: an upgraded one once the cluster knows which data it succeeds, and a standby in order to promote it.
+        if exchanged.is_ok() && matches!(data, Data::Upgraded | Data::OnNewTimeline) {
+            self.caller.run_callback(&self.plan, CallbackState::stopped);
+            return Ok(JobEnd::Done.into());
+        }
         let way = match (&self.restart_upstream, standby) {
             (_, false) => StartAs::Primary,
             (Some(upstream), true) => StartAs::Standby(upstream),

@@ -1,4 +1,4 @@
-//! Keeps a copy of a stopped primary from rewriting WAL that the original has archived since. If the store came back with the copy, only the archive
+//! Keeps a copy of a primary from rewriting WAL that the original has archived since. If the store came back with the copy, only the archive
 //! shows that the data is outdated.
 
 use std::time::Duration;
@@ -7,11 +7,13 @@ use anyhow::bail;
 
 use crate::ha::observation::{ControlState, Upstream};
 use crate::host::instance::plan::StartAs;
+use crate::postgres::comparison;
 use crate::postgres::control::{self, wal_file};
 use crate::postgres::directory::former_primary;
 use crate::postgres::files::write;
 use crate::postgres::upgrade::marks;
 use crate::postgres::wal::{self, archive};
+use crate::types::Timeline;
 
 use super::JobContext;
 
@@ -19,7 +21,7 @@ use super::JobContext;
 const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl JobContext {
-    /// Turns a primary that was shut down cleanly into a standby, and fails, if the archive continues its WAL. As a standby it replays that WAL, and
+    /// Turns a stopped primary into a standby, and fails, if the archive continues its WAL. As a standby it replays that WAL, and
     /// is promoted to a new timeline.
     pub(super) async fn check_archive_ends_here(&self) -> anyhow::Result<()> {
         let settings = self.settings();
@@ -30,13 +32,23 @@ impl JobContext {
         };
         let control = control::read(settings).await?;
         // Upgraded data counts its timelines anew, so the archive's are not its own.
-        if control.state != ControlState::ShutDown || marks::is_unused(&settings.data_dir) {
+        if marks::is_unused(&settings.data_dir) {
             return Ok(());
         }
-        // A server that archives switches to a new segment before it writes its shutdown checkpoint.
+        let end = match control.state {
+            // A server that archives switches to a new segment before it writes its shutdown checkpoint.
+            ControlState::ShutDown => Some(control.checkpoint),
+            // A snapshot of a running host looks like a crash.
+            _ if !self.has_run => comparison::end_of_wal(settings, self.version, &control)
+                .map(|(_, end)| end.last.next),
+            _ => None,
+        };
+        let Some(end) = end else {
+            return Ok(());
+        };
         let timeline = control.latest_timeline();
-        let segment = wal_file(timeline, control.checkpoint, control.wal_segment_size);
-        let history = format!("{:08X}.history", timeline.0 + 1);
+        let segment = wal_file(timeline, end, control.wal_segment_size);
+        let history = Timeline(timeline.0 + 1).history_name();
         let (of_segment, of_history) = tokio::join!(
             self.is_archived(command, &segment),
             self.is_archived(command, &history)
@@ -46,13 +58,20 @@ impl JobContext {
             (false, true) => history,
             (false, false) => return Ok(()),
         };
-        former_primary::remove(&settings.data_dir)?;
-        let way = StartAs::Standby(&Upstream::Nobody);
-        let layout = self.layout_for_this_data(&way, Some(control.limits));
-        write::write(settings, &layout.wanted)?;
+        self.turn_into_standby().await?;
         bail!(
             "the archive has {later}, which is newer than this data directory; starting PostgreSQL as a standby first, to replay the archive"
         )
+    }
+
+    /// Makes the stopped primary start as a standby, so that it writes again only after a promotion.
+    pub(super) async fn turn_into_standby(&self) -> anyhow::Result<()> {
+        let settings = self.settings();
+        let limits = control::read(settings).await?.limits;
+        former_primary::remove(&settings.data_dir)?;
+        let layout = self.layout_for_this_data(&StartAs::Standby(&Upstream::Nobody), Some(limits));
+        write::write(settings, &layout.wanted)?;
+        Ok(())
     }
 
     async fn is_archived(&self, command: &str, name: &str) -> bool {

@@ -12,12 +12,13 @@ use tokio::task::spawn_blocking;
 
 use crate::backup::inventory::BackupInfo;
 use crate::backup::options::{Address, WorkDirectory};
-use crate::backup::restoring;
+use crate::backup::{gate, restoring};
 use crate::config::Config;
 use crate::config::restore::{Restore, Target};
 use crate::host::DYNAMIC_CACHE_FILE;
 use crate::host::tasks::backups::program;
 use crate::host::tasks::backups::source::{self, Found};
+use crate::host::tasks::backups::survey::Reader;
 use crate::postgres::bootstrap;
 use crate::postgres::directory;
 use crate::postgres::files::write;
@@ -131,7 +132,7 @@ impl JobContext {
         }
         let section = section(
             earlier.as_ref().unwrap_or(&found.restore),
-            source,
+            gate::without(&found.barred, &source.restore_command()),
             command,
             found.major,
         );
@@ -304,7 +305,11 @@ impl JobContext {
         }
         if recovered.is_own {
             self.check_nobody_has_data()?;
-            if source::find(restore, source).await?.newest != found.newest {
+            if source::find(restore, source, &Reader::default())
+                .await?
+                .newest
+                != found.newest
+            {
                 bail!(
                     "the archive of {} has grown during the restore, so that cluster still runs somewhere: nothing is restored",
                     restore.stanza.as_str()
@@ -352,11 +357,11 @@ async fn check_room(data_dir: &Path, source: &Address, backup: &BackupInfo) -> a
 /// Builds the `bootstrap.<method>` section that a configuration file would have for this restore.
 fn section(
     restore: &Restore,
-    source: &Address,
+    restore_command: String,
     command: String,
     major: Option<PgVersion>,
 ) -> Map<String, Value> {
-    let settings = restoring::recovery(restore, source.restore_command(), major);
+    let settings = restoring::recovery(restore, restore_command, major);
     let settings = settings.into_iter();
     let recovery = settings.map(|(name, value)| (name.to_owned(), Value::from(value)));
     let mut section = Map::new();
@@ -442,7 +447,12 @@ mod tests {
     fn postgresql_is_told_the_target() {
         let restore = restore("2026-03-01 12:00:00.25+01");
         let source = Address::of_source(&restore, "/pg/data".as_ref());
-        let section = section(&restore, &source, "restore it".to_owned(), None);
+        let section = section(
+            &restore,
+            source.restore_command(),
+            "restore it".to_owned(),
+            None,
+        );
         assert_eq!(section["command"], "restore it");
         assert_eq!(
             section["recovery_conf"],

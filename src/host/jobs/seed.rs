@@ -6,7 +6,8 @@ use crate::backup::options::Address;
 use crate::backup::restoring::{self, Leader};
 use crate::ha::observation::Upstream;
 use crate::host::instance::plan::address_of;
-use crate::host::tasks::backups::{REPLICA_METHOD, program, source};
+use crate::host::tasks::backups::survey::Reader;
+use crate::host::tasks::backups::{REPLICA_METHOD, program, role, source};
 use crate::postgres::clone::{CustomMethod, Method};
 use crate::postgres::sql::Target;
 
@@ -48,6 +49,10 @@ impl JobContext {
                 return None;
             }
         };
+        let trust = role::trust(&self.view.borrow())?;
+        if trust.barred(Some(&leader.system_id)) >= Some(leader.timeline) {
+            return None;
+        }
         let own = Address::of(backup, &settings.data_dir);
         let inventory = match program::info(&own).await {
             Ok(inventory) => inventory,
@@ -84,7 +89,7 @@ impl JobContext {
             );
         }
         let address = Address::of_source(restore, data_dir);
-        let found = source::find(restore, &address).await?;
+        let found = source::find(restore, &address, &Reader::default()).await?;
         Ok(Some(method(address.restore(&found.backup, data_dir))))
     }
 }

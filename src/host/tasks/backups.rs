@@ -3,6 +3,7 @@
 //!
 //! Nothing here can delay a change of leader: pgBackRest runs at low priority, and a backup is cancelled as soon as this member stops leading.
 
+mod admission;
 mod archived;
 mod archiving;
 mod delegate;
@@ -14,24 +15,29 @@ mod gaps;
 pub(in crate::host) mod half_dropped;
 mod histories;
 mod in_place;
+pub(in crate::host) mod ownership;
 pub(in crate::host) mod program;
 mod recovery;
 mod removals;
-mod role;
+pub(in crate::host) mod role;
+mod saved_configuration;
 mod scratch;
 pub(in crate::host) mod source;
 mod standby;
 mod storage_check;
+pub(in crate::host) mod survey;
 mod tls_identity;
 mod trial;
 mod unmounted;
 mod upkeep;
 mod waiting;
+mod wal_archive;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use chrono::{Local, TimeZone as _};
+use howdah_member::dcs::Dcs;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::backoff::Backoff;
@@ -48,16 +54,17 @@ use crate::config::{Backup, Config};
 use crate::clock;
 use crate::postgres::Settings;
 use crate::postgres::upgrade::marks;
-use crate::postgres::wal::beside;
+use crate::stanza::Trust;
+use crate::stanza::ownership::Standing;
 use crate::support::causes;
-use crate::types::{SystemId, WallTime};
+use crate::types::WallTime;
 
 use super::{Context, update_report};
 use crate::host::log_dedup::LogDedup;
 use delegate::Delegate;
 use error::BackupError;
 use histories::Histories;
-use program::{ProgramError, StanzaChange};
+use program::ProgramError;
 use role::{is_responsible, is_tester, leadership_changed, responsibility_ended};
 use unmounted::MissingRepositories;
 
@@ -73,7 +80,7 @@ const RETRY_DELAYS: Backoff = Backoff::new(Duration::from_secs(10), Duration::fr
 pub(in crate::host) fn configure(config: &Config) {
     let data_dir = &config.postgresql.data_dir;
     let written = match &config.backup {
-        Some(backup) => program::configure(backup, data_dir, options::Archive::Kept),
+        Some(backup) => program::configure(backup, data_dir),
         None => program::forget(data_dir),
     };
     let makes_none = |backup: &Backup| backup.from == Source::Leader;
@@ -121,6 +128,7 @@ pub(in crate::host) const REPLICA_METHOD: &str = "backup";
 /// Starts the task, which ends with the agent. `backup_config` follows reloads of the configuration.
 pub(in crate::host) fn start(
     context: Context,
+    store: Arc<dyn Dcs>,
     backup_config: watch::Receiver<Option<Arc<Backup>>>,
 ) -> Backups {
     let (report, reports) = watch::channel(Arc::default());
@@ -150,8 +158,17 @@ pub(in crate::host) fn start(
         context.clone(),
         report.clone(),
     ));
+    let (takes, requests) = mpsc::channel(4);
+    let ownership = ownership::start(
+        context.clone(),
+        store,
+        backup_config.clone(),
+        report.clone(),
+        requests,
+    );
     let (sender, requests) = mpsc::channel(16);
     let worker = BackupWorker {
+        ownership,
         backup_config,
         context,
         delegate,
@@ -173,6 +190,7 @@ pub(in crate::host) fn start(
     Backups {
         report: reports,
         requests: sender,
+        takes,
         extractions,
         tasks,
         tls_identity,
@@ -183,6 +201,7 @@ struct BackupWorker {
     backup_config: watch::Receiver<Option<Arc<Backup>>>,
     context: Context,
     delegate: Delegate,
+    ownership: ownership::Ownership,
     report: watch::Sender<Arc<Report>>,
     requests: mpsc::Receiver<BackupRequest>,
     /// A pending request, and the channel on which its caller waits to learn whether it has begun.
@@ -312,6 +331,12 @@ impl BackupWorker {
                     return true;
                 }
                 changed = self.backup_config.changed() => return changed.is_ok(),
+                changed = self.ownership.standing.changed() => {
+                    // A failure is reported by the next round anyway, and its text may differ each time.
+                    if changed.is_err() || matches!(*self.ownership.standing.borrow(), Some(Ok(_))) {
+                        return changed.is_ok();
+                    }
+                }
                 changed = self.context.view.changed() => {
                     if changed.is_err() {
                         return false;
@@ -394,15 +419,8 @@ impl BackupWorker {
     ) -> Result<Inventory, ProgramError> {
         let address = Address::of(backup, &settings.data_dir);
         let view = self.context.view.borrow().clone();
-        let unarchived = view
-            .current_cluster(clock::now())
-            .and_then(|it| it.status.unarchived.as_ref());
-        let mut inventory = program::survey(
-            &address,
-            &mut self.histories,
-            view.system_id.as_ref().zip(unarchived),
-        )
-        .await?;
+        let mut inventory =
+            survey::survey(&address, &mut self.histories, &role::reader(&view)).await?;
         self.last_commits
             .fill_in(&address, settings, &mut inventory)
             .await;
@@ -420,14 +438,16 @@ impl BackupWorker {
         }
         let now = clock::wall();
         // Users must not take another cluster's backups for this one's.
-        let mut own = inventory.clone();
+        let (mut own, view) = (inventory.clone(), self.context.view.borrow().clone());
         let known = [
             view.system_id.clone(),
             marks::predecessor(&settings.data_dir),
         ];
         let may_be_ours = |part: &Part| part.owner.is_none() || known.contains(&part.owner);
         for there in &mut own.repositories {
-            if view.system_id.is_some() && !there.parts.iter().any(may_be_ours) {
+            if role::trust(&view) == Some(Trust::Nothing)
+                || (view.system_id.is_some() && !there.parts.iter().any(may_be_ours))
+            {
                 there.parts.clear();
             }
         }
@@ -441,12 +461,9 @@ impl BackupWorker {
             report.read_at = Some(now);
             report.next = next.map(|next| WallTime(next.at.timestamp_millis()));
         });
-        let open = self
-            .report
-            .borrow()
-            .gaps()
-            .into_iter()
-            .find(|(is_open, _)| *is_open);
+        let report = self.report.borrow().clone();
+        let mut all = report.gaps().into_iter().chain(report.foreign());
+        let open = all.find(|(is_open, _)| *is_open);
         if let Some((_, text)) = open.filter(|(_, text)| self.gaps.is_new_line(text)) {
             tracing::error!("backups: {text}");
         }
@@ -457,6 +474,10 @@ impl BackupWorker {
             self.away
                 .look(backup, data_dir, &mut inventory, &ours)
                 .await;
+        }
+        // What users see as foreign must get into the record too.
+        if inventory.present().any(|it| !it.foreign.is_empty()) {
+            drop(self.ownership.check(&inventory));
         }
         Ok(inventory)
     }
@@ -482,9 +503,18 @@ impl BackupWorker {
             return Ok(false);
         };
         let duty = responsibility_ended(self.context.view.clone());
-        let leading = self.lead(backup, settings, inventory, system_id);
-        let done = tokio::select! {
-            done = leading => done.map(|restored| (true, restored)),
+        let mut standing = self.ownership.standing.clone();
+        let leading = async {
+            let Some(inventory) = self.admit(backup, settings, inventory, &system_id).await? else {
+                return Ok((false, None));
+            };
+            tokio::select! {
+                done = self.lead(backup, settings, inventory) => Ok((true, done?)),
+                _ = standing.wait_for(|it| matches!(it, Some(Ok(it)) if *it != Standing::Owner)) => Ok((false, None)),
+            }
+        };
+        let done: Result<_, BackupError> = tokio::select! {
+            done = leading => done,
             () = duty => {
                 tracing::info!("backups: this member is no longer the leader; the next leader takes over");
                 Ok((false, None))
@@ -498,7 +528,7 @@ impl BackupWorker {
                 self.swap_in_restored_files(backup, settings, restored)
                     .await
             }
-            None => self.no_restore("this member is no longer the leader"),
+            None => self.no_restore("this member is no longer the leader, or has lost the stanza"),
         }
         Ok(on_duty)
     }
@@ -591,21 +621,10 @@ impl BackupWorker {
         backup: &Backup,
         settings: &Settings,
         inventory: Inventory,
-        ours: SystemId,
     ) -> Result<Option<in_place::Restored>, BackupError> {
         let address = Address::of(backup, &settings.data_dir);
-        // If no repository is usable, nothing can be done. Report that here, because the check of the archiver would give a less useful reason.
-        if let Some((number, reason)) = inventory.failure() {
-            return Err(BackupError::Repository { number, reason });
-        }
-        let inventory = self.admit(backup, settings, inventory, &ours).await?;
-        keep_wal(backup, settings, options::Archive::Kept).await;
-        let archiving = archiving::check(&address, settings).await;
-        // The backups of a cluster that does not archive may be an earlier cluster's.
-        if !matches!(archiving, Err(BackupError::NotArchiving)) {
-            self.save_configuration(&address, &inventory).await;
-        }
-        let mut trouble = match archiving {
+        self.save_configuration(&address, &inventory).await;
+        let mut trouble = match archiving::check(&address, settings).await {
             Ok(()) => None,
             // A repository that refuses WAL does not stop backups to the others. A restore is refused meanwhile, because that repository would never
             // get the WAL that is still waiting.
@@ -677,67 +696,12 @@ impl BackupWorker {
         let Some(document) = self.saved.clone() else {
             return;
         };
-        if let Err(error) = upkeep::save_configuration(address, inventory, &document).await
+        if let Err(error) = saved_configuration::save(address, inventory, &document).await
             && self.unsaved.is_new_line(&error.to_string())
         {
             tracing::warn!(
                 "backups: changes of the dynamic configuration reach the repository only with the next backup: {error}"
             );
-        }
-    }
-
-    /// Creates or upgrades this cluster's stanza in each repository where needed. Fails if the stanza belongs to another cluster.
-    async fn admit(
-        &mut self,
-        backup: &Backup,
-        settings: &Settings,
-        inventory: Inventory,
-        ours: &SystemId,
-    ) -> Result<Inventory, BackupError> {
-        let address = Address::of(backup, &settings.data_dir);
-        let predecessor = marks::predecessor(&settings.data_dir);
-        let (mut is_new, mut is_older) = (false, false);
-        let is_ours = |part: &Part| part.owner.as_ref() == Some(ours);
-        for there in inventory.usable() {
-            match there.present().and_then(|part| part.owner.as_ref()) {
-                Some(theirs) if theirs == ours => {}
-                Some(theirs) if predecessor.as_ref() == Some(theirs) => is_older = true,
-                // The cluster has returned to its data from before an upgrade.
-                Some(_) if there.parts.iter().any(is_ours) => is_older = true,
-                Some(theirs) => {
-                    // Drop the WAL. Otherwise PostgreSQL would keep it for an archive that never accepts it, until the disk is full.
-                    keep_wal(backup, settings, options::Archive::Dropped).await;
-                    return Err(BackupError::Foreign {
-                        stanza: backup.stanza.as_str().to_owned(),
-                        repository: named(backup, there.number),
-                        theirs: theirs.clone(),
-                        ours: ours.clone(),
-                    });
-                }
-                None => is_new = true,
-            }
-        }
-        // `stanza-upgrade` and `stanza-create` act on all repositories at once, and change nothing in those that do not need it.
-        if is_older {
-            program::change_stanza(&address, settings, StanzaChange::Upgrade).await?;
-            tracing::info!(
-                "backups: {} continues with another major version",
-                backup.stanza.as_str()
-            );
-        }
-        // While a repository's directory is missing, `stanza-create` would make a new stanza in its place too.
-        let is_new = is_new && !self.away.is_any();
-        if is_new {
-            program::change_stanza(&address, settings, StanzaChange::Create).await?;
-            tracing::info!(
-                "backups: {} has a place in {}",
-                backup.stanza.as_str(),
-                backup.repository.place
-            );
-        }
-        match is_new || is_older {
-            true => Ok(self.read(backup, settings).await?),
-            false => Ok(inventory),
         }
     }
 
@@ -851,34 +815,24 @@ fn kind(
     is_asked: bool,
     now: WallTime,
 ) -> Option<Kind> {
-    let made = there.backups();
-    if !is_asked {
-        let due = planning::next(backup, there, &local(now))?;
-        return (due.at.timestamp_millis() <= now.0).then_some(due.kind);
-    }
-    let full = backup.full_schedule.as_ref();
-    let kind = wanted.unwrap_or_else(|| planning::kind(full, made, &local(now)));
-    // The first backup must be a full one, because it has no earlier backup to build on.
-    Some(if made.is_empty() { Kind::Full } else { kind })
-}
-
-/// A repository's name for messages. Only the first repository is configured through Howdah, so the others are named by number.
-fn named(backup: &Backup, number: u32) -> String {
-    match number {
-        1 => backup.repository.place.to_string(),
-        _ => format!("repository {number}"),
-    }
+    let kind = match is_asked {
+        true => wanted.unwrap_or_else(|| {
+            planning::kind(backup.full_schedule.as_ref(), there.backups(), &local(now))
+        }),
+        false => {
+            (planning::next(backup, there, &local(now))
+                .filter(|due| due.at.timestamp_millis() <= now.0))?
+            .kind
+        }
+    };
+    Some(if planning::has_base(there) {
+        kind
+    } else {
+        Kind::Full
+    })
 }
 
 fn local(at: WallTime) -> chrono::DateTime<Local> {
     let time = Local.timestamp_millis_opt(at.0).single();
     time.unwrap_or_default()
-}
-
-/// Rewrites pgBackRest's configuration so that WAL that is not yet archived is kept or dropped, according to `archive`.
-async fn keep_wal(backup: &Backup, settings: &Settings, archive: options::Archive) {
-    let data_dir = settings.data_dir.clone();
-    if let Err(error) = beside(backup, move |it| program::configure(it, &data_dir, archive)).await {
-        tracing::error!("cannot write pgBackRest's configuration: {error}");
-    }
 }

@@ -276,7 +276,10 @@ impl Round<'_> {
                     return Ok(Outcome::Absent);
                 }
             }
-            Action::Offer(segment, place) => return self.offer(*segment, *place).await,
+            Action::Offer(segment, place) => return self.offer(segment.to_string(), *place).await,
+            Action::OfferHistory(timeline) => {
+                return self.offer(timeline.history_name(), Place::Wal).await;
+            }
             Action::OfferQueued => {
                 let Some(name) = beside(&self.spool, Spool::first_queued).await? else {
                     return Ok(Outcome::Failed);
@@ -378,8 +381,7 @@ impl Round<'_> {
         Ok((!output.status.success()).then(refusal))
     }
 
-    async fn offer(&mut self, segment: Segment, place: Place) -> anyhow::Result<Outcome> {
-        let name = segment.to_string();
+    async fn offer(&mut self, name: String, place: Place) -> anyhow::Result<Outcome> {
         let Some(refusal) = self.run_command(&name, place).await? else {
             tracing::info!(file = name, "archived WAL of the last leader");
             return Ok(Outcome::Done);

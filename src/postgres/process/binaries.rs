@@ -174,8 +174,25 @@ pub async fn run_until(
 ///
 /// # Errors
 /// Fails like [`run_until`].
-pub async fn run_watching(
+pub fn run_watching(
+    command: Command,
+    watch: impl Fn(&[u8]),
+    cancelled: impl Future<Output = ()>,
+) -> impl Future<Output = Result<ToolOutput, ToolError>> {
+    run_with(command, Stdio::piped(), watch, cancelled)
+}
+
+/// Like [`run`], for a program whose standard output goes to `stdout` and so may have any length.
+///
+/// # Errors
+/// Fails like [`run`].
+pub async fn run_into(command: Command, stdout: Stdio) -> Result<ToolOutput, ToolError> {
+    run_with(command, stdout, |_| {}, std::future::pending()).await
+}
+
+async fn run_with(
     mut command: Command,
+    stdout: Stdio,
     watch: impl Fn(&[u8]),
     cancelled: impl Future<Output = ()>,
 ) -> Result<ToolOutput, ToolError> {
@@ -190,7 +207,7 @@ pub async fn run_watching(
         });
     }
     let program = name_of(&command);
-    command.stdout(Stdio::piped()).stderr(Stdio::piped());
+    command.stdout(stdout).stderr(Stdio::piped());
     let mut child = command.spawn().map_err(|source| ToolError::Unstartable {
         program: program.clone(),
         source,

@@ -131,7 +131,10 @@ async fn archive_one(
     name: &str,
     cancelled: impl Future<Output = ()>,
 ) -> Result<bool, ArchiveError> {
-    let output = offer(settings, wal, archive_command, name, cancelled).await?;
+    let mut command = offering(settings, wal, archive_command, name);
+    // Howdah's own command would wait for the agent's verdict on a running server.
+    command.env("HOWDAH_SERVER_STOPPED", "1");
+    let output = binaries::run_until(command, cancelled).await?;
     let taken = output.status.success();
     if !taken {
         tracing::error!(file = name, status = %output.status, stderr = in_message(output.complaint()), "WAL could not be archived");
@@ -150,6 +153,10 @@ pub async fn offer(
     name: &str,
     cancelled: impl Future<Output = ()>,
 ) -> Result<binaries::ToolOutput, ToolError> {
+    binaries::run_until(offering(settings, wal, archive_command, name), cancelled).await
+}
+
+fn offering(settings: &Settings, wal: &Path, archive_command: &str, name: &str) -> Command {
     let path = wal.join(name);
     // PostgreSQL gives a relative path, and a command may put a directory before it.
     let path = path.strip_prefix(&settings.data_dir).unwrap_or(&path);
@@ -157,7 +164,7 @@ pub async fn offer(
     let mut command = shell(settings, &line);
     // pgBackRest's asynchronous mode takes only files that PostgreSQL has marked as ready.
     command.env("PGBACKREST_ARCHIVE_ASYNC", "n");
-    binaries::run_until(command, cancelled).await
+    command
 }
 
 /// Settings that say where a server's WAL goes.

@@ -11,7 +11,7 @@ use crate::types::{PgVersion, Timeline};
 /// The path of a timeline's history file in the data directory.
 #[must_use]
 pub fn history_file(settings: &Settings, version: PgVersion, timeline: Timeline) -> PathBuf {
-    archive::wal_dir(settings, version).join(format!("{:08X}.history", timeline.0))
+    archive::wal_dir(settings, version).join(timeline.history_name())
 }
 
 /// The history of the newest timeline that has a history file in the data directory.

@@ -25,8 +25,8 @@ use crate::postgres::files::atomic_write::sync_directory;
 use crate::postgres::files::write::FileError;
 use crate::postgres::sql::{Session, SqlError};
 use crate::support::durable;
-use crate::types::{PgVersion, Segment};
-use crate::wal::custody::{Change, Place, Stock};
+use crate::types::{PgVersion, Segment, Timeline};
+use crate::wal::custody::{Change, HistoryFile, Place, Stock};
 use crate::wal::history::Layout;
 
 const STATUSES: &str = "archive_status";
@@ -77,6 +77,13 @@ fn stock_of([statuses, wal, spare, refused]: [Vec<String>; 4]) -> Stock {
         ready: marked(READY),
         done: marked(DONE),
         missing: marked(MISSING),
+        histories: (stems(&statuses, &[INHERITED]))
+            .filter_map(|it| {
+                u32::from_str_radix(it.strip_suffix(".history")?, 16)
+                    .ok()
+                    .map(Timeline)
+            })
+            .collect(),
         has_queue: stems(&statuses, &[READY]).any(is_own),
         inherited,
         spare: segments(spare),
@@ -188,6 +195,15 @@ impl Spool {
         File::create(self.mark(name, READY)).map(drop)
     }
 
+    /// Queues a file that waits no longer, and returns whether there is such a file.
+    pub fn repeat(&self, name: &str) -> io::Result<bool> {
+        if !self.wal.join(name).exists() || self.waits_since(name).is_some() {
+            return Ok(false);
+        }
+        remove(&self.mark(name, DONE))?;
+        self.enqueue(name).map(|()| true)
+    }
+
     #[must_use]
     pub fn is_archived(&self, name: &str) -> bool {
         self.mark(name, DONE).exists()
@@ -267,10 +283,12 @@ impl Spool {
     /// Makes the changes, and then makes them survive a power failure. A mark of PostgreSQL's that comes back would let a segment go.
     pub fn apply(&self, changes: &[Change]) -> io::Result<()> {
         changes.iter().try_for_each(|it| self.change(it))?;
-        if changes
-            .iter()
-            .any(|it| matches!(it, Change::Inherit(_) | Change::Miss(_)))
-        {
+        if changes.iter().any(|it| {
+            matches!(
+                it,
+                Change::Inherit(_) | Change::Miss(_) | Change::History(..)
+            )
+        }) {
             sync_directory(&self.wal.join(STATUSES))?;
         }
         Ok(())
@@ -285,6 +303,18 @@ impl Spool {
                     &self.file(segment, Place::Wal),
                 ))
                 .map(drop)
+            }
+            Change::History(timeline, state) => {
+                let name = timeline.history_name();
+                match state {
+                    HistoryFile::Inherited if self.wal.join(&name).exists() => {
+                        self.mark_inherited(&name)
+                    }
+                    HistoryFile::PassedToArchiver => {
+                        durable::rename(&self.mark(&name, INHERITED), &self.mark(&name, READY))
+                    }
+                    HistoryFile::Inherited | HistoryFile::Released => self.release(&name),
+                }
             }
             Change::Miss(segment) => File::create(self.mark(segment, MISSING)).map(drop),
             Change::Seek(segment, checksum) => {
@@ -329,11 +359,11 @@ impl Spool {
         }
     }
 
-    fn mark_inherited(&self, segment: Segment) -> io::Result<()> {
-        File::create(self.mark(segment, INHERITED))?;
+    fn mark_inherited(&self, name: impl std::fmt::Display) -> io::Result<()> {
+        File::create(self.mark(&name, INHERITED))?;
         [DONE, READY, MISSING]
             .iter()
-            .try_for_each(|it| remove(&self.mark(segment, it)))
+            .try_for_each(|it| remove(&self.mark(&name, it)))
     }
 
     /// The path at which to write a file for that place. A directory of copies is created with its first file.

@@ -289,6 +289,24 @@ pub fn of_backups(report: Option<&Value>) -> Vec<Finding> {
             "Run `patronictl backup now`.",
         ));
     }
+    let texts = |list: &str, flag: &str, value: bool| {
+        let all = report[list]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter(|it| it[flag] == value);
+        all.filter_map(|it| it["text"].as_str()).collect::<Vec<_>>()
+    };
+    for text in texts("gaps", "needs_backup", true) {
+        found.push(finding("archive-gap", text, "Run `patronictl backup now`."));
+    }
+    for text in texts("foreign", "reviewed", false) {
+        found.push(finding(
+            "archive-foreign",
+            text,
+            "Make sure that no other cluster uses this stanza, and confirm this cluster's history with `patronictl backup take`.",
+        ));
+    }
     let trial = &report["trial"];
     if trial.is_null() {
         found.push(finding(

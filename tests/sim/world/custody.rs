@@ -6,8 +6,8 @@ use std::time::Duration;
 use howdah::ha::Observation;
 use howdah::types::{Lsn, Segment};
 use howdah::wal::custody::{
-    Action, Archived, Change, Duty, Ledger, Outcome, Place, Planner, Question, Report, Stock, Turn,
-    inherit,
+    Action, Archived, Change, Duty, HistoryFile, Ledger, Outcome, Place, Planner, Question, Report,
+    Stock, Turn, inherit,
 };
 use howdah::wal::history::Layout;
 use member::agent::Agent;
@@ -120,6 +120,8 @@ impl Spool {
                 return Outcome::Failed;
             }
             Change::Inherit(segment) => self.put(segment, Place::Wal),
+            Change::History(timeline, HistoryFile::Inherited) => stock.histories.extend([timeline]),
+            Change::History(timeline, _) => stock.histories.retain(|it| *it != timeline),
             Change::Miss(segment) => stock.missing.extend([segment]),
             Change::Seek(segment, checksum) => stock.sought.extend([(segment, checksum)]),
             Change::Copy(segment, to) => self.put(segment, to),
@@ -281,6 +283,7 @@ impl World {
                     _ => Outcome::Refused(Archived::Nothing),
                 }
             }
+            (Action::OfferHistory(_), ..) => Outcome::Done,
             (Action::OfferQueued, ..) => {
                 match spool.stock.ready.difference(&spool.stock.inherited).next() {
                     Some(&first) if archive.accepts(first, true) => {
@@ -431,7 +434,7 @@ async fn work(host: Host, mut duties: watch::Receiver<Duty>) {
             }
             for action in plan {
                 match action {
-                    Action::Offer(..) | Action::OfferQueued => loop {
+                    Action::Offer(..) | Action::OfferHistory(_) | Action::OfferQueued => loop {
                         pause(20, 400).await;
                         if !hangs() || !is_on_duty() {
                             break;

@@ -5,6 +5,7 @@ use std::time::Duration;
 use serde_json::{Map, Value, json};
 
 use crate::cluster::{Addresses, Primaries, Waypoint};
+use crate::stanza;
 use crate::types::{Lsn, MemberName, Revision, Timeline};
 
 pub(super) fn timeline(value: &Value) -> Option<Timeline> {
@@ -24,6 +25,7 @@ pub fn parse_primaries(text: &str, revision: Revision) -> Primaries {
     };
     Primaries {
         revision: Some(revision),
+        stanza: stanza::wire::parse_identity(&data["stanza"]),
         fork: super::fork::parse(&data["fork"]),
         restored: (data["restored"]["system_id"].as_str())
             .and_then(|id| id.parse().ok())
@@ -72,6 +74,9 @@ pub fn primaries_text(primaries: &Primaries) -> String {
     let mut data = json!({"timelines": timelines, "unleased": unleased, "failsafe_ttl": failsafe_ttl, "restored": restored, "causes": causes});
     if let Some(fork) = &primaries.fork {
         data["fork"] = super::fork::value(fork);
+    }
+    if let Some(identity) = &primaries.stanza {
+        data["stanza"] = stanza::wire::identity_value(identity);
     }
     data.to_string()
 }

@@ -169,3 +169,48 @@ fn wal_for_the_archive_takes_at_most_half_of_the_free_space() {
     assert_eq!(affordable(wanted, None, at(9000), at(1000).0), at(8500));
     assert_eq!(affordable(wanted, None, at(1060), 0), wanted);
 }
+
+#[test]
+fn a_history_file_is_in_custody_until_its_first_segment_is_archived() {
+    let history = parse_history("1\t0/4000100\tpromoted\n2\t0/6000100\tpromoted\n").unwrap();
+    let layout = Layout::new(Lineage::new(&history, Timeline(3)), SIZE as u32);
+    let change = |state| Change::History(Timeline(2), state);
+    for (first, is_owed) in [(3, true), (4, true), (5, false)] {
+        let last = Unarchived {
+            timeline: Timeline(2),
+            ..published("a", first)
+        };
+        let changes = inherit(&name("b"), Some(&last), &layout, &Stock::default());
+        assert_eq!(changes.contains(&change(HistoryFile::Inherited)), is_owed);
+    }
+    let stock = Stock {
+        histories: [Timeline(2)].into(),
+        ..Stock::default()
+    };
+    assert_eq!(
+        stock.first_unarchived(&layout, Lsn(9 * SIZE)),
+        Lsn(4 * SIZE)
+    );
+    let (duty, mut planner) = (primary(layout, None), Planner::default());
+    let outage = [Outcome::Refused(Archived::Nothing); 10];
+    for outcome in outage.into_iter().chain([Outcome::Done]) {
+        planner.begin_round(&duty);
+        planner.note(
+            Action::Ask(Question::Archiver),
+            Outcome::Archiver {
+                has_command: true,
+                archived: 0,
+            },
+            NOW,
+        );
+        assert_eq!(
+            planner.plan(&duty, &stock, NOW),
+            [Action::OfferHistory(Timeline(2))]
+        );
+        planner.note(Action::OfferHistory(Timeline(2)), outcome, NOW);
+    }
+    assert_eq!(
+        planner.plan(&duty, &stock, NOW),
+        [Action::Change(change(HistoryFile::Released))]
+    );
+}

@@ -11,6 +11,18 @@ use crate::types::WallTime;
 
 /// Checks that WAL archiving works. Without WAL a backup is useless, and pgBackRest would wait for it in vain.
 pub(super) async fn check(address: &Address, settings: &Settings) -> Result<(), BackupError> {
+    let refused = check_settings(settings).await?;
+    let queue = wal::beside(&Spool::of(&settings.data_dir), Spool::queue).await;
+    match refused.filter(|name| queue.is_ok_and(|it| it.contains(name))) {
+        Some(name) => {
+            Ok(program::push(address, &wal::directory_of(&settings.data_dir).join(name)).await?)
+        }
+        None => Ok(()),
+    }
+}
+
+/// Checks that PostgreSQL archives with pgBackRest, and returns the file on which it has just failed.
+pub(super) async fn check_settings(settings: &Settings) -> Result<Option<String>, BackupError> {
     let session = Target::local(settings).named("Patroni").connect().await?;
     let row = session
         .query_one(
@@ -20,19 +32,14 @@ pub(super) async fn check(address: &Address, settings: &Settings) -> Result<(), 
             &[],
         )
         .await?;
-    let (mode, command, refused): (String, String, Option<String>) =
-        (row.get(0), row.get(1), row.get(2));
+    let (mode, command): (String, String) = (row.get(0), row.get(1));
     if mode == "off" {
         return Err(BackupError::NotArchiving);
     }
     if !command.contains(options::PROGRAM) {
         return Err(BackupError::OwnCommand);
     }
-    let queue = wal::beside(&Spool::of(&settings.data_dir), Spool::queue).await;
-    match refused.filter(|name| queue.is_ok_and(|it| it.contains(name))) {
-        Some(name) => Ok(program::push(address, settings, &name).await?),
-        None => Ok(()),
-    }
+    Ok(row.get(2))
 }
 
 /// Queries the state of WAL archiving and the free space for WAL.

@@ -14,7 +14,8 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::spawn_blocking;
 
 use super::recovery::{self, Recovery};
-use super::role::{is_responsible, responsibility_ended};
+use super::role::{self, is_responsible, responsibility_ended};
+use super::survey::Reader;
 use super::{removals, source};
 use crate::backup::extraction::{Destination, Extraction, Progress, Request};
 use crate::backup::options::{Address, WorkDirectory};
@@ -28,6 +29,7 @@ use crate::postgres::directory::{self, Removal};
 use crate::postgres::loader::{self, Dump, INHERITANCE_SQL, Loader};
 use crate::postgres::process::binaries;
 use crate::postgres::sql::{Session, Target};
+use crate::stanza::Trust;
 use crate::support::causes;
 use crate::types::PgVersion;
 
@@ -56,15 +58,24 @@ pub(super) async fn serve(
             );
             continue;
         };
+        let view = context.view.borrow().clone();
+        if role::trust(&view) == Some(Trust::Nothing) {
+            refuse(
+                request,
+                "the backups belong to another cluster: see patronictl backup list",
+            );
+            continue;
+        }
+        let reader = role::reader(&view);
         let working = async {
             match request {
                 Request::Extract(extraction, reply) => {
-                    extract(&backup, &settings, &extraction, reply, &report).await;
+                    extract(&backup, &settings, &reader, &extraction, reply, &report).await;
                 }
                 Request::Removals(period, mut reply) => {
                     let address = Address::of(&backup, &settings.data_dir);
                     let found = tokio::select! {
-                        found = removals::search(&address, &settings, period) => found,
+                        found = removals::search(&address, &settings, &reader, period) => found,
                         () = reply.closed() => return,
                     };
                     let _gone = reply
@@ -127,11 +138,12 @@ async fn clear(settings: &Settings) {
 async fn extract(
     backup: &Backup,
     settings: &Settings,
+    reader: &Reader,
     extraction: &Extraction,
     reply: oneshot::Sender<Result<(), String>>,
     report: &watch::Sender<Arc<Report>>,
 ) {
-    let task = match Task::examine(backup, settings, extraction).await {
+    let task = match Task::examine(backup, settings, reader, extraction).await {
         Ok(task) => task,
         Err(error) => return drop(reply.send(Err(causes::line(&error)))),
     };
@@ -177,6 +189,7 @@ impl<'a> Task<'a> {
     async fn examine(
         backup: &Backup,
         settings: &'a Settings,
+        reader: &Reader,
         extraction: &'a Extraction,
     ) -> anyhow::Result<Task<'a>> {
         let session = connect(settings, &settings.database).await?;
@@ -222,7 +235,7 @@ impl<'a> Task<'a> {
             tracing::warn!("{error:#}");
         }
         let address = Address::of(backup, &settings.data_dir);
-        let found = source::find(&extraction.moment.of(backup), &address).await?;
+        let found = source::find(&extraction.moment.of(backup), &address, reader).await?;
         recovery::check_room(
             WorkDirectory::of(&settings.data_dir).dir(),
             found.backup.size,

@@ -1,47 +1,164 @@
-//! Notices when the cluster whose archive this one follows has been upgraded. Its WAL then goes to another part of the repository, and the
-//! `restore_command` here finds nothing new, just as if that cluster were idle.
+//! Watches the stanza that this standby cluster follows: which timeline its owner is on, and whether the owner has gone where no standby can follow.
+//! After an upgrade or a fork, the `restore_command` here finds nothing new, just as if that cluster were idle.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::program;
+use super::REFRESH_INTERVAL;
+use super::histories::Histories;
+use super::ownership::LISTING_INTERVAL;
+use super::program::{self, ProgramError};
+use super::survey::{Reader, survey};
+use super::wal_archive::{self, WalArchive};
+use crate::backup::inventory::Inventory;
 use crate::backup::options::Address;
+use crate::clock;
 use crate::config::restore::Restore;
 use crate::host::tasks::Context;
-use crate::types::PgVersion;
-use crate::view::node::ViewSender;
+use crate::stanza::branch::Branch;
+use crate::types::{Moment, PgVersion, SystemId, Timeline};
+use crate::view::node::{Command, ViewSender};
 
-const CHECK_INTERVAL: Duration = Duration::from_secs(20);
+/// PostgreSQL asks the archive as often.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// How often the stanza's major version is read, which takes longer.
+const VERSION_INTERVAL: Duration = Duration::from_secs(20);
+/// A running owner has judged a timeline that it has not recorded by this time.
+const UNRECORDED_DELAY: Duration = LISTING_INTERVAL.saturating_add(VERSION_INTERVAL);
 
-/// Keeps `NodeView::outdated` up to date until the agent ends.
-pub(in crate::host) async fn watch(followed: Restore, context: Context, view: ViewSender) {
-    loop {
-        tokio::time::sleep(CHECK_INTERVAL).await;
-        let ours = Some(context.view.borrow().clone())
-            .filter(|it| it.settings.standby_cluster)
-            .and_then(|it| it.system_id.clone());
-        let mut outdated = None;
-        if let Some(ours) = ours {
+/// The recorded history and the highest timeline.
+type Shown = (Option<Branch>, Option<Timeline>);
+
+#[derive(Default)]
+struct Source {
+    inventory: Option<(Inventory, Moment)>,
+    /// What the archive shows, and since when.
+    seen: Option<(Shown, Moment)>,
+    /// The timeline to follow or the reason why there is none, once `seen` has been judged.
+    verdict: Option<Result<Timeline, String>>,
+    judged: Option<Moment>,
+}
+
+/// Keeps `NodeView::outdated` and `NodeView::followed_timeline` up to date until the agent ends.
+pub(in crate::host) async fn watch(followed: Restore, mut context: Context, view: ViewSender) {
+    let mut source = Source::default();
+    while context
+        .view
+        .wait_for(|it| it.postgres.is_some())
+        .await
+        .is_ok()
+    {
+        let (own, address) = (
+            view.borrow().clone(),
+            Address::of_source(&followed, &context.settings().data_dir),
+        );
+        let timeline = own.postgres.as_ref().and_then(|it| it.timeline);
+        match own
+            .system_id
+            .as_ref()
+            .filter(|_| own.settings.standby_cluster)
+        {
             // PostgreSQL logs each failure to reach the repository.
-            let Ok(inventory) =
-                program::info(&Address::of_source(&followed, &context.settings().data_dir)).await
-            else {
-                continue;
-            };
-            let mut presents = inventory.present();
-            outdated = presents.find(|part| part.owner.as_ref().is_some_and(|owner| *owner != ours)).map(|part| {
-                format!(
-                    "{} continues with different data, on PostgreSQL {}, so this standby cluster gets no more changes: recreate it from the archive",
-                    followed.stanza.as_str(),
-                    part.major.map(PgVersion::major).unwrap_or_default()
-                )
-            });
+            Some(ours) => drop(source.read(&address, ours, timeline).await),
+            None => source = Source::default(),
         }
-        if view.borrow().outdated != outdated {
+        let outdated = source.verdict.clone().and_then(Result::err);
+        let head = source
+            .verdict
+            .clone()
+            .and_then(Result::ok)
+            .or(own.followed_timeline);
+        if (&own.outdated, own.followed_timeline) != (&outdated, head) {
             if let Some(reason) = &outdated {
                 tracing::error!("{reason}");
             }
-            view.send_modify(|view| Arc::make_mut(view).outdated = outdated);
+            view.send_modify(|view| {
+                let view = Arc::make_mut(view);
+                (view.outdated, view.followed_timeline) = (outdated, head);
+            });
+            let _is_awake = context.commands.try_send(Command::Wake).is_err();
         }
+        tokio::time::sleep(CHECK_INTERVAL).await;
+    }
+}
+
+impl Source {
+    async fn read(
+        &mut self,
+        address: &Address,
+        ours: &SystemId,
+        own: Option<Timeline>,
+    ) -> Result<(), ProgramError> {
+        let (now, stanza) = (clock::now(), address.stanza());
+        let (inventory, _) = match self
+            .inventory
+            .take()
+            .filter(|(_, at)| now.since(*at) < VERSION_INTERVAL)
+        {
+            Some(recent) => self.inventory.insert(recent),
+            None => self.inventory.insert((program::info(address).await?, now)),
+        };
+        let again = "so this standby cluster gets no more changes: recreate it from the archive";
+        if let Some(part) = inventory
+            .present()
+            .find(|it| it.owner.as_ref().is_some_and(|it| it != ours))
+        {
+            let major = part.major.map(PgVersion::major).unwrap_or_default();
+            (self.seen, self.verdict) = (
+                None,
+                Some(Err(format!(
+                    "{stanza} continues with different data, on PostgreSQL {major}, {again}"
+                ))),
+            );
+            return Ok(());
+        }
+        let Some((number, id)) = inventory
+            .usable()
+            .find_map(|it| Some((it.number, it.present()?.archive.as_ref()?)))
+        else {
+            return Ok(());
+        };
+        let newest = WalArchive::new(address, number, id).tree().await?.newest();
+        let branch = wal_archive::read_record(address, number)
+            .await?
+            .and_then(|mut it| it.branches.remove(id));
+        let is_unrecorded = branch.as_ref().is_some_and(|it| {
+            newest > Some(it.lineage.timeline())
+                && it.foreign.iter().all(|it| Some(it.timeline()) != newest)
+        });
+        let shown = (branch, newest);
+        if self.seen.as_ref().is_none_or(|(seen, _)| *seen != shown) {
+            (self.seen, self.verdict) = (Some((shown, now)), None);
+        }
+        let is_early = is_unrecorded
+            && self
+                .seen
+                .as_ref()
+                .is_some_and(|(_, since)| now.since(*since) < UNRECORDED_DELAY);
+        // Time can show that a rival has ended.
+        let holds = self.verdict.as_ref().is_some_and(|it| {
+            it.is_ok()
+                || self
+                    .judged
+                    .is_some_and(|at| now.since(at) < REFRESH_INTERVAL)
+        });
+        if holds || is_early {
+            return Ok(());
+        }
+        self.judged = Some(now);
+        let inventory = survey(address, &mut Histories::default(), &Reader::default()).await?;
+        self.verdict = inventory.present().find_map(|part| {
+            let head = part.epochs.last()?;
+            let fork = head.barred.iter().find(|it| own.is_some_and(|own| own <= it.timeline()));
+            Some(match (fork, part.choices()) {
+                (Some(fork), _) => Err(format!("{stanza} has another history in {fork}, {again}")),
+                (None, Some(choices)) if own != Some(head.timeline) => Err(format!(
+                    "more than one cluster has written to {stanza}, so this standby cluster stays on its timeline: there are {choices}. Run \
+                     `patronictl backup take` in the right one"
+                )),
+                (None, _) => Ok(head.timeline),
+            })
+        });
+        Ok(())
     }
 }

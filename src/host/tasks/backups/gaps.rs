@@ -4,13 +4,11 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use crate::cluster::Unarchived;
-use crate::postgres::wal::content::{Lineage, LocalWal};
+use crate::postgres::wal::content::LocalWal;
 use crate::types::{Lsn, WallTime};
 
 use crate::backup::inventory::{BackupInfo, Part};
 use crate::backup::timelines::{Cause, Epoch, Gap};
-
-const DEFAULT_SEGMENT_BYTES: u32 = 16 << 20;
 
 /// The whole segments of an archive by name, each with the time of its arrival.
 pub(super) type Segments = BTreeMap<String, WallTime>;
@@ -18,12 +16,7 @@ pub(super) type Segments = BTreeMap<String, WallTime>;
 /// The WAL of an epoch, as it would be in `directory`.
 #[must_use]
 pub(super) fn wal_of(part: &Part, epoch: &Epoch, directory: PathBuf) -> LocalWal {
-    let lineage = Lineage::new(&epoch.ancestors, epoch.timeline);
-    LocalWal::fetched(
-        directory,
-        part.segment_bytes.unwrap_or(DEFAULT_SEGMENT_BYTES),
-        lineage,
-    )
+    LocalWal::fetched(directory, part.segment_size(), epoch.lineage())
 }
 
 /// The gaps in an epoch after its first backup, oldest first. `unarchived` is what the primary had published before `segments` were listed, if it
@@ -49,7 +42,17 @@ pub(super) fn find(
     let mut present: BTreeMap<Lsn, Option<WallTime>> = (segments.iter())
         .filter_map(|(name, at)| Some((wal.locate(name)?.1, Some(*at))))
         .collect();
-    if let Some(end) =
+    // Another history's segments are as good as missing, at the very end too.
+    let end = present.keys().next_back().map(|last| Lsn(last.0 + size));
+    present.retain(|start, _| {
+        !epoch
+            .barred
+            .iter()
+            .any(|it| it.contains(wal.segment(*start)))
+    });
+    if let Some(end) = end.filter(|it| !present.contains_key(&Lsn(it.0 - size))) {
+        present.insert(end, None);
+    } else if let Some(end) =
         unarchived.filter(|it| it.timeline == epoch.timeline && part.segment_bytes.is_some())
     {
         present.entry(end.lsn).or_default();

@@ -4,8 +4,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use crate::stanza::succession::LastCommit;
 use crate::types::history::HistoryEntry;
-use crate::types::{Moment, Timeline, WallTime};
+use crate::types::{Moment, Segment, Timeline, WallTime};
 
 /// After this time a file is read again: it may have become unreadable.
 const CACHE_TTL: Duration = Duration::from_secs(600);
@@ -19,6 +20,8 @@ pub(in crate::host) struct Histories {
     files: BTreeMap<(u32, String, Timeline), CacheEntry>,
     /// By repository and archive directory, each with the end of its validity.
     listings: BTreeMap<(u32, String), (Listing, Moment)>,
+    /// By repository and archive directory.
+    commits: BTreeMap<(u32, String), BTreeMap<Segment, LastCommit>>,
 }
 
 /// The segments of an archive.
@@ -52,6 +55,19 @@ impl Histories {
         let known = self.files.get(&file)?;
         let is_valid = known.came == came && now.since(known.read) < CACHE_TTL;
         is_valid.then(|| known.ancestors.clone())
+    }
+
+    /// The last commits of the segments that have been read. Those that could not be read are tried again.
+    pub(super) fn commits(
+        &mut self,
+        (repository, archive): (u32, &str),
+    ) -> &mut BTreeMap<Segment, LastCommit> {
+        let known = self
+            .commits
+            .entry((repository, archive.to_owned()))
+            .or_default();
+        known.retain(|_, it| *it != LastCommit::Unreadable);
+        known
     }
 
     pub(super) fn listing(

@@ -30,7 +30,8 @@ use crate::view::node::{Command, RestartOutcome};
 
 use super::BackupWorker;
 use super::recovery::{self, ARCHIVE_POLL_INTERVAL, ARCHIVE_WAIT_TIMEOUT, Recovery};
-use super::source;
+use super::survey::Reader;
+use super::{role, source};
 
 /// Proof that the restored files are beside the data directory and have been recovered to the target.
 #[derive(Debug)]
@@ -53,12 +54,13 @@ impl BackupWorker {
         restore_spec: &RestoreSpec,
         reply: oneshot::Sender<RequestOutcome>,
     ) -> Option<Restored> {
+        let reader = role::reader(&self.context.view.borrow());
         let paused = self.context.view.borrow().settings.pause;
         let examined = match paused {
             true => Err(anyhow!(
                 "the cluster is paused, and its replicas would not follow: run patronictl resume"
             )),
-            false => examine(backup, settings, restore_spec).await,
+            false => examine(backup, settings, restore_spec, &reader).await,
         };
         let task = match examined {
             Ok(task) => task,
@@ -271,6 +273,7 @@ async fn examine(
     backup: &Backup,
     settings: &Settings,
     restore_spec: &RestoreSpec,
+    reader: &Reader,
 ) -> anyhow::Result<Task> {
     let session = Target::local(settings)
         .connect()
@@ -288,7 +291,7 @@ async fn examine(
     let shared = recovery::shared_settings(&session).await?;
     recovery::archive_everything(&session, settings).await?;
     let address = Address::of(backup, &settings.data_dir);
-    let found = source::find(&restore_spec.of(backup), &address).await?;
+    let found = source::find(&restore_spec.of(backup), &address, reader).await?;
     recovery::check_room(&staging, found.backup.size).await?;
     Ok(Task { found, shared })
 }

@@ -1,33 +1,25 @@
 //! Runs pgBackRest, at low priority. The program never outlives its caller: dropping a call kills it with all its children.
 
 use std::fs;
-use std::io;
+use std::io::{self, PipeReader, Seek as _, Write as _};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use futures_util::future::try_join_all;
 use tokio::process::Command;
 
-use super::gaps::{self, Segments};
-use crate::backup::inventory::{self, BackupInfo, InfoError, Inventory, Kind, Part};
-use crate::backup::options::{self, Address, Archive, PROGRAM, WorkDirectory};
+use crate::backup::gate;
+use crate::backup::inventory::{self, BackupInfo, InfoError, Inventory, Kind};
+use crate::backup::options::{self, Address, PROGRAM, WorkDirectory};
 use crate::backup::replica::{self, Files, Server};
-use crate::backup::timelines::{self, Epoch, NewestSegment, Tree};
-use crate::clock;
-use crate::cluster::Unarchived;
 use crate::config::env::inherited;
 use crate::config::restore::Restore;
 use crate::config::{Backup, Secret};
 use crate::postgres::Settings;
-use crate::postgres::comparison::parse_history;
-use crate::postgres::process::binaries::{self, ChildKind, ToolError};
+use crate::postgres::process::binaries::{self, ChildKind, ToolError, ToolOutput};
 use crate::postgres::process::output::in_message;
 use crate::postgres::process::pidfile::PidFile;
 use crate::postgres::wal::if_present;
-use crate::types::{SystemId, Timeline, WallTime};
-
-use super::histories::{self, Histories};
 
 /// Why a call of pgBackRest failed.
 #[derive(Debug, thiserror::Error)]
@@ -54,17 +46,17 @@ const READ_COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 /// The timeout for creating or upgrading a stanza, archiving one file, or writing an annotation.
 const WRITE_COMMAND_TIMEOUT: Duration = Duration::from_secs(180);
 
-/// Writes pgBackRest's configuration file, unless it already has the right contents.
+/// Writes pgBackRest's configuration file and the archiver's script, unless they already have the right contents.
 ///
 /// # Errors
 /// Fails if the file cannot be written.
-pub(in crate::host) fn configure(
-    backup: &Backup,
-    data_dir: &Path,
-    archive: Archive,
-) -> io::Result<()> {
-    let text = options::configuration(backup, data_dir, archive);
-    place(&WorkDirectory::of(data_dir).configuration(), &text)
+pub(in crate::host) fn configure(backup: &Backup, data_dir: &Path) -> io::Result<()> {
+    let work = WorkDirectory::of(data_dir);
+    place(&work.dir().join(gate::SCRIPT.0), gate::SCRIPT.1)?;
+    place(
+        &work.configuration(),
+        &options::configuration(backup, data_dir),
+    )
 }
 
 /// Like [`configure`], for the cluster that this one is restored from.
@@ -119,184 +111,89 @@ pub(in crate::host) fn forget_source(data_dir: &Path) -> io::Result<()> {
 pub(in crate::host) async fn info(address: &Address) -> Result<Inventory, ProgramError> {
     let mut command = info_command(address);
     command.arg("info");
-    Ok(inventory::read(
-        &run(command, Some(READ_COMMAND_TIMEOUT)).await?,
-    )?)
+    Ok(stream(command, inventory::read).await??)
 }
 
-/// Like [`info`], but also reads the epochs of the cluster's history that lead to those backups, and their gaps. `primary` is the running
-/// cluster, with what it has published about its archiving.
-///
-/// # Errors
-/// Fails if [`info`] does, or if a history cannot be read and no usable repository is left.
-pub(in crate::host) async fn survey(
+/// Lists a folder of a repository, in JSON.
+pub(super) async fn list(
     address: &Address,
-    known: &mut Histories,
-    primary: Option<(&SystemId, &Unarchived)>,
-) -> Result<Inventory, ProgramError> {
-    let mut inventory = info(address).await?;
-    let mut failure = None;
-    for repository in &mut inventory.repositories {
-        let present = repository.parts.len().saturating_sub(1);
-        for (at, part) in repository.parts.iter_mut().enumerate() {
-            let unarchived =
-                primary.filter(|(owner, _)| at == present && part.owner.as_ref() == Some(owner));
-            let Some(id) = &part.archive.clone() else {
-                continue;
-            };
-            let archive = WalArchive::new(address, repository.number, id);
-            if let Err(error) = archive.read(part, known, unarchived.map(|it| it.1)).await {
-                repository.trouble = Some(error.to_string());
-                failure = Some(error);
-            }
-        }
-    }
-    // Another repository may still have everything.
-    match failure {
-        Some(failure) if inventory.failure().is_some() => Err(failure),
-        _ => Ok(inventory),
-    }
-}
-
-/// The archive of one major version in one repository. Every method fails if the archive cannot be listed or read.
-pub(super) struct WalArchive<'a> {
-    address: &'a Address,
     repository: u32,
-    id: &'a str,
+    path: &str,
+    options: &[&str],
+) -> Result<String, ProgramError> {
+    let mut command = info_command(address);
+    command
+        .args(options)
+        .args([&format!("--repo={repository}"), "repo-ls", path]);
+    run(command, Some(READ_COMMAND_TIMEOUT)).await
 }
 
-impl<'a> WalArchive<'a> {
-    pub(super) fn new(address: &'a Address, repository: u32, id: &'a str) -> Self {
-        WalArchive {
-            address,
-            repository,
-            id,
+/// Passes a file of a repository to `read`, decrypted.
+pub(super) async fn get<T: Send + 'static>(
+    address: &Address,
+    repository: u32,
+    path: &str,
+    read: impl FnOnce(PipeReader) -> T + Send + 'static,
+) -> Result<T, ProgramError> {
+    let mut command = command(address);
+    command.args([&format!("--repo={repository}"), "repo-get", path]);
+    stream(command, read).await
+}
+
+/// A file that Howdah keeps in a repository.
+pub(super) struct OwnFile<'a> {
+    pub(super) repository: u32,
+    pub(super) path: String,
+    /// The key with which an encrypted repository stores it, or `None` for plain text. `repo-put` and `repo-get` would choose different keys.
+    pub(super) key: Option<&'a str>,
+}
+
+impl OwnFile<'_> {
+    fn command(&self, address: &Address, action: &str) -> Command {
+        // An owner that is slow to answer a claim loses its stanza, so a busy server must not delay this.
+        let mut command = quick(with_niceness(address, "0"));
+        match self.key {
+            Some(key) => command.env("PGBACKREST_CIPHER_PASS", key),
+            None => command.arg("--raw"),
+        };
+        command.args([&format!("--repo={}", self.repository), action, &self.path]);
+        command
+    }
+
+    /// Reads the file, or returns `None` if there is none.
+    pub(super) async fn get(&self, address: &Address) -> Result<Option<String>, ProgramError> {
+        let mut command = self.command(address, "repo-get");
+        command.arg("--ignore-missing");
+        match within(Some(READ_COMMAND_TIMEOUT), binaries::run(command)).await? {
+            output if output.status.code() == Some(1) => Ok(None),
+            // The record is read every few seconds, and the other commands log the same warnings.
+            output if output.status.success() => Ok(Some(output.stdout)),
+            output => checked(output).map(Some),
         }
     }
 
-    /// Fills in the epochs and the segments of a part.
-    async fn read(
-        &self,
-        part: &mut Part,
-        known: &mut Histories,
-        unarchived: Option<&Unarchived>,
-    ) -> Result<(), ProgramError> {
-        let tree = self.tree().await?;
-        let mut epochs = self.epochs(&tree, known).await?;
-        let (key, began) = ((self.repository, self.id), clock::now());
-        let listing = match known.listing(key, began) {
-            Some(listing) => listing,
-            None => {
-                let listing = histories::Listing {
-                    segments: self.segments(&tree).await?.into(),
-                    unarchived: unarchived.cloned(),
-                };
-                known.put_listing(key, &listing, began..clock::now());
-                listing
-            }
-        };
-        let mut unarchived = listing.unarchived.as_ref();
-        for epoch in epochs.iter_mut().rev() {
-            epoch.gaps = gaps::find(part, epoch, &listing.segments, unarchived.take());
-        }
-        (part.epochs, part.segments) = (epochs, listing.segments);
-        Ok(())
-    }
-
-    /// Lists the segments. A large archive is listed folder by folder, because it can have more names than a program may print.
-    async fn segments(&self, tree: &Tree) -> Result<Segments, ProgramError> {
-        const AT_ONCE: usize = 4;
-        /// A folder has at most 4096 segments.
-        const SMALL_ARCHIVE_FOLDERS: usize = 24;
-
-        let (folders, options) = match tree.folders().count() <= SMALL_ARCHIVE_FOLDERS {
-            true => (vec![None], &["--recurse"][..]),
-            false => (tree.folders().map(Some).collect(), &[][..]),
-        };
-        let mut segments = Segments::new();
-        for folders in folders.chunks(AT_ONCE) {
-            for listed in try_join_all(folders.iter().map(|it| self.list(*it, options))).await? {
-                segments.extend(timelines::whole_segments(&listed).map_err(unreadable)?);
-            }
-        }
-        Ok(segments)
-    }
-
-    async fn epochs(&self, tree: &Tree, known: &mut Histories) -> Result<Vec<Epoch>, ProgramError> {
-        let mut epochs = Vec::new();
-        let mut next = tree.newest();
-        while let Some(timeline) = next {
-            let until = epochs.last().and_then(Epoch::end_of_previous);
-            let epoch = self.epoch(timeline, tree, until, known).await?;
-            next = tree.previous(&epoch);
-            epochs.push(epoch);
-        }
-        epochs.reverse();
-        Ok(epochs)
-    }
-
-    /// Reads the epoch of the cluster's history that ends with this timeline.
-    pub(super) async fn history(&self, timeline: Timeline) -> Result<Epoch, ProgramError> {
-        let (tree, mut known) = (self.tree().await?, Histories::default());
-        self.epoch(timeline, &tree, None, &mut known).await
-    }
-
-    async fn tree(&self) -> Result<Tree, ProgramError> {
-        Ok(Tree::read(&self.list(None, &[]).await?).map_err(unreadable)?)
-    }
-
-    async fn epoch(
-        &self,
-        timeline: Timeline,
-        tree: &Tree,
-        until: Option<WallTime>,
-        known: &mut Histories,
-    ) -> Result<Epoch, ProgramError> {
-        let file = (self.repository, self.id, timeline);
-        let came = tree.history_archived_at(timeline);
-        let ancestors = match (tree.history(timeline), known.get(file, came, clock::now())) {
-            (Some(_), Some(ancestors)) => ancestors,
-            (Some(name), None) => {
-                let reading = self.ask(command(self.address), "repo-get", Some(&name));
-                let ancestors = parse_history(&reading.await?).map_err(unreadable)?;
-                known.put(file, came, clock::now(), &ancestors);
-                ancestors
-            }
-            (None, _) => Vec::new(),
-        };
-        Ok(tree.epoch(timeline, ancestors, until))
-    }
-
-    /// The newest WAL of an epoch, or `None` if the archive has none.
-    pub(super) async fn newest(&self, of: &Epoch) -> Result<Option<NewestSegment>, ProgramError> {
-        let Some(folder) = &of.newest else {
-            return Ok(None);
-        };
-        Ok(NewestSegment::read(&self.list(Some(folder), &[]).await?).map_err(unreadable)?)
-    }
-
-    async fn list(&self, folder: Option<&str>, options: &[&str]) -> Result<String, ProgramError> {
-        let mut command = info_command(self.address);
-        command.args(options);
-        self.ask(command, "repo-ls", folder).await
-    }
-
-    /// Runs `action` on an entry of the archive, or on the archive itself.
-    async fn ask(
-        &self,
-        mut command: Command,
-        action: &str,
-        entry: Option<&str>,
-    ) -> Result<String, ProgramError> {
-        let entry = entry.map(|name| format!("/{name}")).unwrap_or_default();
-        let path = format!("archive/{}/{}{entry}", self.address.stanza(), self.id);
-        command.args([&format!("--repo={}", self.repository), action, &path]);
-        run(command, Some(READ_COMMAND_TIMEOUT)).await
+    /// Replaces the file in one step.
+    pub(super) async fn put(&self, address: &Address, text: &str) -> Result<(), ProgramError> {
+        let mut command = self.command(address, "repo-put");
+        command.stdin(in_memory(text).map_err(not_run)?);
+        run(command, Some(READ_COMMAND_TIMEOUT)).await.map(drop)
     }
 }
 
-fn unreadable(error: impl std::fmt::Display) -> InfoError {
-    InfoError::Unreadable(error.to_string())
+/// A file without a name. Unlike a pipe, it does not end early if the agent is killed.
+fn in_memory(text: &str) -> io::Result<fs::File> {
+    let mut file = fs::File::from(rustix::fs::memfd_create(
+        PROGRAM,
+        rustix::fs::MemfdFlags::CLOEXEC,
+    )?);
+    file.write_all(text.as_bytes())?;
+    file.rewind()?;
+    Ok(file)
+}
+
+fn not_run(source: io::Error) -> ProgramError {
+    let program = PROGRAM.to_owned();
+    ToolError::Unstartable { program, source }.into()
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -322,18 +219,16 @@ pub(super) async fn change_stanza(
     run(command, Some(WRITE_COMMAND_TIMEOUT)).await.map(drop)
 }
 
-/// Archives one WAL file as PostgreSQL would. Unlike PostgreSQL, this returns the reason for a failure.
+/// Archives one WAL file, whatever the gate says. Unlike PostgreSQL, this returns the reason for a failure.
 ///
 /// # Errors
 /// Fails if pgBackRest fails or times out.
-pub(in crate::host) async fn push(
-    address: &Address,
-    settings: &Settings,
-    name: &str,
-) -> Result<(), ProgramError> {
+pub(super) async fn push(address: &Address, file: &Path) -> Result<(), ProgramError> {
     let mut command = command(address);
-    command.arg("archive-push");
-    command.arg(crate::postgres::wal::directory_of(&settings.data_dir).join(name));
+    // The asynchronous mode takes only files that PostgreSQL has marked as ready.
+    command
+        .args(["--no-archive-async", "archive-push"])
+        .arg(file);
     run(command, Some(WRITE_COMMAND_TIMEOUT)).await.map(drop)
 }
 
@@ -531,9 +426,7 @@ pub(in crate::host) async fn has_tablespaces(
     let mut command = info_command(address);
     choose(&mut command, made);
     command.arg("info");
-    Ok(inventory::has_tablespaces(
-        &run(command, Some(READ_COMMAND_TIMEOUT)).await?,
-    )?)
+    Ok(stream(command, inventory::has_tablespaces).await??)
 }
 
 /// Names the backup that a command is about.
@@ -550,21 +443,29 @@ pub(super) fn given(option: &str) -> Option<std::ffi::OsString> {
     variables.find_map(|(given, value)| (given == *name).then_some(value))
 }
 
-/// Builds a command that should answer quickly, in JSON. Its I/O timeout is short because pgBackRest keeps retrying a server that refuses, and only
+/// Shortens the I/O timeout of a command that should answer quickly, because pgBackRest keeps retrying a server that refuses, and only
 /// then reports the refusal.
-fn info_command(address: &Address) -> Command {
-    let mut command = command(address);
+fn quick(mut command: Command) -> Command {
     if given("io-timeout").is_none() {
         command.arg("--io-timeout=15");
     }
+    command
+}
+
+fn info_command(address: &Address) -> Command {
+    let mut command = quick(command(address));
     command.arg("--output=json");
     command
 }
 
 fn command(address: &Address) -> Command {
+    with_niceness(address, "10")
+}
+
+fn with_niceness(address: &Address, niceness: &str) -> Command {
     let mut command = binaries::command("nice", ChildKind::Tool);
     command
-        .args(["-n", "10", PROGRAM])
+        .args(["-n", niceness, PROGRAM])
         .args(address.words())
         .args(["--log-level-console=off", "--log-level-stderr=warn"])
         .env("LC_ALL", "C")
@@ -636,13 +537,44 @@ fn identify(command: &mut Command, settings: &Settings) {
 }
 
 async fn run(command: Command, limit: Option<Duration>) -> Result<String, ProgramError> {
-    let running = binaries::run(command);
-    let output = match limit {
+    checked(within(limit, binaries::run(command)).await?)
+}
+
+/// Runs a command that only reads, and passes its output to `read` as it arrives.
+async fn stream<T: Send + 'static>(
+    command: Command,
+    read: impl FnOnce(PipeReader) -> T + Send + 'static,
+) -> Result<T, ProgramError> {
+    let (mut from, to) = io::pipe().map_err(not_run)?;
+    let reading = tokio::task::spawn_blocking(move || {
+        let read = read(from.try_clone()?);
+        // A closed pipe would make the program fail, and hide what is wrong with its output.
+        io::copy(&mut from, &mut io::sink()).map(|_| read)
+    });
+    checked(
+        within(
+            Some(READ_COMMAND_TIMEOUT),
+            binaries::run_into(command, to.into()),
+        )
+        .await?,
+    )?;
+    (reading.await.map_err(io::Error::from).and_then(|it| it)).map_err(not_run)
+}
+
+async fn within(
+    limit: Option<Duration>,
+    running: impl Future<Output = Result<ToolOutput, ToolError>>,
+) -> Result<ToolOutput, ProgramError> {
+    Ok(match limit {
         Some(limit) => tokio::time::timeout(limit, running)
             .await
             .map_err(|_| ProgramError::Silent(limit))?,
         None => running.await,
-    }?;
+    }?)
+}
+
+/// The standard output of a call that has succeeded.
+fn checked(output: ToolOutput) -> Result<String, ProgramError> {
     match output.status.code() {
         Some(0) => {
             for line in output.stderr.lines().filter(|line| !line.is_empty()) {
@@ -703,18 +635,16 @@ mod tests {
         ];
         let loaded = Config::load(None, &FakeEnvironment::new(&variables)).unwrap();
         let backup = loaded.config.backup.unwrap();
-        for archive in [Archive::Kept, Archive::Dropped] {
-            configure(&backup, &data_dir, archive).unwrap();
-            let path = dir.path().join("data.pgbackrest/pgbackrest.conf");
-            let text = fs::read_to_string(&path).unwrap();
-            assert_eq!(text.contains("queue-max"), archive == Archive::Dropped);
-            let mode = fs::metadata(&path).unwrap().permissions().mode();
-            assert_eq!(mode & 0o777, 0o600);
-        }
+        configure(&backup, &data_dir).unwrap();
+        let path = dir.path().join("data.pgbackrest/pgbackrest.conf");
+        assert_eq!(
+            fs::metadata(&path).unwrap().permissions().mode() & 0o777,
+            0o600
+        );
         forget(&data_dir).unwrap();
         forget(&data_dir).unwrap();
         let left = fs::read_dir(dir.path().join("data.pgbackrest")).unwrap();
-        assert_eq!(left.count(), 0);
+        assert!(left.map(|it| it.unwrap().file_name()).eq([gate::SCRIPT.0]));
     }
 
     #[tokio::test]

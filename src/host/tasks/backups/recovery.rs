@@ -10,7 +10,7 @@ use super::scratch::{self, ScratchServer};
 use super::source::Found;
 use super::{end_of_archive, half_dropped, program};
 use crate::backup::options::{Address, CURRENT_TIMELINE_OPTION, WorkDirectory};
-use crate::backup::restoring;
+use crate::backup::{gate, restoring};
 use crate::config::limits;
 use crate::config::restore::Target;
 use crate::postgres::Settings;
@@ -116,8 +116,11 @@ impl Recovery<'_> {
             check()?;
             clean_auto_conf(&scratch.settings)?;
             tokio::fs::write(data_dir.join("recovery.signal"), "").await?;
-            let recovery =
-                restoring::recovery(&restore, address.restore_command_at(data_dir), None);
+            let recovery = restoring::recovery(
+                &restore,
+                gate::without(&found.barred, &address.restore_command_at(data_dir)),
+                None,
+            );
             let recovery = recovery
                 .iter()
                 .map(|(name, value)| format!("{name}={value}"));

@@ -9,7 +9,8 @@ use anyhow::Context as _;
 use super::archived::ArchivedWal;
 use super::gaps;
 use super::histories::Histories;
-use super::{program, recovery};
+use super::recovery;
+use super::survey::{Reader, survey};
 use crate::backup::extraction::{Removal, Removals};
 use crate::backup::options::{Address, WorkDirectory};
 use crate::backup::timelines::after;
@@ -31,6 +32,7 @@ const MAX_COMMITS: usize = 1000;
 pub(super) async fn search(
     address: &Address,
     settings: &Settings,
+    reader: &Reader,
     period: RangeInclusive<WallTime>,
 ) -> anyhow::Result<Removals> {
     let mut warnings = Vec::new();
@@ -42,7 +44,7 @@ pub(super) async fn search(
         ));
     }
     drop(session);
-    let inventory = program::survey(address, &mut Histories::default(), None).await?;
+    let inventory = survey(address, &mut Histories::default(), reader).await?;
     let part = inventory.present().max_by_key(|part| part.segments.len());
     let (part, epoch) = part
         .and_then(|part| Some((part, part.epochs.last()?)))
@@ -58,6 +60,12 @@ pub(super) async fn search(
         .filter(|(_, arrival)| after(**arrival) > *period.start());
     let mut segments: Vec<Lsn> = recent
         .filter_map(|(name, _)| Some(archive.wal().locate(name)?.1))
+        .filter(|start| {
+            !epoch
+                .gaps
+                .iter()
+                .any(|gap| (gap.start..gap.end).contains(start))
+        })
         .collect();
     segments.sort_unstable();
     let gaps = epoch.gaps.iter().filter(|gap| segments.contains(&gap.end));

@@ -1,12 +1,37 @@
 //! Which member does what for the backups, and when that changes.
 
+use super::survey::Reader;
 use crate::clock;
-use crate::types::{Moment, PgState};
+use crate::stanza::{Trust, ownership};
+use crate::types::{Moment, PgState, Timeline};
 use crate::view::node::{NodeView, ViewReceiver};
 
 /// Whether this member is responsible for the backups: it is the leader, its PostgreSQL takes writes, and this is not a standby cluster.
 pub(super) fn is_responsible(view: &NodeView, now: Moment) -> bool {
     view.takes_writes(now) && view.system_id.is_some() && !view.settings.standby_cluster
+}
+
+/// The timeline of a member that [is responsible](is_responsible).
+pub(super) fn primary_timeline(view: &NodeView) -> Option<Timeline> {
+    let status = view.postgres.as_ref().filter(|it| it.is_writable())?;
+    status
+        .timeline
+        .filter(|_| is_responsible(view, clock::now()))
+}
+
+/// Which archived files are this cluster's, or `None` while the store is away.
+pub(in crate::host) fn trust(view: &NodeView) -> Option<Trust> {
+    Some(ownership::trust(&view.snapshot.as_ref()?.cluster.primaries))
+}
+
+/// What this member knows better than the archive.
+pub(super) fn reader(view: &NodeView) -> Reader {
+    Reader {
+        system_id: view.system_id.clone(),
+        timeline: primary_timeline(view),
+        unarchived: (view.current_cluster(clock::now()))
+            .and_then(|it| it.status.unarchived.clone()),
+    }
 }
 
 /// Whether this member runs the trial restores. The first running replica does, or the leader if there is none.

@@ -5,10 +5,14 @@ use crate::backup::options::Address;
 use crate::backup::restoring::{self, Unreachable};
 use crate::backup::timelines::NewestSegment;
 use crate::config::restore::{CURRENT, Restore, Target};
+use crate::stanza::branch::Foreign;
 use crate::types::{PgVersion, SystemId, Timeline};
 
 use super::histories::Histories;
-use super::program::{self, ProgramError, WalArchive};
+use super::program::ProgramError;
+use super::saved_configuration;
+use super::survey::{Reader, survey};
+use super::wal_archive::WalArchive;
 
 /// The backup with which a restore begins.
 #[derive(Debug)]
@@ -20,6 +24,8 @@ pub(in crate::host) struct Found {
     pub(in crate::host) restore: Restore,
     /// The newest WAL on the way to the target.
     pub(in crate::host) newest: Option<NewestSegment>,
+    /// The segments that the recovery must not get.
+    pub(in crate::host) barred: Vec<Foreign>,
     /// The range that can be restored, as text for users.
     pub(in crate::host) range: String,
     /// The dynamic configuration that is recorded for the target.
@@ -44,8 +50,22 @@ pub(in crate::host) enum SourceError {
 pub(in crate::host) async fn find(
     restore: &Restore,
     address: &Address,
+    reader: &Reader,
 ) -> Result<Found, SourceError> {
-    let inventory = program::survey(address, &mut Histories::default(), None).await?;
+    // A restore cannot wait for WAL that is still to come.
+    let reader = Reader {
+        unarchived: None,
+        ..reader.clone()
+    };
+    let mut inventory = survey(address, &mut Histories::default(), &reader).await?;
+    // A primary knows which history is its own.
+    if reader.timeline.is_some() {
+        let parts = inventory
+            .repositories
+            .iter_mut()
+            .flat_map(|it| &mut it.parts);
+        parts.for_each(|part| part.rivals.clear());
+    }
     let present = generations(&inventory)
         .into_iter()
         .next()
@@ -61,7 +81,7 @@ pub(in crate::host) async fn find_of_any_major(
     restore: &Restore,
     address: &Address,
 ) -> Result<Found, SourceError> {
-    let inventory = program::survey(address, &mut Histories::default(), None).await?;
+    let inventory = survey(address, &mut Histories::default(), &Reader::default()).await?;
     let mut generations = generations(&inventory).into_iter();
     let latest = generations.next().unwrap_or_default();
     let refused = match find_of(restore, address, &inventory, &latest).await {
@@ -156,6 +176,10 @@ async fn find_of(
                     .is_none_or(|best| is_nearer(restore, &next.backup, &best.backup));
                 found = if is_better { Some(next) } else { found };
             }
+            // Another repository may just lack the second history.
+            Err(error @ SourceError::Unreachable(Unreachable::Ambiguous { .. })) => {
+                return Err(error);
+            }
             // Prefer the error of a repository that has backups to that of an empty one.
             Err(error) => match &failure {
                 Some(SourceError::Unreachable(Unreachable::Nothing { .. })) | None => {
@@ -187,9 +211,32 @@ async fn find_in(
     part: &Part,
 ) -> Result<Found, SourceError> {
     let archive = (part.archive.as_ref()).map(|id| WalArchive::new(address, repository, id));
-    let epoch = match (restore.timeline.parse(), &archive) {
-        (Ok(number), Some(archive)) => {
-            let mut epoch = archive.history(Timeline(number)).await?;
+    // Whoever names a backup of another history means that history.
+    let stray = part
+        .strays
+        .iter()
+        .find(|it| Some(&it.label) == restore.backup.as_ref());
+    let named = restore
+        .timeline
+        .parse()
+        .ok()
+        .map(Timeline)
+        .or(stray.map(|it| it.timeline));
+    let is_open = named.is_none() && !matches!(restore.target, Target::Backup(_));
+    if let Some(choices) = part
+        .choices()
+        .filter(|_| is_open && restore.timeline != CURRENT)
+    {
+        return Err(Unreachable::Ambiguous { choices }.into());
+    }
+    let as_named;
+    let mut part = part;
+    let epoch = match (named, &archive) {
+        (Some(timeline), Some(archive)) => {
+            let mut epoch = archive.history(timeline).await?;
+            as_named = part.as_named(&epoch);
+            part = &as_named;
+            epoch.bar(&part.foreign);
             epoch.gaps = super::gaps::find(part, &epoch, &part.segments, None);
             Some(epoch)
         }
@@ -215,13 +262,13 @@ async fn find_in(
             backup.label
         )
     });
+    let last = part.backups.last();
     Ok(Found {
-        configuration: part
-            .backups
-            .last()
-            .filter(is_to_end)
-            .unwrap_or(backup)
-            .configuration
+        configuration: saved_configuration::load(address, last.filter(is_to_end).unwrap_or(backup))
+            .await?,
+        barred: epoch
+            .as_ref()
+            .map_or(&part.foreign, |it| &it.barred)
             .clone(),
         warnings: flaw.into_iter().collect(),
         restore: restoring::with_pinned_timeline(restore, backup, epoch.as_ref()),

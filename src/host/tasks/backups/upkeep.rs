@@ -1,4 +1,4 @@
-//! What the leader does to a repository besides making backups: recording the configuration, keeping and expiring backups, and dating gaps.
+//! What the leader does to a repository besides making backups: keeping and expiring backups, and dating gaps.
 
 use std::collections::BTreeMap;
 
@@ -7,11 +7,9 @@ use anyhow::bail;
 use super::archived::ArchivedWal;
 use super::gaps;
 use super::program::{self, ProgramError};
-use crate::backup::inventory::{
-    CONFIGURATION_ANNOTATION, Inventory, KEPT_ANNOTATION, Kind, Repository,
-};
+use crate::backup::inventory::{Inventory, KEPT_ANNOTATION, Kind, Repository};
 use crate::backup::options::{Address, WorkDirectory};
-use crate::backup::{configuration, planning};
+use crate::backup::planning;
 use crate::clock;
 use crate::postgres::Settings;
 use crate::timestamps::iso_utc;
@@ -19,24 +17,6 @@ use crate::types::{Lsn, WallTime};
 
 /// How many segments before a gap are searched for a commit.
 const SEARCHED_SEGMENTS: u64 = 8;
-
-/// Records the dynamic configuration with the newest backup of each repository, unless it is there already.
-pub(super) async fn save_configuration(
-    address: &Address,
-    inventory: &Inventory,
-    document: &serde_json::Map<String, serde_json::Value>,
-) -> Result<(), ProgramError> {
-    let text = configuration::encode(document);
-    let mut saved = Ok(());
-    for last in inventory.usable().filter_map(|it| it.backups().last()) {
-        if last.configuration.as_ref() != Some(&text) {
-            saved = program::annotate(address, last, CONFIGURATION_ANNOTATION, &text)
-                .await
-                .and(saved);
-        }
-    }
-    saved
-}
 
 /// Exempts a backup from expiry, or lets it expire again.
 pub(super) async fn keep(

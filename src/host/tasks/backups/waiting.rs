@@ -30,7 +30,9 @@ pub(super) async fn push(address: &Address, settings: &Settings) -> Infallible {
                 continue;
             }
             // PostgreSQL retries the file for the repository that refuses it, and the reason is reported elsewhere.
-            if let Err(error) = program::push(address, settings, &name).await {
+            if let Err(error) =
+                program::push(address, &wal::directory_of(&settings.data_dir).join(&name)).await
+            {
                 tracing::debug!("{name} is not in every repository: {error}");
             }
         }

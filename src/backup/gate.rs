@@ -1,0 +1,160 @@
+//! The files with which the agent tells PostgreSQL's `archive_command` and `restore_command` what they may do with the stanza. They take effect at
+//! once, without a reload, and whoever has promoted the server.
+
+use crate::stanza::branch::Foreign;
+use crate::types::Timeline;
+
+/// The script that reads the verdicts, and its name in the work directory.
+pub const SCRIPT: (&str, &str) = ("gate.sh", include_str!("gate.sh"));
+/// The verdict for the running primary. Every start of the server removes it, because the disk may be a copy.
+pub const RUNNING: &str = "running.gate";
+/// The verdict for the WAL that this member has left when it stopped leading.
+pub const STOPPED: &str = "stopped.gate";
+/// The timelines for which standbys leave the archive alone, as a [`Verdict::Discard`].
+pub const STANDBY: &str = "standby.gate";
+/// The script leaves an empty file with this suffix for each segment that pgBackRest has not taken.
+pub const REFUSED_SUFFIX: &str = ".refused";
+/// The directory with the segments in whose place the archive has another history.
+pub const FORKED: &str = "forked";
+
+/// What happens to WAL that is ready to be archived.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Verdict {
+    /// It goes to the archive, except for these segments.
+    Archive(Vec<Foreign>),
+    /// PostgreSQL keeps it, for this reason.
+    Hold(String),
+    /// It is dropped, because the stanza will never take it and the disk would fill up.
+    Discard,
+}
+
+impl Verdict {
+    /// The file that applies this verdict to all timelines up to `newest`.
+    #[must_use]
+    pub fn text(&self, newest: Timeline) -> String {
+        // `G` sorts after every character that can follow in a name.
+        let range = |it: &Foreign| match it.is_whole() {
+            true => format!("{:08X}-{}G", it.timeline().0, it.last),
+            false => format!("{}-{}G", it.first, it.last),
+        };
+        let (word, details) = match self {
+            Verdict::Archive(barred) => (
+                "archive",
+                barred.iter().map(range).collect::<Vec<_>>().join(" "),
+            ),
+            Verdict::Hold(reason) => ("hold", reason.replace(char::is_control, " ")),
+            Verdict::Discard => ("discard", String::new()),
+        };
+        format!("{word} {:08X}G {details}\n", newest.0)
+    }
+}
+
+/// Makes a recovery's `restore_command` treat these segments as absent. PostgreSQL cannot tell them from its own history's.
+#[must_use]
+pub fn without(barred: &[Foreign], restore_command: &str) -> String {
+    let checks = barred.iter().map(|Foreign { first, last, .. }| {
+        format!(r#"[ {first} ">" %f ] || [ %f ">" {last} ] || exit 1; "#)
+    });
+    checks.chain([restore_command.to_owned()]).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::path::Path;
+    use std::process::Command;
+
+    use super::*;
+
+    const FIRST: &str = "000000010000000000000005";
+    const SECOND: &str = "000000020000000000000005";
+
+    /// Runs the script as the archiver of a server that is stopping, and so does not wait. Returns whether it succeeds, and whether it archives.
+    fn offer(dir: &Path, name: &str) -> (bool, bool) {
+        for (file, text) in [SCRIPT, (name, "WAL"), ("postmaster.pid", "1\nstopping\n")] {
+            fs::write(dir.join(file), text).unwrap();
+        }
+        let mut script = Command::new("/bin/sh");
+        script
+            .current_dir(dir)
+            .arg(dir.join(SCRIPT.0))
+            .args([name, name, "cat"]);
+        let output = script.output().unwrap();
+        (output.status.success(), output.stdout == b"WAL")
+    }
+
+    #[test]
+    fn only_timelines_with_a_verdict_are_archived() {
+        let dir = tempfile::tempdir().unwrap();
+        assert_eq!(offer(dir.path(), FIRST), (false, false));
+        for (verdict, expected) in [
+            (Verdict::Archive(Vec::new()), (true, true)),
+            (
+                Verdict::Hold("$(touch run) *\nnext".to_owned()),
+                (false, false),
+            ),
+            (Verdict::Discard, (true, false)),
+        ] {
+            fs::write(dir.path().join(RUNNING), verdict.text(Timeline(1))).unwrap();
+            assert_eq!(offer(dir.path(), FIRST), expected);
+            for name in [SECOND, "00000002.history"] {
+                assert_eq!(offer(dir.path(), name), (false, false));
+            }
+        }
+        assert!(!dir.path().join("run").exists());
+        fs::write(dir.path().join("standby.signal"), "").unwrap();
+        assert_eq!(offer(dir.path(), SECOND), (true, true));
+    }
+
+    #[test]
+    fn only_a_repeated_partial_segment_is_dropped() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join(SCRIPT.0), SCRIPT.1).unwrap();
+        fs::write(
+            dir.path().join(RUNNING),
+            Verdict::Archive(Vec::new()).text(Timeline(1)),
+        )
+        .unwrap();
+        for (status, suffix, expected) in
+            [(45, ".partial", 0), (103, ".partial", 103), (45, "", 45)]
+        {
+            let mut script = Command::new("/bin/sh");
+            script.arg(dir.path().join(SCRIPT.0)).args([
+                &format!("{FIRST}{suffix}"),
+                "path",
+                "sh",
+                "-c",
+                &format!("exit {status}"),
+            ]);
+            assert_eq!(script.status().unwrap().code(), Some(expected));
+            assert_eq!(
+                dir.path().join(format!("{FIRST}{REFUSED_SUFFIX}")).exists(),
+                suffix.is_empty()
+            );
+        }
+    }
+
+    #[test]
+    fn barred_segments_are_neither_archived_nor_restored() {
+        let dir = tempfile::tempdir().unwrap();
+        let barred = vec![Foreign::from(FIRST.parse().unwrap())];
+        fs::write(
+            dir.path().join(RUNNING),
+            Verdict::Archive(barred.clone()).text(Timeline(2)),
+        )
+        .unwrap();
+        for (name, passes) in [
+            ("000000010000000000000004", true),
+            (FIRST, false),
+            ("00000001000000A000000000", false),
+            ("00000002.history", true),
+            (SECOND, true),
+        ] {
+            assert_eq!(offer(dir.path(), name), (true, passes), "{name}");
+            assert_eq!(dir.path().join(FORKED).join(name).exists(), !passes);
+            let fetch = without(&barred, "true").replace("%f", name);
+            let status = Command::new("/bin/sh").args(["-c", &fetch]).status();
+            assert_eq!(status.unwrap().success(), passes, "{name}");
+        }
+    }
+}

@@ -1,0 +1,74 @@
+#!/bin/sh
+# gate.sh NAME PATH COMMAND…: PostgreSQL's archive_command, in the data directory. It runs COMMAND PATH if the agent allows that.
+# The agent writes this script and the files that it reads.
+name=$1 path=$2 here=${0%/*}
+shift 2
+
+is_after() {
+    # shellcheck disable=SC3012  # every shell has this operator
+    [ "$1" ">" "$2" ]
+}
+
+# Reads the verdict from a file, and succeeds if it applies to this timeline.
+read_verdict() {
+    { read -r verdict newest details <"$here/$1"; } 2>/dev/null && ! is_after "$name" "$newest"
+}
+
+undecided() {
+    verdict=hold details="this server is not known to be the primary of the cluster that owns the stanza"
+}
+
+if [ -n "${HOWDAH_SERVER_STOPPED:-}" ]; then
+    read_verdict stopped.gate || undecided
+elif read_verdict running.gate; then
+    :
+elif [ -e standby.signal ] || [ -e recovery.conf ]; then
+    # With archive_mode = always, a standby offers what its leader has written.
+    read_verdict standby.gate || verdict=archive details=
+else
+    # The agent decides within moments of a start or a promotion, and a failure would be logged and counted.
+    tenths=0
+    until read_verdict running.gate; do
+        if [ $((tenths += 1)) -gt 300 ] || grep -qs '^stopping' postmaster.pid; then
+            undecided
+            break
+        fi
+        sleep 0.1
+    done
+fi
+
+case $verdict in
+    archive) ;;
+    discard) exit 0 ;;
+    *)
+        # pgBackRest drops a queue that is too long before it looks for the stanza, and this one does not exist.
+        if [ -n "${PGBACKREST_ARCHIVE_PUSH_QUEUE_MAX:-}" ] && "$1" "$2" "$3-howdah-held" --pg1-path="$PWD" --no-archive-async archive-push "$path" 2>/dev/null; then
+            echo "$name is dropped, because more than PGBACKREST_ARCHIVE_PUSH_QUEUE_MAX is waiting: $details" >&2
+            exit 0
+        fi
+        echo "$name is not archived: $details" >&2
+        exit 1
+        ;;
+esac
+
+# The archive has another history under these names. The first files are kept, because nothing else has their commits.
+for range in $details; do
+    if ! is_after "${range%-*}" "$name" && ! is_after "$name" "${range#*-}"; then
+        set -- "$here"/forked/*
+        if [ $# -ge 64 ] || ! { mkdir -p "$here/forked" && cp "$path" "$here/forked/$name"; }; then
+            echo "$name is dropped, because the archive has another history in its place and $here/forked is full" >&2
+        fi
+        exit 0
+    fi
+done
+
+"$@" "$path"
+status=$?
+case $status-$name in
+    # Status 45 means other content under the same name. A partial segment is repeated whenever two servers leave a timeline in the same
+    # segment, and the second can be dropped: the new timeline's first segment has the same records.
+    0-* | 45-*.partial) exit 0 ;;
+    *.*) ;;
+    *) : >"$here/$name.refused" ;;
+esac
+exit $status

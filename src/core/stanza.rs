@@ -1,0 +1,110 @@
+//! Decides which cluster owns a stanza, and which of its WAL is that cluster's history.
+//!
+//! Every copy of the data has the same system identifier, and any of them can make a timeline. So the owner's leader keeps a [`Record`] in each
+//! repository. [`ownership`] decides by it whether a primary may archive, [`branch`] keeps it up to date, and [`succession`] finds the timeline
+//! that a restore follows.
+
+pub mod branch;
+pub mod ownership;
+pub mod succession;
+pub mod wire;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use crate::types::{SystemId, Timeline};
+use branch::Branch;
+
+/// A random number or a hash that names something.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Token(pub u64);
+
+/// The name under which a cluster owns a stanza.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Owner {
+    /// Shared by all copies of one store, such as a cluster and its snapshots.
+    pub family: Token,
+    /// Replaced whenever the cluster cannot rule out that a copy of it runs too.
+    pub id: Token,
+}
+
+/// What a cluster's store says about its stanza.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Identity {
+    pub owner: Owner,
+    /// The run of `continue-alone` after which the name was chosen. A store from another run is another cluster's.
+    pub fork: Option<String>,
+    pub trust: Trust,
+}
+
+/// Which archived files a cluster's standbys may fetch.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub enum Trust {
+    #[default]
+    All,
+    /// Up to this timeline, the archive has another history under some of this data's names.
+    After(SystemId, Timeline),
+    /// The stanza is another cluster's.
+    Nothing,
+}
+
+impl Trust {
+    /// The highest timeline whose archived files are not for this data.
+    #[must_use]
+    pub fn barred(&self, data: Option<&SystemId>) -> Option<Timeline> {
+        match self {
+            Trust::All => None,
+            Trust::After(of, timeline) => data.is_none_or(|it| it == of).then_some(*timeline),
+            Trust::Nothing => Some(Timeline(u32::MAX)),
+        }
+    }
+}
+
+/// What a repository says about a stanza.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Record {
+    pub holder: Holder,
+    /// How often the owner reads the record, and so how soon it answers a claim.
+    pub interval: Duration,
+    /// The clusters that take the stanza unless the owner answers.
+    pub claims: Vec<Token>,
+    /// The clusters that have run beside the owner. Only an operator can give them the stanza.
+    pub refused: Vec<Token>,
+    /// The owner that has lost the stanza by its silence.
+    pub previous: Option<Previous>,
+    /// The owner's history in each archive. A stanza has one archive for each major upgrade, with a name such as `17-1`.
+    pub branches: BTreeMap<String, Branch>,
+}
+
+/// An owner and its last leader.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Holder {
+    pub owner: Owner,
+    /// The leader's name, for messages.
+    pub leader: String,
+    /// Tells the leader's volume from its copies, until its host boots again.
+    pub disk: Token,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Previous {
+    pub holder: Holder,
+    /// The archive and the timeline on which it had last written.
+    pub end: Option<(String, Timeline)>,
+    /// It has run again since, so its silence was not its end.
+    pub is_back: bool,
+}
+
+impl Record {
+    /// The timeline in this archive of an owner that was replaced and has run again.
+    #[must_use]
+    pub fn disputed(&self, archive: &str) -> Option<Timeline> {
+        let (name, timeline) = self
+            .previous
+            .as_ref()
+            .filter(|it| it.is_back)?
+            .end
+            .as_ref()?;
+        (name == archive).then_some(*timeline)
+    }
+}

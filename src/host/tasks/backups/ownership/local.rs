@@ -1,0 +1,215 @@
+//! The member's own side of the stanza: the gate's files, its disk, and its WAL.
+
+use std::fs;
+use std::io;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context as _, bail};
+use sha2::{Digest as _, Sha256};
+
+use super::super::program::{self, ProgramError};
+use crate::backup::gate::{self, Verdict};
+use crate::backup::options::{Address, WorkDirectory};
+use crate::postgres::sql::Target;
+use crate::postgres::wal::content::LocalWal;
+use crate::postgres::wal::spool::Spool;
+use crate::postgres::wal::{archive, archiver, beside, if_present, names};
+use crate::postgres::{Settings, control, directory};
+use crate::stanza::Token;
+use crate::stanza::branch::OwnWal;
+use crate::types::{Segment, Timeline};
+use crate::wal::custody::Place;
+use crate::wal::history::Layout;
+
+/// How long the archive may take to supply one segment.
+const FETCH_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Makes the server that is about to start wait for a new verdict.
+///
+/// # Errors
+/// Fails if the file exists and cannot be removed.
+pub(in crate::host) fn close_gate(data_dir: &Path) -> io::Result<()> {
+    if_present(fs::remove_file(
+        WorkDirectory::of(data_dir).dir().join(gate::RUNNING),
+    ))
+    .map(drop)
+}
+
+/// Writes or removes one of the gate's files, and returns whether that has changed it.
+pub(super) async fn set(settings: &Settings, name: &str, text: Option<String>) -> io::Result<bool> {
+    let setting = move |path: &std::path::PathBuf| {
+        let is_new = if_present(fs::read_to_string(path))? != text;
+        match text {
+            Some(text) if is_new => program::place(path, &text)?,
+            None if is_new => fs::remove_file(path)?,
+            Some(_) | None => {}
+        }
+        Ok(is_new)
+    };
+    beside(
+        &WorkDirectory::of(&settings.data_dir).dir().join(name),
+        setting,
+    )
+    .await
+}
+
+/// Tells the archiver what to do with this timeline and the earlier ones. Without a verdict, it waits for one.
+pub(super) async fn set_verdict(
+    settings: &Settings,
+    verdict: Option<&Verdict>,
+    timeline: Timeline,
+) -> io::Result<()> {
+    let text = verdict.map(|it| it.text(timeline));
+    if set(settings, gate::RUNNING, text.clone()).await? && verdict.is_some() {
+        wake(settings).await?;
+    }
+    set(settings, gate::STOPPED, text).await.map(drop)
+}
+
+/// Has the archiver fail with this reason instead of waiting. What the leader leaves on this timeline may be archived once it follows another.
+pub(super) async fn hold_unless_decided(
+    settings: &Settings,
+    reason: &str,
+    timeline: Timeline,
+) -> io::Result<()> {
+    let work = WorkDirectory::of(&settings.data_dir);
+    let verdicts = [
+        (gate::RUNNING, Verdict::Hold(reason.to_owned())),
+        (gate::STOPPED, Verdict::Archive(Vec::new())),
+    ];
+    for (name, verdict) in verdicts {
+        if !tokio::fs::try_exists(work.dir().join(name)).await? {
+            set(settings, name, Some(verdict.text(timeline))).await?;
+        }
+    }
+    Ok(())
+}
+
+pub(super) async fn wake(settings: &Settings) -> io::Result<()> {
+    let settings = settings.clone();
+    Ok(tokio::task::spawn_blocking(move || archiver::wake(&settings)).await?)
+}
+
+/// See [`crate::stanza::Holder::disk`]. A copy of the files has another inode, and a copy of the blocks is another device or on another host.
+pub(super) async fn disk(settings: &Settings) -> io::Result<Token> {
+    beside(&WorkDirectory::of(&settings.data_dir), |work| {
+        let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
+        let found = work.dir().metadata()?;
+        let hash = Sha256::digest(format!(
+            "{boot} {} {} {:?}",
+            found.dev(),
+            found.ino(),
+            found.created().ok()
+        ));
+        Ok(Token(
+            hash.iter().fold(0, |all, byte| all << 8 | u64::from(*byte)),
+        ))
+    })
+    .await
+}
+
+pub(super) async fn wal(settings: &Settings, timeline: Timeline) -> anyhow::Result<LocalWal> {
+    let control = control::read(settings).await?;
+    let reading = move |settings: &Settings| {
+        let version = directory::major_version(&settings.data_dir);
+        Ok(version.map(|it| LocalWal::of(settings, it, &control, timeline)))
+    };
+    beside(settings, reading)
+        .await?
+        .context("the data directory has no version")
+}
+
+/// How far the primary has written and archived.
+pub(super) async fn progress(settings: &Settings, wal: &LocalWal) -> anyhow::Result<OwnWal> {
+    let session = Target::local(settings).named("Patroni").connect().await?;
+    let query = match session.version().await?.at_least(10) {
+        true => "SELECT pg_catalog.pg_current_wal_insert_lsn()::text",
+        false => "SELECT pg_catalog.pg_current_xlog_insert_location()::text",
+    };
+    let written = session
+        .query_one(query, &[])
+        .await?
+        .try_get::<_, String>(0)?
+        .parse()?;
+    let stock = beside(&Spool::at(wal.directory()), Spool::stock).await?;
+    let is_own = |it: &&Segment| it.timeline == wal.lineage().timeline();
+    Ok(OwnWal {
+        layout: (**wal).clone(),
+        written,
+        waiting: stock.waiting().copied().collect(),
+        archived: stock.done.iter().rfind(is_own).copied(),
+        conflict: None,
+    })
+}
+
+/// The segments that pgBackRest has not taken since they were last examined.
+pub(super) async fn refused(settings: &Settings) -> io::Result<Vec<Segment>> {
+    let all = beside(&WorkDirectory::of(&settings.data_dir), |it| names(it.dir())).await?;
+    Ok(all
+        .iter()
+        .filter_map(|it| it.strip_suffix(gate::REFUSED_SUFFIX)?.parse().ok())
+        .collect())
+}
+
+/// Finds out whether a segment was refused because the archive has another history under its name. One that differs only outside this history
+/// is passed over: every member has a timeline's last segment, each with other leftovers behind its end.
+pub(super) async fn conflicts(
+    address: &Address,
+    settings: &Settings,
+    wal: &LocalWal,
+    segment: Segment,
+) -> anyhow::Result<bool> {
+    let (spool, name) = (Spool::at(wal.directory()), segment.to_string());
+    tokio::fs::remove_file(
+        address
+            .directory()
+            .join(format!("{name}{}", gate::REFUSED_SUFFIX)),
+    )
+    .await?;
+    let stock = beside(&spool, Spool::stock).await?;
+    let own = match stock.waiting().any(|it| *it == segment) {
+        true => spool.directory(Place::Wal).join(&name),
+        false if stock.refused.contains_key(&segment) => {
+            spool.directory(Place::Refused).join(&name)
+        }
+        false => return Ok(false),
+    };
+    match program::push(address, &own).await {
+        Err(ProgramError::Failed(reason)) if reason.contains("already exists in the") => {}
+        Err(_) => return Ok(false),
+        Ok(()) => return Ok(wake(settings).await.map(|()| false)?),
+    }
+    let used = usize::try_from(wal.bytes_in(segment))?;
+    if Layout::locate(wal, segment).is_some() {
+        return Ok(true);
+    }
+    let directory = tempfile::Builder::new()
+        .prefix("wal-")
+        .tempdir_in(address.directory())?;
+    let (theirs, late) = (
+        directory.path().join(&name),
+        tokio::time::sleep(FETCH_TIMEOUT),
+    );
+    let command = format!(
+        "export PGBACKREST_ARCHIVE_ASYNC=n; {}",
+        address.restore_command()
+    );
+    if !archive::fetch(settings, &command, &name, &theirs, late).await? {
+        bail!("the archive refuses {name} and does not supply it");
+    }
+    if beside(&theirs, move |theirs| {
+        Ok(fs::read(theirs)?.get(..used) != fs::read(own)?.get(..used))
+    })
+    .await?
+    {
+        return Ok(true);
+    }
+    tracing::info!(
+        "backups: the archive has {name}, which differs only beyond the end of its timeline"
+    );
+    beside(&spool, move |it| it.release(&name)).await?;
+    wake(settings).await?;
+    Ok(false)
+}

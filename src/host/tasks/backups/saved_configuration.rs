@@ -1,0 +1,75 @@
+//! Records the dynamic configuration with the newest backup, and reads it back.
+//!
+//! A short one is the backup's annotation. A long one is a file beside the backup's, because pgBackRest keeps all annotations in one file, limits
+//! the length of its lines, and takes them as arguments. The annotation then has the file's hash, which is its key in an encrypted repository.
+
+use serde_json::{Map, Value};
+use sha2::{Digest as _, Sha256};
+
+use super::program::{self, OwnFile, ProgramError};
+use crate::backup::configuration;
+use crate::backup::inventory::{BackupInfo, CONFIGURATION_ANNOTATION, Inventory};
+use crate::backup::options::Address;
+
+const MAX_ANNOTATION_BYTES: usize = 16 << 10;
+/// No encoded configuration begins with this. A release that does not know it takes the configuration from the backup's own files.
+const FILE_PREFIX: &str = "file.";
+
+fn hash(text: &str) -> String {
+    format!("{:x}", Sha256::digest(text))
+}
+
+/// Each version has its own name, so that the annotation names a whole file at every moment.
+fn file<'a>(address: &Address, made: &BackupInfo, key: &'a str) -> OwnFile<'a> {
+    OwnFile {
+        repository: made.repository,
+        path: format!(
+            "backup/{}/{}/{CONFIGURATION_ANNOTATION}-{:.8}",
+            address.stanza(),
+            made.label,
+            hash(key)
+        ),
+        key: Some(key),
+    }
+}
+
+/// Records the configuration with the newest backup of each repository, unless it is there already.
+pub(super) async fn save(
+    address: &Address,
+    inventory: &Inventory,
+    document: &Map<String, Value>,
+) -> Result<(), ProgramError> {
+    let text = configuration::encode(document);
+    let key = (text.len() > MAX_ANNOTATION_BYTES).then(|| hash(&text));
+    let annotation = key
+        .as_ref()
+        .map_or(text.clone(), |key| format!("{FILE_PREFIX}{key}"));
+    let mut saved = Ok(());
+    for last in inventory.usable().filter_map(|it| it.backups().last()) {
+        let saving = async {
+            if let Some(key) = &key {
+                file(address, last, key).put(address, &text).await?;
+            }
+            program::annotate(address, last, CONFIGURATION_ANNOTATION, &annotation).await
+        };
+        if last.configuration.as_ref() != Some(&annotation) {
+            saved = saving.await.and(saved);
+        }
+    }
+    saved
+}
+
+/// The encoded configuration that is recorded with a backup.
+pub(super) async fn load(
+    address: &Address,
+    made: &BackupInfo,
+) -> Result<Option<String>, ProgramError> {
+    match made
+        .configuration
+        .as_ref()
+        .and_then(|it| it.strip_prefix(FILE_PREFIX))
+    {
+        Some(key) => file(address, made, key).get(address).await,
+        None => Ok(made.configuration.clone()),
+    }
+}

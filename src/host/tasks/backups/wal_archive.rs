@@ -1,0 +1,232 @@
+//! Reads the files of a stanza's archive, and reads and writes the record beside them.
+
+use std::fs::File;
+use std::io::{self, Seek as _};
+use std::path::Path;
+
+use anyhow::Context as _;
+use futures_util::future::try_join_all;
+
+use super::gaps::Segments;
+use super::histories::Histories;
+use super::program::{self, OwnFile, ProgramError};
+use crate::backup::inventory::{InfoError, Part};
+use crate::backup::options::Address;
+use crate::backup::timelines::{self, Epoch, NewestSegment, Tree};
+use crate::clock;
+use crate::postgres::process::binaries::{self, ChildKind};
+use crate::postgres::wal::commits;
+use crate::postgres::wal::content::{Lineage, LocalWal};
+use crate::stanza::succession::LastCommit;
+use crate::stanza::{Record, wire};
+use crate::types::history::{HistoryEntry, parse_history};
+use crate::types::{Segment, Timeline, WallTime};
+
+/// The record lies within the stanza, so that it is copied and deleted with it.
+fn record_file(address: &Address, repository: u32) -> OwnFile<'static> {
+    OwnFile {
+        repository,
+        path: format!("archive/{}/howdah-owner.json", address.stanza()),
+        key: None,
+    }
+}
+
+/// Reads a repository's record. A damaged one counts as absent, so that the owner replaces it.
+pub(super) async fn read_record(
+    address: &Address,
+    repository: u32,
+) -> Result<Option<Record>, ProgramError> {
+    let text = record_file(address, repository).get(address).await?;
+    Ok(text.as_deref().and_then(wire::parse_record))
+}
+
+pub(super) async fn write_record(
+    address: &Address,
+    repository: u32,
+    record: &Record,
+) -> Result<(), ProgramError> {
+    record_file(address, repository)
+        .put(address, &wire::record_text(record))
+        .await
+}
+
+/// The archive of one major version in one repository. Every method fails if the archive cannot be listed or read.
+pub(super) struct WalArchive<'a> {
+    address: &'a Address,
+    repository: u32,
+    pub(super) id: &'a str,
+}
+
+impl<'a> WalArchive<'a> {
+    pub(super) fn new(address: &'a Address, repository: u32, id: &'a str) -> Self {
+        WalArchive {
+            address,
+            repository,
+            id,
+        }
+    }
+
+    /// What tells this archive from the others in a cache.
+    pub(super) fn key(&self) -> (u32, &'a str) {
+        (self.repository, self.id)
+    }
+
+    /// Lists the segments. A large archive is listed folder by folder, because it can have more names than a program may print.
+    pub(super) async fn segments(&self, tree: &Tree) -> Result<Segments, ProgramError> {
+        const AT_ONCE: usize = 4;
+        /// A folder has at most 4096 segments.
+        const SMALL_ARCHIVE_FOLDERS: usize = 24;
+
+        let (folders, options) = match tree.folders().count() <= SMALL_ARCHIVE_FOLDERS {
+            true => (vec![None], &["--recurse"][..]),
+            false => (tree.folders().map(Some).collect(), &[][..]),
+        };
+        let mut segments = Segments::new();
+        for folders in folders.chunks(AT_ONCE) {
+            for listed in try_join_all(folders.iter().map(|it| self.list(*it, options))).await? {
+                segments.extend(timelines::whole_segments(&listed).map_err(unreadable)?);
+            }
+        }
+        Ok(segments)
+    }
+
+    /// Reads the epoch of the cluster's history that ends with this timeline.
+    pub(super) async fn history(&self, timeline: Timeline) -> Result<Epoch, ProgramError> {
+        let tree = self.tree().await?;
+        let ancestors = self
+            .ancestors(timeline, &tree, &mut Histories::default())
+            .await?;
+        Ok(tree.epoch(timeline, ancestors, None))
+    }
+
+    pub(super) async fn tree(&self) -> Result<Tree, ProgramError> {
+        Ok(Tree::read(&self.list(None, &[]).await?).map_err(unreadable)?)
+    }
+
+    /// The entries of a timeline's history file. There are none if that is missing, or a placeholder.
+    pub(super) async fn ancestors(
+        &self,
+        timeline: Timeline,
+        tree: &Tree,
+        known: &mut Histories,
+    ) -> Result<Vec<HistoryEntry>, ProgramError> {
+        let file = (self.repository, self.id, timeline);
+        let came = tree.history_archived_at(timeline);
+        Ok(
+            match (tree.history(timeline), known.get(file, came, clock::now())) {
+                (Some(_), Some(ancestors)) => ancestors,
+                (Some(name), None) => {
+                    let text = program::get(
+                        self.address,
+                        self.repository,
+                        &self.path(Some(&name)),
+                        io::read_to_string,
+                    )
+                    .await?;
+                    let ancestors =
+                        parse_history(&text.map_err(unreadable)?).map_err(unreadable)?;
+                    known.put(file, came, clock::now(), &ancestors);
+                    ancestors
+                }
+                (None, _) => Vec::new(),
+            },
+        )
+    }
+
+    /// The newest WAL of an epoch, or `None` if the archive has none.
+    pub(super) async fn newest(&self, of: &Epoch) -> Result<Option<NewestSegment>, ProgramError> {
+        let Some(folder) = &of.newest else {
+            return Ok(None);
+        };
+        Ok(NewestSegment::read(&self.list(Some(folder), &[]).await?).map_err(unreadable)?)
+    }
+
+    /// The last whole segment of a timeline.
+    pub(super) async fn last_segment(
+        &self,
+        timeline: Timeline,
+        tree: &Tree,
+    ) -> Result<Option<Segment>, ProgramError> {
+        let Some(folder) = tree.last_folder(timeline) else {
+            return Ok(None);
+        };
+        let all =
+            timelines::whole_segments(&self.list(Some(folder), &[]).await?).map_err(unreadable)?;
+        Ok(all.iter().filter_map(|(name, _)| name.parse().ok()).max())
+    }
+
+    pub(super) async fn last_commit(&self, segment: Segment, part: &Part) -> LastCommit {
+        let reading = async {
+            let directory = tempfile::Builder::new()
+                .prefix("wal-")
+                .tempdir_in(self.address.directory())?;
+            self.download(segment, directory.path()).await?;
+            let wal = LocalWal::fetched(
+                directory.path().to_owned(),
+                part.segment_size(),
+                Lineage::new(&[], segment.timeline),
+            );
+            let (major, start) = (part.major.zip(segment.start(wal.segment_bytes())))
+                .context("its format is not known")?;
+            let all = tokio::task::spawn_blocking(move || {
+                commits::Reader::new(major).segment(&wal, start)
+            })
+            .await?;
+            all.context("it is damaged")
+        };
+        match reading.await {
+            Ok(all) => (all.last()).map_or(LastCommit::None, |it| {
+                LastCommit::At(WallTime(it.at.0 / 1000))
+            }),
+            Err(error) => {
+                tracing::warn!(
+                    "cannot tell when the archived segment {segment} was written: {error:#}"
+                );
+                LastCommit::Unreadable
+            }
+        }
+    }
+
+    /// Fetches a segment into `directory`. `archive-get` would need a data directory, which a new cluster does not have yet.
+    async fn download(&self, segment: Segment, directory: &Path) -> anyhow::Result<()> {
+        let name = segment.to_string();
+        let listed = self.list(Some(&name[..16]), &[]).await?;
+        let file = timelines::file_of(&listed, &name)?.context("it has expired")?;
+        let mut unpacker = binaries::command(
+            match file.rsplit('.').next() {
+                Some("zst") => "zstdcat",
+                Some("gz") => "zcat",
+                Some("lz4") => "lz4cat",
+                Some("bz2") => "bzcat",
+                Some(_) | None => "cat",
+            },
+            ChildKind::Tool,
+        );
+        let mut packed = tempfile::tempfile_in(directory)?;
+        let keep = move |mut from| {
+            io::copy(&mut from, &mut packed)
+                .and_then(|_| packed.rewind())
+                .map(|()| packed)
+        };
+        let path = self.path(Some(&format!("{}/{file}", &name[..16])));
+        unpacker.stdin(program::get(self.address, self.repository, &path, keep).await??);
+        let output =
+            binaries::run_into(unpacker, File::create(directory.join(name))?.into()).await?;
+        anyhow::ensure!(output.status.success(), "{}", output.complaint());
+        Ok(())
+    }
+
+    async fn list(&self, folder: Option<&str>, options: &[&str]) -> Result<String, ProgramError> {
+        program::list(self.address, self.repository, &self.path(folder), options).await
+    }
+
+    /// The path in the repository of an entry of the archive, or of the archive itself.
+    fn path(&self, entry: Option<&str>) -> String {
+        let entry = entry.map(|name| format!("/{name}")).unwrap_or_default();
+        format!("archive/{}/{}{entry}", self.address.stanza(), self.id)
+    }
+}
+
+fn unreadable(error: impl std::fmt::Display) -> InfoError {
+    InfoError::Unreadable(error.to_string())
+}

@@ -1,0 +1,290 @@
+//! Who owns a stanza, and what happens to WAL of another history in it. `tests/archive` has the copies and snapshots of disks.
+
+use std::fs;
+use std::os::unix::fs::FileExt as _;
+use std::path::Path;
+use std::process::Command;
+
+use crate::backups::{at, files, repository};
+use crate::cluster::{Cluster, Node, TIMEOUT, as_database_user, give, wait_until};
+use crate::copies::{archive_everything, copy_of};
+use crate::releases::Release;
+
+const WORDS: &str = "SELECT string_agg(word, ' ' ORDER BY word) FROM words";
+
+fn write(node: &Node, word: &str) {
+    node.query(&format!(
+        "CREATE TABLE IF NOT EXISTS words (word text); INSERT INTO words VALUES ('{word}')"
+    ));
+    archive_everything(node);
+}
+
+/// The words of a new cluster from the backups, or its log if it is refused.
+fn restored(dir: &Path, variables: &[(&str, &str)]) -> Result<String, String> {
+    let own = repository();
+    let mut copy = copy_of(dir, "copy", &[variables, &[at(own.path())]].concat());
+    let node = &mut copy.nodes[0];
+    wait_until("the restore ends", TIMEOUT * 4, || {
+        node.is_primary() || node.has_ended()
+    });
+    node.sql(WORDS).map_err(|_| node.log())
+}
+
+/// A cluster with its own store, whose data is a base backup of `of`. It is promoted when it starts, unless it is made a standby cluster.
+fn clone_of(of: &Node, dir: &Path) -> Cluster {
+    let mut clone = Cluster::prepare(1);
+    let node = &mut clone.nodes[0];
+    let mut copying = Command::new(format!("{}/pg_basebackup", crate::cluster::PROGRAMS));
+    copying
+        .args([
+            "-h127.0.0.1",
+            "-Ureplicator",
+            "-cfast",
+            &format!("-p{}", of.port),
+            "-D",
+        ])
+        .arg(node.data());
+    copying
+        .env("PGPASSWORD", "replication")
+        .current_dir(&node.dir);
+    assert!(as_database_user(&mut copying).status().unwrap().success());
+    fs::write(node.data().join("standby.signal"), "").unwrap();
+    give(&node.data().join("standby.signal"));
+    let (name, value) = at(dir);
+    node.environment.insert(name.to_owned(), value.to_owned());
+    clone
+}
+
+fn start_as(cluster: &mut Cluster, release: &Release) {
+    let node = &mut cluster.nodes[0];
+    node.environment = node.variables();
+    node.program = Some(vec![release.program()]);
+    node.start();
+    await_writes(node);
+}
+
+fn await_writes(node: &Node) {
+    wait_until("the member takes writes", TIMEOUT, || {
+        node.is_primary() && node.sql("SELECT txid_current()").is_ok()
+    });
+}
+
+fn take(node: &Node) {
+    assert_eq!(node.ask("POST", "/take_stanza", "").unwrap().0, 200);
+}
+
+fn await_foreign(node: &Node, count: u8) {
+    wait_until("the metric counts the foreign histories", TIMEOUT, || {
+        node.backups();
+        node.metric("howdah_archive_foreign_histories") == Some(count.into())
+    });
+}
+
+/// Archives a copy of a segment that differs in one place.
+fn forge(node: &Node, segment: &str, offset: u64) {
+    let forged = node.dir.join(segment);
+    fs::copy(node.data().join("pg_wal").join(segment), &forged).unwrap();
+    let file = fs::OpenOptions::new().write(true).open(&forged).unwrap();
+    file.write_all_at(b"leftovers", offset).unwrap();
+    give(&forged);
+    let mut push = Command::new("pgbackrest");
+    push.arg(format!(
+        "--config={}.pgbackrest/pgbackrest.conf",
+        node.data().display()
+    ));
+    push.args(["--stanza=demo", "archive-push"])
+        .arg(forged)
+        .current_dir(node.data());
+    assert!(as_database_user(&mut push).status().unwrap().success());
+}
+
+#[test]
+fn a_stanza_that_two_clusters_of_a_release_have_shared_is_sorted_out() {
+    let (dir, release) = (repository(), Release::unpack("1b3dd43"));
+    let dir = dir.path();
+    let mut cluster = Cluster::prepare(1);
+    let (name, value) = at(dir);
+    cluster.nodes[0]
+        .environment
+        .insert(name.to_owned(), value.to_owned());
+    start_as(&mut cluster, &release);
+    let production = &mut cluster.nodes[0];
+    production.await_backups(&["full"]);
+    write(production, "before");
+    let mut staging = clone_of(production, dir);
+    start_as(&mut staging, &release);
+    write(&staging.nodes[0], "staging");
+    let label = staging.nodes[0].back_up();
+    write(production, "later");
+    write(&staging.nodes[0], "too");
+    drop(staging);
+
+    let refusal = restored(dir, &[]).unwrap_err();
+    assert!(
+        refusal.contains("timeline 1 (last") && refusal.contains("timeline 2 (last"),
+        "{refusal}"
+    );
+
+    production.stop();
+    production.program = None;
+    production.start();
+    await_writes(production);
+    write(production, "upgraded");
+    await_foreign(production, 1);
+    take(production);
+    await_foreign(production, 0);
+    assert!(!production.backups()["backups"].to_string().contains(&label));
+    assert_eq!(restored(dir, &[]).unwrap(), "before later upgraded");
+    assert_eq!(
+        restored(dir, &[("PATRONI_RESTORE_TARGET_TIMELINE", "2")]).unwrap(),
+        "before staging too"
+    );
+}
+
+#[test]
+fn neither_a_follower_nor_expiry_takes_a_foreign_timeline_for_the_owners() {
+    let (dir, release) = (repository(), Release::unpack("1b3dd43"));
+    let dir = dir.path();
+    let cluster = Cluster::start_with(
+        1,
+        &[
+            at(dir),
+            ("PATRONI_BACKUP_KEEP", "2"),
+            ("PATRONI_BACKUP_KEEP_DAYS", "0"),
+        ],
+    );
+    let production = &cluster.nodes[0];
+    production.await_backups(&["full"]);
+    write(production, "before");
+    let follower = copy_of(dir, "follower", &[("PATRONI_RESTORE_FOLLOW", "on")]);
+    let has = |words: &str| {
+        wait_until("the follower has the owner's rows", TIMEOUT * 2, || {
+            follower.nodes[0].sql(WORDS).is_ok_and(|it| it == words)
+        });
+    };
+    has("before");
+    let mut staging = clone_of(production, dir);
+    start_as(&mut staging, &release);
+    write(&staging.nodes[0], "staging");
+    staging.nodes[0].back_up();
+    await_foreign(production, 1);
+    write(production, "later");
+    has("before later");
+    assert_eq!(restored(dir, &[]).unwrap(), "before later");
+    production.back_up();
+    assert_eq!(production.kinds(), ["full", "full"]);
+    assert_eq!(production.backups()["gaps"], serde_json::json!([]));
+}
+
+#[test]
+fn a_second_cluster_keeps_its_wal_until_it_is_told_to_take_the_stanza() {
+    let dir = repository();
+    let first = Cluster::start_with(1, &[at(dir.path())]);
+    let first = &first.nodes[0];
+    first.await_backups(&["full"]);
+    write(first, "before");
+    let mut second = clone_of(first, dir.path());
+    let second = &mut second.nodes[0];
+    second.start();
+    second.await_trouble("patronictl backup take");
+    assert_eq!(second.metric("howdah_archive_contested"), Some(1.0));
+    second.query("INSERT INTO words VALUES ('held'); SELECT pg_switch_wal()");
+    write(first, "first");
+    assert_eq!(first.metric("howdah_archive_contested"), Some(0.0));
+    assert!(
+        files(dir.path())
+            .iter()
+            .all(|it| !it.to_string_lossy().contains("/00000002"))
+    );
+    take(second);
+    first.await_trouble("patronictl backup take");
+    write(second, "second");
+    assert_eq!(restored(dir.path(), &[]).unwrap(), "before held second");
+}
+
+#[test]
+fn two_sites_hand_one_stanza_back_and_forth() {
+    let dir = repository();
+    let first = Cluster::start_with(1, &[at(dir.path())]);
+    first.nodes[0].await_backups(&["full"]);
+    write(&first.nodes[0], "a");
+    let follow = |site: &Cluster| {
+        format!(
+            r#"{{"loop_wait": 1, "standby_cluster": {{"host": "127.0.0.1", "port": {}}}}}"#,
+            site.nodes[0].port
+        )
+    };
+    let mut second = clone_of(&first.nodes[0], dir.path());
+    fs::write(
+        second.nodes[0].data().join("patroni.dynamic.json"),
+        follow(&first),
+    )
+    .unwrap();
+    second.nodes[0].start();
+    for (old, new, word) in [(&first, &second, "b"), (&second, &first, "c")] {
+        let leads_standbys =
+            |site: &Cluster| site.nodes[0].status_of("/standby-leader") == Some(200);
+        wait_until("the standby site streams", TIMEOUT, || {
+            leads_standbys(new)
+                && new.nodes[0].about()["replication_state"] == "streaming"
+                && new.nodes[0].sql(WORDS) == old.nodes[0].sql(WORDS)
+        });
+        old.configure_at(0, &follow(new));
+        wait_until("the old site is demoted", TIMEOUT, || leads_standbys(old));
+        new.configure_at(0, r#"{"standby_cluster": null}"#);
+        await_writes(&new.nodes[0]);
+        write(&new.nodes[0], word);
+        await_foreign(&new.nodes[0], 0);
+    }
+    assert_eq!(restored(dir.path(), &[]).unwrap(), "a b c");
+}
+
+#[test]
+fn only_a_difference_within_the_history_is_a_fork() {
+    let dir = repository();
+    let cluster = Cluster::start_with(3, &[at(dir.path())]);
+    let first = cluster.await_primary();
+    let node = &cluster.nodes[first];
+    node.await_backups(&["full"]);
+    for to in [cluster.others(first)[0], first] {
+        cluster.switchover(to);
+        cluster.await_healthy();
+    }
+    let last = node.query(r"SELECT '00000001' || right(pg_walfile_name(split_part(pg_read_file('pg_wal/00000002.history'), E'\t', 2)::pg_lsn), 16)");
+    forge(node, &last, 16_000_000);
+    // A checkpoint does this when it wants the file gone.
+    fs::write(
+        node.data()
+            .join(format!("pg_wal/archive_status/{last}.ready")),
+        "",
+    )
+    .unwrap();
+    write(node, "before");
+    node.await_log("differs only beyond the end of its timeline");
+    await_foreign(node, 0);
+
+    node.query("INSERT INTO words VALUES ('forked')");
+    let current = node.query("SELECT pg_walfile_name(pg_create_restore_point('in the fork'))");
+    assert!(current.starts_with("00000003"));
+    forge(node, &current, 16_000_000);
+    node.query("INSERT INTO words VALUES ('later'); SELECT pg_switch_wal()");
+    node.await_backups(&["full", "full"]);
+    await_foreign(node, 1);
+    assert!(
+        node.dir
+            .join("data.pgbackrest/forked")
+            .join(current)
+            .exists()
+    );
+    write(node, "new");
+    cluster.await_healthy();
+    assert_eq!(
+        restored(dir.path(), &[]).unwrap(),
+        "before forked later new"
+    );
+    let across = restored(
+        dir.path(),
+        &[("PATRONI_RESTORE_TARGET_NAME", "in the fork")],
+    );
+    assert!(across.unwrap_err().contains("was not reached"));
+}

@@ -39,6 +39,7 @@ pub mod ready;
 pub mod rewind;
 pub mod scripts;
 pub mod session_settings;
+pub mod single_user;
 pub mod skipped_history;
 pub mod sql;
 pub mod statistics;

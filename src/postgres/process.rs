@@ -13,7 +13,6 @@ pub mod binaries;
 pub mod hooks;
 pub mod output;
 pub mod pidfile;
-pub mod single_user;
 pub mod start;
 pub mod start_log;
 pub(in crate::postgres) mod watch;

@@ -66,7 +66,7 @@ pub fn is_where_configured(settings: &Settings) -> bool {
 
 /// The `listen_addresses` of the last start, if they were on its command line.
 fn listened_on(settings: &Settings) -> Option<Vec<String>> {
-    let options = crate::postgres::process::single_user::last_start(&settings.data_dir);
+    let options = crate::postgres::process::start::last_start(&settings.data_dir);
     let (_, addresses) = (options.into_iter()).find(|(name, _)| name == "listen_addresses")?;
     Some((addresses.split(',').map(|a| a.trim().to_owned())).collect())
 }

@@ -172,7 +172,7 @@ fn is_taken(pid: i32) -> bool {
 
 /// The environment variable that lets a server start although the lock file names an unrelated live process. The server ignores a lock that its
 /// "grandparent" holds (spec §3.3).
-pub(super) fn stale_lock_override(found: &Found) -> Option<(&'static str, String)> {
+pub(in crate::postgres) fn stale_lock_override(found: &Found) -> Option<(&'static str, String)> {
     match found {
         Found::Stale { alive: true, pid } => Some(("PG_GRANDPARENT_PID", pid.to_string())),
         _ => None,

@@ -4,7 +4,7 @@ use std::fs;
 use std::io;
 use std::os::fd::{AsFd as _, BorrowedFd};
 use std::os::unix::process::CommandExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use crate::postgres::Settings;
 use crate::postgres::process::binaries::{self, ChildKind};
@@ -123,5 +123,43 @@ pub fn start_logging_to(
         None => Err(failed(io::Error::other(
             "it exited immediately; see its log output",
         ))),
+    }
+}
+
+/// The settings that the server's last start had on its command line.
+pub(in crate::postgres) fn last_start(data_dir: &Path) -> Vec<(String, String)> {
+    parse_options(&fs::read_to_string(data_dir.join("postmaster.opts")).unwrap_or_default())
+}
+
+/// `postmaster.opts` is `program "-D" "dir" "--name=value" …`.
+fn parse_options(text: &str) -> Vec<(String, String)> {
+    let line = text.lines().next().unwrap_or_default();
+    line.split(" \"")
+        .skip(1)
+        .filter_map(|argument| {
+            let argument = argument.strip_suffix('"').unwrap_or(argument);
+            let (name, value) = argument.strip_prefix("--")?.split_once('=')?;
+            Some((name.replace('-', "_"), value.to_owned()))
+        })
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn options_of_the_last_start() {
+        let text = "/usr/lib/postgresql/15/bin/postgres \"-D\" \"/data\" \"--config-file=/data/postgresql.conf\" \"--cluster_name=a \\\"b\" \"--port=5432\"\n";
+        let expected = [
+            ("config_file", "/data/postgresql.conf"),
+            ("cluster_name", "a \\\"b"),
+            ("port", "5432"),
+        ];
+        let expected: Vec<_> = expected
+            .iter()
+            .map(|(n, v)| ((*n).to_owned(), (*v).to_owned()))
+            .collect();
+        assert_eq!(parse_options(text), expected);
     }
 }

@@ -4,6 +4,7 @@ use std::fs;
 use std::path::PathBuf;
 
 use super::*;
+use crate::stores::store_disk::AloneRequest;
 
 impl Nodes {
     fn file(&self, index: usize, name: &str) -> PathBuf {
@@ -103,7 +104,7 @@ async fn a_node_whose_older_snapshot_has_no_other_voter_leads_only_on_request() 
     nodes.assert_no_leader(0).await;
 
     nodes.down(0).await;
-    disk::stored::request_alone(nodes.disks[0].path(), &Default::default()).unwrap();
+    disk::stored::request_alone(nodes.disks[0].path(), &AloneRequest::default()).unwrap();
     nodes.up(0).await;
     written(&nodes.store(0, "a"), "alone").await;
 }

@@ -11,6 +11,7 @@ use crate::postgres::needs::Needs;
 use crate::postgres::process::binaries::{ToolError, run_until};
 use crate::postgres::process::output::in_message;
 use crate::postgres::process::pidfile;
+use crate::postgres::process::start::last_start;
 
 /// Why a run in single-user mode failed.
 #[derive(Debug, thiserror::Error)]
@@ -73,47 +74,9 @@ pub async fn recover(
     })
 }
 
-/// The settings that the server's last start had on its command line.
-pub(in crate::postgres) fn last_start(data_dir: &Path) -> Vec<(String, String)> {
-    parse_options(&fs::read_to_string(data_dir.join("postmaster.opts")).unwrap_or_default())
-}
-
-/// `postmaster.opts` is `program "-D" "dir" "--name=value" …`.
-fn parse_options(text: &str) -> Vec<(String, String)> {
-    let line = text.lines().next().unwrap_or_default();
-    line.split(" \"")
-        .skip(1)
-        .filter_map(|argument| {
-            let argument = argument.strip_suffix('"').unwrap_or(argument);
-            let (name, value) = argument.strip_prefix("--")?.split_once('=')?;
-            Some((name.replace('-', "_"), value.to_owned()))
-        })
-        .collect()
-}
-
 fn remove_if_there(path: &Path) -> io::Result<()> {
     match fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn options_of_the_last_start() {
-        let text = "/usr/lib/postgresql/15/bin/postgres \"-D\" \"/data\" \"--config-file=/data/postgresql.conf\" \"--cluster_name=a \\\"b\" \"--port=5432\"\n";
-        let expected = [
-            ("config_file", "/data/postgresql.conf"),
-            ("cluster_name", "a \\\"b"),
-            ("port", "5432"),
-        ];
-        let expected: Vec<_> = expected
-            .iter()
-            .map(|(n, v)| ((*n).to_owned(), (*v).to_owned()))
-            .collect();
-        assert_eq!(parse_options(text), expected);
     }
 }

@@ -133,7 +133,8 @@ async fn run_checks(
         let checks = wanted.borrow_and_update().clone();
         let normal_period = checks.period;
         let serving_problem = if checks.on {
-            let api = own_api.look(*api.borrow(), clock::now()).await;
+            let address = *api.borrow();
+            let api = own_api.look(address, clock::now()).await;
             files(checks, &blocking_worker).await.or(api)
         } else {
             None

@@ -10,6 +10,7 @@ use axum::body::Body;
 use axum::extract::{Extension, Request, State};
 use axum::http::Response;
 use axum::http::request::Parts;
+use howdah_member::dcs::Freshness;
 use serde_json::{Map, Value, json};
 
 use crate::backup::inventory::{BackupInfo, Kind};
@@ -148,12 +149,17 @@ impl Api {
     }
 }
 
+async fn look(backups: &Backups, freshness: Freshness) {
+    let request = |reply| BackupRequest::Look(freshness, reply);
+    ask_through(&backups.requests, Some(WORKER_TIMEOUT), request).await;
+}
+
 pub(super) async fn get(State(api): State<Arc<Api>>, request: Parts) -> Answer {
     let backups = api.backups()?;
     let is_fresh = backups.report.borrow().is_fresh(clock::wall());
     if !is_fresh {
         // On a timeout, answer with the previous report. The document shows how old it is.
-        ask_through(&backups.requests, Some(WORKER_TIMEOUT), BackupRequest::Look).await;
+        look(&backups, Freshness::Recent).await;
     }
     let report = backups.report.borrow().clone();
     Ok(api.json(&api.shown_to(&request, document(&report)).await))
@@ -196,8 +202,9 @@ pub(super) async fn keep(State(api): State<Arc<Api>>, request: Request) -> Answe
 pub(super) async fn take(State(api): State<Arc<Api>>) -> Answer {
     let backups = api.backups()?;
     // Whatever is foreign must be in the record before that counts as complete.
-    ask_through(&backups.requests, Some(WORKER_TIMEOUT), BackupRequest::Look).await;
+    look(&backups, Freshness::Latest).await;
     let taken = ask_through(&backups.takes, Some(WORKER_TIMEOUT), |reply| reply).await;
+    look(&backups, Freshness::Latest).await;
     Ok(answer_to(&api, taken))
 }
 

@@ -718,10 +718,6 @@ mod tests {
     fn read(text: &str) -> Result<Inventory, InfoError> {
         super::read(text.as_bytes())
     }
-
-    fn has_tablespaces(text: &str) -> Result<bool, InfoError> {
-        super::has_tablespaces(text.as_bytes())
-    }
     use crate::types::history::HistoryEntry;
 
     /// The output of pgBackRest 2.45.

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use howdah_member::dcs::Freshness;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use super::inventory::{Inventory, Kind};
@@ -298,7 +299,7 @@ mod tests {
 #[derive(Debug)]
 pub enum BackupRequest {
     /// Read the repository again. The answer is sent once the report is up to date.
-    Look(oneshot::Sender<()>),
+    Look(Freshness, oneshot::Sender<()>),
     /// Make a backup at once. `None` means the kind that is due.
     Make(Option<Kind>, oneshot::Sender<RequestOutcome>),
     /// Restore the whole cluster to an earlier moment.

@@ -5,6 +5,7 @@
 
 mod fork;
 pub mod lag;
+pub mod stanza;
 pub mod wire;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -431,7 +432,7 @@ pub struct Primaries {
     /// Set if `continue-alone` has made this store.
     pub fork: Option<Fork>,
     /// The name under which the cluster owns its backups.
-    pub stanza: Option<crate::stanza::Identity>,
+    pub stanza: Option<stanza::Identity>,
     /// The highest timeline number that was given to a promotion, for each system identifier that the cluster has had (`ha::timelines`).
     pub timelines: BTreeMap<SystemId, Timeline>,
     /// The members that may take writes without a lease, because they have seen a pause and not its end (`ha::unleased`).

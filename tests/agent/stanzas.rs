@@ -163,6 +163,12 @@ fn neither_a_follower_nor_expiry_takes_a_foreign_timeline_for_the_owners() {
         });
     };
     has("before");
+    assert!(
+        follower.nodes[0]
+            .data()
+            .join("howdah.newest_history")
+            .exists()
+    );
     let mut staging = clone_of(production, dir);
     start_as(&mut staging, &release);
     write(&staging.nodes[0], "staging");

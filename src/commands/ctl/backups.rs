@@ -228,7 +228,7 @@ impl Session<'_> {
             )?;
         }
         leader
-            .post("take_stanza", &json!({}), REQUEST_TIMEOUT * 2)
+            .post("take_stanza", &json!({}), REQUEST_TIMEOUT * 3)
             .await?;
         self.screen.line(&format!(
             "{} owns its stanza, and restores follow its history",

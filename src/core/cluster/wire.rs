@@ -8,6 +8,7 @@ mod fork;
 mod lenient;
 mod primaries;
 mod schedule;
+pub(crate) mod stanza;
 mod tenure;
 mod unarchived;
 

@@ -1,38 +1,16 @@
-//! The record in a repository, and the field `stanza` of the store's `primaries`.
+//! The text of a repository's record.
 
 use std::time::Duration;
 
 use serde_json::{Map, Value, json};
 
 use super::branch::{Branch, Foreign};
-use super::{Holder, Identity, Owner, Previous, Record, Token, Trust};
-use crate::types::{Timeline, WallTime};
-
-fn token(value: &Value) -> Option<Token> {
-    u64::from_str_radix(value.as_str()?, 16).ok().map(Token)
-}
-
-fn token_value(token: &Token) -> Value {
-    format!("{:016x}", token.0).into()
-}
-
-fn timeline(value: &Value) -> Option<Timeline> {
-    Some(Timeline(value.as_u64()?.try_into().ok()?))
-}
+use super::{Holder, Previous, Record};
+use crate::cluster::wire::stanza::{owner, owner_value, timeline, token, token_value};
+use crate::types::WallTime;
 
 fn all<T, C: FromIterator<T>>(value: &Value, item: impl Fn(&Value) -> Option<T>) -> Option<C> {
     value.as_array()?.iter().map(item).collect()
-}
-
-fn owner(value: &Value) -> Option<Owner> {
-    Some(Owner {
-        family: token(&value["family"])?,
-        id: token(&value["id"])?,
-    })
-}
-
-fn owner_value(owner: &Owner) -> Value {
-    json!({"family": token_value(&owner.family), "id": token_value(&owner.id)})
 }
 
 fn holder(value: &Value) -> Option<Holder> {
@@ -120,31 +98,4 @@ pub fn record_text(record: &Record) -> String {
         "archives": archives.collect::<Map<_, _>>(),
     });
     format!("{value}\n")
-}
-
-pub(crate) fn parse_identity(value: &Value) -> Option<Identity> {
-    let trust = &value["trust"];
-    Some(Identity {
-        owner: owner(value)?,
-        fork: value["fork"].as_str().map(str::to_owned),
-        trust: match trust.as_bool() {
-            Some(true) => Trust::All,
-            Some(false) => Trust::Nothing,
-            None => Trust::After(
-                trust["system_id"].as_str()?.parse().ok()?,
-                timeline(&trust["after"])?,
-            ),
-        },
-    })
-}
-
-pub(crate) fn identity_value(identity: &Identity) -> Value {
-    let mut value = owner_value(&identity.owner);
-    value["fork"] = identity.fork.as_deref().into();
-    value["trust"] = match &identity.trust {
-        Trust::All => true.into(),
-        Trust::Nothing => false.into(),
-        Trust::After(id, timeline) => json!({"system_id": id.as_str(), "after": timeline.0}),
-    };
-    value
 }

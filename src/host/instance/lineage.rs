@@ -106,11 +106,10 @@ impl Host {
         );
         let command =
             crate::config::value::at(&self.dynamic.document, "standby_cluster.restore_command")?;
-        let known = self
-            .view
-            .borrow()
-            .followed_timeline
-            .or(here.map(|it| it.timeline));
+        // A backup that has yet to be recovered has no position.
+        let own =
+            (here.map(|it| it.timeline)).or(self.instance.control.as_ref().map(|it| it.timeline));
+        let known = self.view.borrow().followed_timeline.max(own);
         known.filter(|_| {
             config
                 .bootstrap

@@ -1,5 +1,6 @@
 //! Seeds a replica from the last backup. The repository supplies the data and the archived WAL, and the leader only what is newer.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use crate::backup::options::Address;
@@ -10,6 +11,7 @@ use crate::host::tasks::backups::survey::Reader;
 use crate::host::tasks::backups::{REPLICA_METHOD, program, role, source};
 use crate::postgres::clone::{CustomMethod, Method};
 use crate::postgres::sql::Target;
+use crate::types::Timeline;
 
 use super::JobContext;
 
@@ -90,6 +92,13 @@ impl JobContext {
         }
         let address = Address::of_source(restore, data_dir);
         let found = source::find(restore, &address, &Reader::default()).await?;
+        // The recovery must know the source's timeline before it passes the place where that begins.
+        let timeline = found
+            .restore
+            .timeline
+            .parse()
+            .map_or(found.backup.timeline, Timeline);
+        (self.view).send_modify(|view| Arc::make_mut(view).followed_timeline = Some(timeline));
         Ok(Some(method(address.restore(&found.backup, data_dir))))
     }
 }

@@ -37,7 +37,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use chrono::{Local, TimeZone as _};
-use howdah_member::dcs::Dcs;
+use howdah_member::dcs::{Dcs, Freshness};
 use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::backoff::Backoff;
@@ -315,8 +315,8 @@ impl BackupWorker {
             tokio::select! {
                 request = self.requests.recv() => {
                     self.asked = Some(match request {
-                        Some(BackupRequest::Look(reply)) => {
-                            self.look(reply).await;
+                        Some(BackupRequest::Look(freshness, reply)) => {
+                            self.look(freshness, reply).await;
                             // That reading may have found a gap.
                             if was_on_duty && self.failed == 0 && self.report.borrow().next.is_some_and(|at| at <= clock::wall()) {
                                 return true;
@@ -399,10 +399,11 @@ impl BackupWorker {
     }
 
     /// Serves a request for the list of backups: reads the repository unless the report is fresh, and then replies.
-    async fn look(&mut self, reply: oneshot::Sender<()>) {
+    async fn look(&mut self, freshness: Freshness, reply: oneshot::Sender<()>) {
         let backup_config = self.backup_config.borrow().clone();
         // The repository may have been read while this request was queued.
-        let is_fresh = self.report.borrow().is_fresh(clock::wall());
+        let is_fresh =
+            freshness == Freshness::Recent && self.report.borrow().is_fresh(clock::wall());
         if let (Some(backup), false) = (backup_config, is_fresh) {
             let settings = self.context.settings();
             if let Err(error) = self.read(&backup, &settings).await {
@@ -716,7 +717,7 @@ impl BackupWorker {
             tokio::select! {
                 done = &mut work => return done,
                 Some(request) = self.requests.recv() => match request {
-                    BackupRequest::Look(reply) => self.look(reply).await,
+                    BackupRequest::Look(freshness, reply) => self.look(freshness, reply).await,
                     BackupRequest::Make(_, reply) | BackupRequest::Restore(_, reply) | BackupRequest::Keep(_, _, reply) => {
                         let _gone = reply.send(busy.clone()).is_err();
                     }
@@ -783,7 +784,7 @@ impl BackupWorker {
             tokio::select! {
                 made = &mut making => break made,
                 Some(request) = self.requests.recv() => match request {
-                    BackupRequest::Look(reply) => self.look(reply).await,
+                    BackupRequest::Look(freshness, reply) => self.look(freshness, reply).await,
                     BackupRequest::Make(_, reply) | BackupRequest::Keep(_, _, reply) => { let _gone = reply.send(RequestOutcome::Busy(kind)).is_err();
                     }
                     BackupRequest::Restore(restore_spec, reply) => {

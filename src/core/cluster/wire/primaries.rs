@@ -5,7 +5,6 @@ use std::time::Duration;
 use serde_json::{Map, Value, json};
 
 use crate::cluster::{Addresses, Primaries, Waypoint};
-use crate::stanza;
 use crate::types::{Lsn, MemberName, Revision, Timeline};
 
 pub(super) fn timeline(value: &Value) -> Option<Timeline> {
@@ -25,7 +24,7 @@ pub fn parse_primaries(text: &str, revision: Revision) -> Primaries {
     };
     Primaries {
         revision: Some(revision),
-        stanza: stanza::wire::parse_identity(&data["stanza"]),
+        stanza: super::stanza::parse_identity(&data["stanza"]),
         fork: super::fork::parse(&data["fork"]),
         restored: (data["restored"]["system_id"].as_str())
             .and_then(|id| id.parse().ok())
@@ -76,7 +75,7 @@ pub fn primaries_text(primaries: &Primaries) -> String {
         data["fork"] = super::fork::value(fork);
     }
     if let Some(identity) = &primaries.stanza {
-        data["stanza"] = stanza::wire::identity_value(identity);
+        data["stanza"] = super::stanza::identity_value(identity);
     }
     data.to_string()
 }

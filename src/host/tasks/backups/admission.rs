@@ -69,7 +69,10 @@ impl BackupWorker {
     ) -> Result<Option<Standing>, BackupError> {
         let checked = self.ownership.check(inventory);
         // An owner's standing is only seconds old, and a request would time out behind a second reading of a slow repository.
-        let is_ready = inventory.usable().all(|it| it.present().is_some_and(|it| it.owner.as_ref() == Some(ours)));
+        let is_ready = inventory.usable().all(|it| {
+            it.present()
+                .is_some_and(|it| it.owner.as_ref() == Some(ours))
+        });
         if !is_ready || *self.ownership.standing.borrow() != Some(Ok(Standing::Owner)) {
             let _ = checked.await;
         }

@@ -44,7 +44,7 @@ pub(in crate::host) async fn watch(followed: Restore, mut context: Context, view
     let mut source = Source::default();
     while context
         .view
-        .wait_for(|it| it.postgres.is_some())
+        .wait_for(|it| it.system_id.is_some())
         .await
         .is_ok()
     {
@@ -146,7 +146,13 @@ impl Source {
             return Ok(());
         }
         self.judged = Some(now);
-        let inventory = survey(address, &mut Histories::default(), &Reader::default()).await?;
+        // A timeline that arrives during the survey has not had its time yet.
+        let reader = Reader {
+            system_id: Some(ours.clone()),
+            timeline: newest,
+            unarchived: None,
+        };
+        let inventory = survey(address, &mut Histories::default(), &reader).await?;
         self.verdict = inventory.present().find_map(|part| {
             let head = part.epochs.last()?;
             let fork = head.barred.iter().find(|it| own.is_some_and(|own| own <= it.timeline()));

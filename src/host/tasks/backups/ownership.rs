@@ -180,10 +180,6 @@ impl Task {
                 }
             }
             drop(checked);
-            if take.is_some() {
-                // The next list must show the new record.
-                update_report(&self.report, |report| report.read_at = None);
-            }
             let _gone = take.take().map(|reply| reply.send(outcome));
             let trust = role::trust(&view);
             tokio::select! {

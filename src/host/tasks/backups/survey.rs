@@ -21,7 +21,7 @@ use crate::wal::history::{Layout, Lineage};
 #[derive(Debug, Clone, Default)]
 pub(in crate::host) struct Reader {
     pub(super) system_id: Option<SystemId>,
-    /// The timeline on which this member is the primary. No higher one can be the cluster's.
+    /// No higher timeline can be the cluster's. A primary gives its own.
     pub(super) timeline: Option<Timeline>,
     /// What the primary has published about its archiving.
     pub(super) unarchived: Option<Unarchived>,

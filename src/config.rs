@@ -12,6 +12,7 @@ pub mod env;
 pub mod extensions;
 pub mod ignored;
 pub mod import;
+pub mod inherited;
 mod layers;
 pub mod limits;
 mod names;

@@ -179,4 +179,4 @@ impl Signals {
 const FILE_IO_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The file in the data directory that caches the dynamic configuration (spec/configuration.md §2.3).
-const DYNAMIC_CACHE_FILE: &str = "patroni.dynamic.json";
+pub(crate) const DYNAMIC_CACHE_FILE: &str = "patroni.dynamic.json";

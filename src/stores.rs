@@ -22,6 +22,7 @@ mod http;
 #[cfg(feature = "kubernetes")]
 pub mod kubernetes;
 mod limit;
+pub mod notes;
 mod open;
 #[cfg(feature = "raft")]
 pub mod raft;

@@ -19,6 +19,7 @@ mod moving;
 mod passfile;
 mod query;
 mod reindex;
+mod rejoin;
 mod restore;
 mod screen;
 mod settings;
@@ -173,6 +174,8 @@ enum Command {
     Voters(voters::Voters),
     /// Make this member the whole cluster, after the others are lost for good.
     ContinueAlone(alone::ContinueAlone),
+    /// Make this member join the others, after both sides have gone on separately.
+    Rejoin(rejoin::Rejoin),
     /// Disable automatic failover.
     Pause(dynamic::Pause),
     /// Resume automatic failover.
@@ -570,6 +573,7 @@ impl Session<'_> {
             Command::Reindex(cluster) => self.reindex(cluster).await,
             Command::Voters(voters) => self.voters(voters).await,
             Command::ContinueAlone(alone) => self.continue_alone(alone).await,
+            Command::Rejoin(rejoin) => self.rejoin(rejoin).await,
             Command::Query(query) => self.query(query).await,
             Command::Dsn(dsn) => self.dsn(dsn).await,
             Command::Remove(remove) => self.remove(remove).await,

@@ -17,7 +17,7 @@ use super::{names, variables};
 const DYNAMIC_KEY: &str = "bootstrap.dcs";
 
 /// Known keys that have no variable (spec/configuration.md §2.4, §3.3, §9).
-const KEYS_WITHOUT_VARIABLE: [&str; 22] = [
+const KEYS_WITHOUT_VARIABLE: [&str; 23] = [
     "restapi.auth",
     "ctl.auth",
     "etcd.ca_cert",
@@ -30,6 +30,7 @@ const KEYS_WITHOUT_VARIABLE: [&str; 22] = [
     "zookeeper.exhibitor",
     "bootstrap.post_init",
     "bootstrap.users",
+    "bootstrap.dcs.inherited_commands",
     "bootstrap.dcs.master_start_timeout",
     "bootstrap.dcs.master_stop_timeout",
     "bootstrap.dcs.move",

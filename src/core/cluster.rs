@@ -11,7 +11,7 @@ pub mod wire;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-pub use self::fork::{Fork, ForkKind, Intent};
+pub use self::fork::{Effect, Fork, ForkKind, Intent};
 use crate::types::{
     Lsn, MemberName, PgState, ReplicationState, Revision, Role, Segment, SystemId, Timeline,
     WallTime,

@@ -22,6 +22,7 @@ mod disk;
 pub mod explain;
 mod facts;
 mod failsafe;
+mod fork;
 mod grounds;
 mod in_place;
 mod isolation;
@@ -207,12 +208,15 @@ fn running_primary(
 ) -> (Step, Why) {
     standby::demote_if_standby_cluster(turn)
         .or_else(|| waypoint::stop_if_behind(turn, cluster))
+        .or_else(|| fork::leave_timeline(turn, cluster, timeline))
+        .or_else(|| fork::restart_for_effects(turn, cluster))
         .unwrap_or_else(|| leader::primary(turn, cluster, timeline))
 }
 
 fn running_standby(turn: &mut Turn<'_>, cluster: &crate::cluster::Cluster) -> (Step, Why) {
-    if let Some(choice) =
-        rejoin::stop_if_unusable(turn).or_else(|| availability::restart_standby(turn, cluster))
+    if let Some(choice) = rejoin::stop_if_unusable(turn)
+        .or_else(|| availability::restart_standby(turn, cluster))
+        .or_else(|| fork::restart_for_effects(turn, cluster))
     {
         return choice;
     }

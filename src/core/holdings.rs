@@ -4,13 +4,15 @@
 //! therefore ask each other directly, from their first moment. That is the *roll call*. [`opening`] decides by it whether a member's node joins the
 //! store, and `ha::best_copy` whether the member creates a database or leads.
 
+pub mod claims;
 pub mod opening;
 pub mod wire;
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::time::Duration;
 
-use crate::types::{Lsn, SystemId, Timeline};
+use crate::types::{Lsn, SystemId, Timeline, WallTime};
 
 /// How long a listed member that does not answer is waited for, at a first start or a start of all members.
 pub const AWAY_TIMEOUT: Duration = Duration::from_secs(20);
@@ -29,6 +31,18 @@ pub struct Holdings {
     pub store: Option<StoreCopy>,
     /// The member's server has been a primary or has followed one since its agent started. So this is not a start of all members.
     pub has_served: bool,
+    pub notes: Notes,
+    /// The member has called the roll, and waits only for other members to start.
+    pub is_unopposed: bool,
+}
+
+/// What a member keeps beside its copy of the store, in order to judge [`claims`] after a restart.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Notes {
+    /// When the member last served, or continued alone.
+    pub served_at: Option<WallTime>,
+    /// The identities of stores whose claim this member has found to be wrong. Its own store may be one of them.
+    pub disputed: BTreeSet<String>,
 }
 
 /// What is in a member's data directory.
@@ -75,6 +89,8 @@ pub struct StoreCopy {
     pub identity: String,
     /// The identities of the stores that an operator has given up for this one.
     pub replaces: Vec<String>,
+    /// The identities of the stores that this one is a copy of. It takes the place of none of them.
+    pub copied_from: Vec<String>,
     /// The voters' addresses.
     pub voters: Vec<String>,
     /// The term and the index of the last entry of the log.
@@ -106,6 +122,20 @@ pub struct RollCall {
 }
 
 impl Holdings {
+    /// Whether the member is part of a running cluster whose store has a majority.
+    #[must_use]
+    pub fn serves(&self) -> bool {
+        self.has_served && self.store.as_ref().is_some_and(|it| it.is_current)
+    }
+
+    /// Whether the member has a copy of the store with this identity.
+    #[must_use]
+    pub fn holds(&self, identity: &str) -> bool {
+        self.store
+            .as_ref()
+            .is_some_and(|it| it.identity == identity)
+    }
+
     #[must_use]
     pub fn database(&self) -> Option<&Database> {
         match &self.data {
@@ -185,6 +215,16 @@ impl RollCall {
     /// The other members that have answered.
     pub fn answers(&self) -> impl Iterator<Item = (&str, &Holdings)> + Clone {
         (self.others.iter()).filter_map(|(host, answer)| Some((host.as_str(), answer.as_ref()?)))
+    }
+
+    /// The other members that have answered with a database which may become this cluster's. Data under another store has gone its own way.
+    pub fn candidates(&self) -> impl Iterator<Item = (&str, &Database)> + Clone {
+        let mine = self.own.store.as_ref();
+        self.answers()
+            .filter(move |(_, it)| {
+                it.store.is_none() || mine.is_none_or(|mine| it.holds(&mine.identity))
+            })
+            .filter_map(|(host, it)| Some((host, it.database()?)))
     }
 
     /// The other members that have answered with a database.

@@ -614,6 +614,13 @@ impl Instance {
         self.is_closed |= awaits;
     }
 
+    /// Sets whether the next server starts without subscriptions and scheduled jobs.
+    pub(super) fn set_quiet(&mut self, is_quiet: bool) {
+        if self.plan.is_quiet != is_quiet {
+            Arc::make_mut(&mut self.plan).is_quiet = is_quiet;
+        }
+    }
+
     /// Sets whether `hot_standby_feedback` is forced on, so that the upstream keeps what this node's slots need.
     pub(super) fn set_feedback(&mut self, feedback: bool) {
         if self.plan.feedback != feedback {

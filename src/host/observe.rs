@@ -102,6 +102,7 @@ impl Host {
             unusable: self.instance.files.unusable.clone(),
             is_damaged: self.health.checksum_failures.count > 0,
             is_left_behind: self.instance.files.is_left_behind,
+            is_quiet: self.instance.files.is_quiet,
             position,
             refusal: self.instance.refusal.clone(),
             malfunction,

@@ -139,7 +139,7 @@ impl Host {
         if !agent.is_preparing_stop(obs) {
             next.state = published_state(obs);
             next.postgres = status;
-            next.waits_for_standbys = self.instance.is_closed;
+            next.waits_for_standbys = self.instance.is_closed || local.is_quiet;
         }
         next.data_dir = Some(self.instance.plan().effective.settings.data_dir.clone());
         next.role = agent.published_role(local.role);

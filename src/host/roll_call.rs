@@ -1,22 +1,22 @@
 //! This member's part in the roll call: it reads what its disk holds, publishes that, and acts on the disk when it has to give way.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use howdah_member::roll_call::{ListedMembers, Roll};
+use howdah_member::roll_call::{ANSWER_TIMEOUT, ListedMembers, Roll};
 use howdah_member::server::LeftServer as _;
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
-use tokio::task::{spawn_blocking, spawn_local};
+use tokio::task::{JoinHandle, spawn_blocking, spawn_local};
 
 use super::instance::files::inspect_directory;
 use crate::api::StoreSlot;
 use crate::config::Config;
 use crate::holdings::opening::Hindrance;
-use crate::holdings::{Data, Database, Holdings, WalEnd};
+use crate::holdings::{Data, Database, Holdings, Notes, WalEnd};
 use crate::peers::Client;
 use crate::peers::roll_call::{self, Caller};
 use crate::postgres::directory::{self, left_behind};
@@ -24,8 +24,11 @@ use crate::postgres::upgrade::marks;
 use crate::postgres::wal::records;
 use crate::postgres::{Settings, comparison, control};
 use crate::stores::StoreDisk;
-use crate::types::Lsn;
+use crate::types::{Lsn, WallTime};
 use crate::view::node::ViewSender;
+
+/// How long a contradicted member's server may take to stop cleanly.
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 struct Members {
     caller: Caller,
@@ -35,6 +38,8 @@ struct Members {
     disk: Option<StoreDisk>,
     settings: Settings,
     is_disk_read: Cell<bool>,
+    /// The last write of the time at which this member served. On a disk that hangs, no other one follows it.
+    noting: RefCell<Option<JoinHandle<()>>>,
 }
 
 /// Publishes what this member holds, and waits until it may open its store. Returns `None` if there is no list of other members.
@@ -58,6 +63,7 @@ pub(super) async fn begin(
         disk: StoreDisk::of(config),
         settings: settings.clone(),
         is_disk_read: Cell::new(false),
+        noting: RefCell::default(),
     };
     // The store comes first, because the answer counts as complete once it tells of the data.
     members.read_store().await;
@@ -98,6 +104,15 @@ pub(super) async fn watch(roll: Option<Rc<Roll>>, stop: Rc<Notify>) -> Hindrance
     hindrance
 }
 
+/// Stops a server that the agent has left running, as it does in a pause. It would take writes beside the other cluster's primary.
+pub(super) async fn stop_server(settings: &Settings) {
+    if settings.runs()
+        && let Err(error) = settings.stop(STOP_TIMEOUT).await
+    {
+        tracing::error!("cannot stop PostgreSQL: {error}");
+    }
+}
+
 fn publish(view: &ViewSender, change: impl FnOnce(&mut Holdings)) {
     view.send_modify(|view| change(&mut Arc::make_mut(view).holdings));
 }
@@ -129,10 +144,14 @@ impl Members {
             return;
         };
         let is_read = self.is_disk_read.replace(true);
-        let reading = move || (!is_read || disk.is_alone_requested()).then(|| disk.inspect());
-        if let Ok(Some(read)) = spawn_blocking(reading).await {
+        let reading = move || {
+            (!is_read || disk.is_alone_requested()).then(|| (disk.inspect(), disk.notes().read()))
+        };
+        if let Ok(Some((read, notes))) = spawn_blocking(reading).await {
             let read = read.inspect_err(|error| tracing::warn!("{error:#}"));
-            publish(&self.view, |it| it.store = read.ok().flatten());
+            publish(&self.view, |it| {
+                (it.store, it.notes) = (read.ok().flatten(), notes)
+            });
         }
     }
 }
@@ -174,7 +193,7 @@ impl ListedMembers for Members {
             tracing::info!("the outdated copy of the store is in {}", place.display());
         }
         publish(&self.view, |it| {
-            it.store = None;
+            (it.store, it.notes) = (None, Notes::default());
             if let Data::Present(database) = &mut it.data {
                 database.may_lead = false;
             }
@@ -182,16 +201,68 @@ impl ListedMembers for Members {
         Ok(())
     }
 
+    async fn is_rejoin_requested(&self) -> bool {
+        let Some((disk, store)) = self.disk.clone().zip(self.own().await.store) else {
+            return false;
+        };
+        let looking = spawn_blocking(move || disk.notes().is_rejoin_requested(&store.identity));
+        looking.await.unwrap_or(false)
+    }
+
+    async fn note_disputed(&self, identity: String) {
+        let Some(files) = self.disk.as_ref().map(StoreDisk::notes) else {
+            return;
+        };
+        if !self.own().await.holds(&identity) {
+            tracing::warn!(
+                "a listed member has continued alone, although this cluster serves; it is not followed, and its log says how to choose between the two"
+            );
+        }
+        publish(&self.view, |it| {
+            it.notes.disputed.extend([identity.clone()])
+        });
+        let writing = spawn_blocking(move || files.note_disputed(&identity));
+        if let Ok(Ok(Err(error))) = tokio::time::timeout(ANSWER_TIMEOUT, writing).await {
+            tracing::error!(
+                "cannot note in the Raft directory that two clusters have served: {error}"
+            );
+        }
+    }
+
+    fn note_serving(&self, at: WallTime) {
+        // Nothing waits for this field, so the view's readers are not woken.
+        self.view.send_if_modified(|view| {
+            Arc::make_mut(view).holdings.notes.served_at = Some(at);
+            false
+        });
+        let mut noting = self.noting.borrow_mut();
+        if let Some(files) = self.disk.as_ref().map(StoreDisk::notes)
+            && noting.as_ref().is_none_or(JoinHandle::is_finished)
+        {
+            *noting = Some(spawn_blocking(move || {
+                if let Err(error) = files.note_serving(at) {
+                    tracing::debug!(
+                        "cannot note in the Raft directory that this member serves: {error}"
+                    );
+                }
+            }));
+        }
+    }
+
     fn show(&self, hindrance: &Hindrance) {
         match hindrance {
             Hindrance::Unheard(_) | Hindrance::NewerStore(_) => tracing::info!("{hindrance}"),
             Hindrance::LeftBehind(_) => tracing::warn!("{hindrance}"),
-            Hindrance::OtherCluster(_) | Hindrance::OtherVoters(_) => {
+            Hindrance::OriginalGoesOn(_)
+            | Hindrance::ClaimantGoesOn(_)
+            | Hindrance::OtherCluster(_)
+            | Hindrance::OtherVoters(_) => {
                 tracing::error!("{hindrance}");
             }
         }
         self.view.send_modify(|view| {
             let view = Arc::make_mut(view);
+            view.holdings.is_unopposed = !hindrance.is_contradiction();
             view.reason = hindrance.to_string();
             view.explanation.sentence = format!("{} is not the leader: {hindrance}", view.name);
             view.explanation.waits_for = hindrance.is_contradiction().then(|| "an operator".into());

@@ -110,6 +110,7 @@ pub(super) fn want_router(guard: &Guard, config: &Config, dynamic: &Dynamic) {
 impl Host {
     /// Accepts a changed dynamic configuration; one that cannot be processed leaves the previous one in force.
     pub(super) fn take_dynamic_configuration(&mut self, agent: &mut Agent, cluster: &Cluster) {
+        self.instance.set_quiet(cluster.must_be_quiet());
         let Some(document) = &cluster.config else {
             return;
         };
@@ -334,6 +335,7 @@ impl Host {
             standby_names: self.instance.plan().standby_names.clone(),
             is_paused: self.dynamic.pause,
             waits_for_standbys: self.instance.plan().waits_for_standbys,
+            is_quiet: self.instance.plan().is_quiet,
             feedback: self.instance.plan().feedback,
             member_slots: self.instance.plan().member_slots.clone(),
             sparse_wal: self.instance.plan().sparse_wal,

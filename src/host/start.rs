@@ -216,6 +216,7 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
         synchronous: dynamic.synchronous_mode != config::dynamic::SynchronousMode::Off,
         is_paused: dynamic.pause,
         waits_for_standbys: false,
+        is_quiet: false,
         standby_names: None,
         feedback: false,
         member_slots: instance::awaited_slots::MemberSlots::default(),
@@ -255,6 +256,10 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
     if config.production.is_some() {
         tokio::task::spawn_local(tasks::replication_role::provide(context.clone()));
     }
+    tokio::task::spawn_local(tasks::copy::switch_effects(
+        context.clone(),
+        Arc::clone(&store),
+    ));
     tokio::task::spawn_local(tasks::certificates::follow(context.clone()));
     tokio::task::spawn_local(tasks::prewarm::keep_warm(context.clone()));
     tokio::task::spawn_local(tasks::statistics::recount_after_promotions(context.clone()));
@@ -357,6 +362,7 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
     drop(host);
     leaving.leave().await;
     if contradiction.is_finished() {
+        roll_call::stop_server(&effective.settings).await;
         anyhow::bail!("{}", contradiction.await?);
     }
     Ok(end)

@@ -3,6 +3,7 @@
 pub(super) mod backups;
 pub(super) mod certificates;
 pub(super) mod citus;
+pub(super) mod copy;
 pub(super) mod custody;
 pub(super) mod live;
 pub(super) mod moving;

@@ -9,16 +9,19 @@ use async_trait::async_trait;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use howdah_core::holdings::opening::{self, Hindrance};
-use howdah_core::holdings::{AWAY_TIMEOUT, Holdings, RollCall, poll_interval};
+use howdah_core::holdings::{AWAY_TIMEOUT, Holdings, RollCall, claims, poll_interval};
 use tokio::time::sleep;
 
 use crate::clock;
-use crate::types::Moment;
+use crate::types::{Moment, WallTime};
 
 /// How long a member may take to answer.
 pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often a running member asks.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+/// How often a member asks that waits for an operator.
+const CONTRADICTED_INTERVAL: Duration = Duration::from_secs(1);
 
 /// What a roll call needs from the host.
 #[async_trait(?Send)]
@@ -31,6 +34,12 @@ pub trait ListedMembers {
     async fn nodes(&self) -> Vec<String>;
     /// Marks the data as left behind, and then sets this member's copy of the store aside.
     async fn give_way(&self) -> Result<(), String>;
+    /// Whether an operator has asked this member to give way.
+    async fn is_rejoin_requested(&self) -> bool;
+    /// Notes that the claim of this store is disputed. It returns when that is durable, or the disk has not answered in time.
+    async fn note_disputed(&self, identity: String);
+    /// Notes that this member serves, without waiting for the disk.
+    fn note_serving(&self, at: WallTime);
     /// Shows users why this member does not start.
     fn show(&self, hindrance: &Hindrance);
 }
@@ -92,16 +101,14 @@ impl Roll {
     /// # Errors
     /// Fails if an outdated copy of the store cannot be set aside.
     pub async fn await_opening(&self) -> Result<(), String> {
-        let began = clock::now();
+        let mut began = clock::now();
         let mut shown = None;
         loop {
             let nodes = self.members.nodes().await;
-            let is_clear = |roll: &RollCall| {
-                let has_nothing = roll.own.store.is_none() && roll.own.database().is_none();
-                (has_nothing || !roll.is_start_of_all())
-                    && opening::hindrance(roll, &nodes, Duration::ZERO).is_none()
-            };
-            let roll = self.call(ANSWER_TIMEOUT, is_clear).await;
+            let roll = self
+                .call(ANSWER_TIMEOUT, |roll| opening::is_settled(roll, &nodes))
+                .await;
+            self.take_notes(&roll).await;
             let Some(hindrance) = opening::hindrance(&roll, &nodes, clock::now().since(began))
             else {
                 return Ok(());
@@ -111,6 +118,16 @@ impl Roll {
             }
             match &hindrance {
                 Hindrance::LeftBehind(_) => self.members.give_way().await?,
+                it if it.is_contradiction() => {
+                    match self.members.is_rejoin_requested().await {
+                        true => self.members.give_way().await?,
+                        false => sleep(CONTRADICTED_INTERVAL).await,
+                    }
+                    // A claimant that falls silent may only be restarting.
+                    if matches!(it, Hindrance::ClaimantGoesOn(_)) {
+                        began = clock::now();
+                    }
+                }
                 _ => sleep(poll_interval(clock::now().since(began))).await,
             }
             shown = Some(hindrance);
@@ -119,12 +136,27 @@ impl Roll {
 
     /// Resolves when the other members show that this running member must stop.
     pub async fn contradicted(&self) -> Hindrance {
+        let mut contested_since = None;
         loop {
             sleep(RECHECK_INTERVAL).await;
+            let nodes = self.members.nodes().await;
             let roll = self.call(ANSWER_TIMEOUT, |_| false).await;
-            if let Some(hindrance) = opening::hindrance_while_running(&roll) {
+            self.take_notes(&roll).await;
+            let now = clock::now();
+            contested_since = claims::is_contested(&roll).then(|| contested_since.unwrap_or(now));
+            let contested = now.since(contested_since.unwrap_or(now));
+            if let Some(hindrance) = opening::hindrance_while_running(&roll, &nodes, contested) {
                 return hindrance;
             }
+        }
+    }
+
+    async fn take_notes(&self, roll: &RollCall) {
+        for identity in claims::newly_disputed(roll) {
+            self.members.note_disputed(identity).await;
+        }
+        if roll.own.serves() {
+            self.members.note_serving(clock::wall());
         }
     }
 }

@@ -172,6 +172,12 @@ struct ReceivedReport {
     at: u64,
 }
 
+impl ReceivedReport {
+    fn fork(&self) -> Option<&str> {
+        self.seen.as_ref()?.fork.as_deref()
+    }
+}
+
 impl RoutingState {
     /// Creates the state for the cluster `scope`. If `scope` is empty, the members at the `seeds` determine the cluster.
     pub fn new(scope: &str, authority: Option<String>, seeds: &BTreeSet<String>) -> RoutingState {
@@ -304,8 +310,14 @@ impl RoutingState {
 
     /// The reports that describe the followed cluster.
     fn ours(&self) -> impl Iterator<Item = &ReceivedReport> {
-        let received = self.reports.values();
-        received.filter(|received| received.cluster_id.agrees(&self.ours))
+        // A volume that has continued alone has the same name and data, and higher revisions.
+        let fork = (self.authority.as_ref()).and_then(|it| self.reports.get(it)?.fork());
+        self.reports.values().filter(move |received| {
+            received.cluster_id.agrees(&self.ours)
+                && fork
+                    .zip(received.fork())
+                    .is_none_or(|(ours, theirs)| ours == theirs)
+        })
     }
 
     /// Records that the stream from this URL is disconnected. Its last report is kept.

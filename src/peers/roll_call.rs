@@ -110,6 +110,7 @@ fn of_released(status: &Value, body: &str) -> Holdings {
         data,
         store: None,
         has_served: answer.is_some_and(|it| !it.in_recovery || it.streaming),
+        ..Holdings::default()
     }
 }
 

@@ -1,7 +1,12 @@
-//! Disables the outside effects of a cluster that was restored from another cluster's backup and runs alongside it. The original's subscriptions and
+//! Disables the outside effects of a cluster that was made from another cluster's backup or disk and runs beside it. The original's subscriptions and
 //! scheduled jobs are part of the data, so the copy would run them a second time.
 
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use crate::cluster::Effect;
 use crate::postgres::Settings;
+use crate::postgres::process::start::last_start;
 use crate::postgres::sql::{Session, SqlError, Target};
 use crate::postgres::subscriptions;
 use crate::types::PgVersion;
@@ -19,6 +24,14 @@ const HAS_JOBS: &str = "SELECT count(*) > 0 FROM pg_catalog.pg_extension AS e
 const NO_TRIGGERS: &str = "SET session_replication_role = replica";
 const DISABLE_JOBS: &str =
     "UPDATE cron.job SET active = false WHERE active RETURNING jobid::text, schedule::text";
+const ACTIVE_JOBS: &str = "SELECT jobid::int8 FROM cron.job WHERE active";
+const ENABLE_JOB: &str = "UPDATE cron.job SET active = true WHERE jobid = $1::int8";
+const CRON_IS_LOADED: &str = "SELECT FROM pg_catalog.pg_settings WHERE name = 'cron.database_name'";
+
+/// Unlike an update of the catalogue, this statement starts the worker at once. A subscription without a slot cannot be enabled.
+const ENABLING_STATEMENT: &str = "SELECT pg_catalog.format('ALTER SUBSCRIPTION %I ENABLE', s.subname)
+    FROM pg_catalog.pg_subscription AS s JOIN pg_catalog.pg_database AS d ON d.oid = s.subdbid
+    WHERE d.datname = pg_catalog.current_database() AND s.subname::text = $1 AND s.subslotname IS NOT NULL";
 
 /// Points `pg_cron` at a database that does not exist. No setting that all its releases have stops it from running `@reboot` jobs, and the libraries
 /// that a server loads are not decided here. The database's name explains the error that `pg_cron` logs.
@@ -30,6 +43,79 @@ pub fn quiet(version: PgVersion) -> Vec<String> {
     let workers = subscriptions::exist(version).then_some(subscriptions::NO_WORKERS);
     let options = workers.into_iter().chain([NO_CRON_JOBS_SETTING]);
     options.map(|option| format!("--{option}")).collect()
+}
+
+/// Whether the last server in this directory was started with [`quiet`].
+#[must_use]
+pub fn was_started_quiet(data_dir: &Path) -> bool {
+    (last_start(data_dir).iter())
+        .any(|(name, value)| NO_CRON_JOBS_SETTING.split_once('=') == Some((name, value)))
+}
+
+/// Lists what [`disable`] would disable.
+///
+/// # Errors
+/// A connection or a query failed.
+pub async fn enabled(settings: &Settings) -> Result<BTreeSet<Effect>, SqlError> {
+    let target = Target::local(settings).named("Patroni");
+    let session = target.connect().await?;
+    let mut effects = BTreeSet::new();
+    if subscriptions::exist(session.version().await?) {
+        for row in session.query(subscriptions::ENABLED_SQL, &[]).await? {
+            let (name, database) = (row.get(0), row.get(1));
+            effects.insert(Effect::Subscription { database, name });
+        }
+    }
+    for row in session.query(DATABASES_SQL, &[]).await? {
+        let inside = target.clone().database(row.get(0)).connect().await?;
+        if has_jobs(&inside).await? {
+            for job in inside.query(ACTIVE_JOBS, &[]).await? {
+                let (database, id) = (row.get(0), job.get(0));
+                effects.insert(Effect::CronJob { database, id });
+            }
+        }
+    }
+    Ok(effects)
+}
+
+/// Enables an effect again, unless it has been dropped.
+///
+/// # Errors
+/// A connection or a statement failed.
+pub async fn enable(settings: &Settings, effect: &Effect) -> Result<(), SqlError> {
+    let (Effect::Subscription { database, .. } | Effect::CronJob { database, .. }) = effect;
+    let target = Target::local(settings).named("Patroni");
+    let databases = target.connect().await?.query(DATABASES_SQL, &[]).await?;
+    if !databases
+        .iter()
+        .any(|row| row.get::<_, &str>(0) == database)
+    {
+        return Ok(());
+    }
+    let session = target.database(database).connect().await?;
+    match effect {
+        Effect::Subscription { name, .. } => {
+            for row in session.query(ENABLING_STATEMENT, &[name]).await? {
+                session.execute(NO_TRIGGERS).await?;
+                session.execute(row.get(0)).await?;
+                tracing::info!("the subscription {name} in {database} is enabled again");
+            }
+        }
+        Effect::CronJob { id, .. } if has_jobs(&session).await? => {
+            // A running pg_cron learns of the change through its trigger.
+            if session.query(CRON_IS_LOADED, &[]).await?.is_empty() {
+                session.execute(NO_TRIGGERS).await?;
+            }
+            session.query(ENABLE_JOB, &[id]).await?;
+            tracing::info!("the job {id} of pg_cron in {database} is enabled again");
+        }
+        Effect::CronJob { .. } => {}
+    }
+    Ok(())
+}
+
+async fn has_jobs(session: &Session) -> Result<bool, SqlError> {
+    Ok(session.query_one(HAS_JOBS, &[]).await?.get(0))
 }
 
 /// Disables subscriptions and jobs of `pg_cron`, on a server that runs with [`quiet`].
@@ -49,7 +135,7 @@ pub async fn disable(settings: &Settings) -> Result<(), SqlError> {
 }
 
 async fn disable_jobs(session: &Session, database: &str) -> Result<(), SqlError> {
-    if !session.query_one(HAS_JOBS, &[]).await?.get::<_, bool>(0) {
+    if !has_jobs(session).await? {
         return Ok(());
     }
     session.execute(NO_TRIGGERS).await?;

@@ -21,7 +21,7 @@ pub fn exist(version: PgVersion) -> bool {
     version.at_least(10)
 }
 
-const ENABLED_SQL: &str =
+pub(super) const ENABLED_SQL: &str =
     "SELECT s.subname::text, d.datname::text FROM pg_catalog.pg_subscription AS s JOIN pg_catalog.pg_database AS d ON d.oid = s.subdbid
     WHERE s.subenabled ORDER BY 2, 1";
 

@@ -14,15 +14,16 @@ mod election_timeout;
 mod fork;
 mod messages;
 mod node;
+pub(super) mod partners;
 mod peer;
 pub mod private;
 mod state;
 #[cfg(test)]
 mod tests;
 mod transport;
+mod witness;
 
 use std::collections::BTreeMap;
-use std::future::Future;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -39,6 +40,7 @@ use self::messages::{Reply, Request};
 use self::node::Running;
 use self::state::{Action, Change, Command, Guard, Outcome, Record};
 use self::transport::{Credentials, Introduction};
+pub use self::witness::witness;
 use super::calls::{SharedTimings, nameless};
 use super::keys::{self, Keys};
 use super::voters::{StoreNode, VoterChange};
@@ -48,7 +50,6 @@ use super::{
 use crate::cluster::wire::{self, Entry};
 use crate::cluster::{Cluster, Leader, Member};
 use crate::config::{self, Secret};
-use crate::support::obstacle::retry_while_transient;
 use crate::types::{Moment, Revision};
 
 /// Patroni's defaults for `min_timeout`, `max_timeout` and `append_entries_period`.
@@ -248,25 +249,6 @@ pub fn client_with_passwords(
     Arc::new(RaftStore::new(Access::Client(client), identity, name))
 }
 
-/// Runs a witness, a voting Raft node without PostgreSQL, until `shutdown` resolves.
-///
-/// # Errors
-/// Fails like [`RaftNode::start`].
-pub async fn witness(settings: Settings, shutdown: impl Future<Output = ()>) -> anyhow::Result<()> {
-    let address = settings.self_addr.clone();
-    let mut shutdown = std::pin::pin!(shutdown);
-    let node = tokio::select! {
-        node = retry_while_transient(|| RaftNode::start(settings.clone())) => node?,
-        () = &mut shutdown => return Ok(()),
-    };
-    tracing::info!("raft: witness {address} is running");
-    shutdown.await;
-    tracing::info!("raft: witness {address} stops");
-    node.0.node.depart().await;
-    drop(node);
-    Ok(())
-}
-
 /// Checks that a witness answers at this address.
 ///
 /// # Errors
@@ -287,31 +269,6 @@ pub async fn check_witness(address: (&str, u16), password: Option<&Secret>) -> i
     } else {
         Err(io::Error::other("a member answers, not a witness"))
     }
-}
-
-/// The partners that answer and have a copy of a store.
-pub(super) async fn nodes_with_a_copy(section: &config::Raft) -> Vec<String> {
-    let credentials = Credentials {
-        introduction: Introduction {
-            address: "client".to_owned(),
-            ..Introduction::default()
-        },
-        secret: section.password.clone(),
-        other_secret: section.other_password.clone(),
-    };
-    let has_copy = async |address: &String| {
-        let connecting = peer::connect_to(address, None, section.connection_timeout, &credentials);
-        match connecting.await {
-            Ok(connection) => connection.peer.formation.is_some(),
-            // A node that refuses this secret is alive, and may hold anything.
-            Err(error) => error.kind() == io::ErrorKind::PermissionDenied,
-        }
-    };
-    let found = futures_util::future::join_all(section.partner_addrs.iter().map(has_copy)).await;
-    let all = section.partner_addrs.iter().zip(found);
-    all.filter(|(_, has)| *has)
-        .map(|(it, _)| it.clone())
-        .collect()
 }
 
 /// How a store reaches the nodes.

@@ -12,6 +12,7 @@ use futures_util::future::join_all;
 use howdah_member::roll_call::ANSWER_TIMEOUT;
 use serde_json::{Value, json};
 
+use super::notes::NoteFiles;
 use crate::cluster::{Cluster, Intent};
 use crate::config::{Config, DcsSection, Raft};
 use crate::holdings::StoreCopy;
@@ -25,6 +26,8 @@ pub struct AloneRequest {
     pub intent: Intent,
     /// The path of the member's cluster, which an empty store does not know.
     pub prefix: Option<String>,
+    /// That cluster's dynamic configuration, if it changes.
+    pub config: Option<String>,
 }
 
 impl AloneRequest {
@@ -34,7 +37,7 @@ impl AloneRequest {
             Intent::Copy => "copy",
             Intent::Replace => "replace",
         };
-        json!({"intent": intent, "prefix": self.prefix}).to_string()
+        json!({"intent": intent, "prefix": self.prefix, "config": self.config}).to_string()
     }
 
     pub(super) fn parse(bytes: &[u8]) -> AloneRequest {
@@ -45,6 +48,7 @@ impl AloneRequest {
                 Some("replace") => Intent::Replace,
                 Some(_) | None => Intent::Survive,
             },
+            config: value["config"].as_str().map(str::to_owned),
             prefix: value["prefix"].as_str().map(str::to_owned),
         }
     }
@@ -153,9 +157,15 @@ impl StoreDisk {
         stored::is_alone_requested(&self.section.data_dir)
     }
 
-    /// The other configured nodes that answer and have a copy of a store.
-    pub async fn partners_with_a_copy(&self) -> Vec<String> {
-        super::raft::nodes_with_a_copy(&self.section).await
+    #[must_use]
+    pub fn notes(&self) -> NoteFiles {
+        stored::notes(&self.section.data_dir)
+    }
+
+    /// The other configured nodes that answer, and that may be part of a majority without this node.
+    pub async fn voting_partners(&self) -> Vec<String> {
+        let settings = super::raft::Settings::from_section(&self.section, &self.address, "");
+        super::raft::partners::voting(&settings).await
     }
 }
 
@@ -183,7 +193,11 @@ impl StoreDisk {
         false
     }
 
-    pub async fn partners_with_a_copy(&self) -> Vec<String> {
+    pub fn notes(&self) -> NoteFiles {
+        NoteFiles(self.section.data_dir.clone())
+    }
+
+    pub async fn voting_partners(&self) -> Vec<String> {
         Vec::new()
     }
 }

@@ -211,7 +211,7 @@ pub struct NodeView {
     /// Set once routers are to end their sessions to this draining server. It has the client ports of the sessions that must stay until the end.
     pub spared_ports: Option<Vec<u16>>,
     pub routers: RouterPresence,
-    /// The primary admits no writes until its synchronous standbys have the end of its WAL.
+    /// The primary admits no writes until its synchronous standbys have the end of its WAL, or until a new copy has been restarted.
     pub waits_for_standbys: bool,
     /// This leader hears nobody and may have been replaced, so a cancelled commit must not report success.
     pub is_isolated: bool,

@@ -10,10 +10,10 @@ use rustix::process::Signal;
 use crate::cluster::{Cluster, Node, PROGRAMS, TIMEOUT, as_database_user, wait_until};
 use crate::restore::ctl;
 
-const ALL: [usize; 3] = [0, 1, 2];
+pub(crate) const ALL: [usize; 3] = [0, 1, 2];
 
 /// Three members in the production mode. Their APIs share a port, as the mode expects, so each has a loopback address of its own.
-fn prepare(secret: &str) -> Cluster {
+pub(crate) fn prepare(secret: &str) -> Cluster {
     let mut cluster = Cluster::prepare(3);
     let port = cluster.nodes[0].rest;
     let hosts = ALL.map(|at| format!("127.0.68.{}", at + 1));
@@ -42,7 +42,7 @@ fn prepare(secret: &str) -> Cluster {
 }
 
 /// A running cluster with the table `t`. Returns it with its leader and the two standbys.
-fn start() -> (Cluster, [usize; 3]) {
+pub(crate) fn start() -> (Cluster, [usize; 3]) {
     let mut cluster = prepare(&ClusterSecret::generate());
     cluster.nodes.iter_mut().for_each(Node::start);
     let leader = await_leader(&cluster, &ALL);
@@ -55,7 +55,7 @@ fn start() -> (Cluster, [usize; 3]) {
 }
 
 /// Runs a statement as the application.
-fn app(node: &Node, statement: &str) -> Result<String, String> {
+pub(crate) fn app(node: &Node, statement: &str) -> Result<String, String> {
     let address = format!(
         "host=127.0.0.1 port={} user=app password=app sslmode=require connect_timeout=5",
         node.port
@@ -70,7 +70,7 @@ fn app(node: &Node, statement: &str) -> Result<String, String> {
 }
 
 #[track_caller]
-fn await_leader(cluster: &Cluster, among: &[usize]) -> usize {
+pub(crate) fn await_leader(cluster: &Cluster, among: &[usize]) -> usize {
     let writes =
         "SELECT NOT pg_is_in_recovery() AND NOT current_setting('transaction_read_only')::bool";
     let mut leader = None;
@@ -82,7 +82,7 @@ fn await_leader(cluster: &Cluster, among: &[usize]) -> usize {
     leader.unwrap()
 }
 
-fn insert(node: &Node) {
+pub(crate) fn insert(node: &Node) {
     app(node, "INSERT INTO t SELECT generate_series(1, 100)").unwrap();
 }
 
@@ -91,7 +91,7 @@ fn rows(node: &Node) -> Result<String, String> {
 }
 
 #[track_caller]
-fn await_rows(cluster: &Cluster, on: &[usize], count: &str) {
+pub(crate) fn await_rows(cluster: &Cluster, on: &[usize], count: &str) {
     wait_until(&format!("{on:?} have {count} rows"), 2 * TIMEOUT, || {
         (on.iter()).all(|at| rows(&cluster.nodes[*at]).as_deref() == Ok(count))
     });
@@ -100,7 +100,7 @@ fn await_rows(cluster: &Cluster, on: &[usize], count: &str) {
 /// The parts of a member's directory that make up its disk.
 const DISK: [&str; 2] = ["data", "howdah.raft"];
 
-fn copy_disk(from: &Path, to: &Path) {
+pub(crate) fn copy_disk(from: &Path, to: &Path) {
     let mut copy = Command::new("cp");
     let copied = copy.arg("-a").args(DISK.map(|it| from.join(it))).arg(to);
     assert!(copied.status().unwrap().success());
@@ -116,7 +116,7 @@ fn wipe(node: &Node) {
     }
 }
 
-fn snapshot(node: &Node) -> PathBuf {
+pub(crate) fn snapshot(node: &Node) -> PathBuf {
     let place = node.dir.with_extension("snapshot");
     fs::create_dir(&place).unwrap();
     node.signal_all(Signal::STOP);

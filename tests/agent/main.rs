@@ -32,6 +32,7 @@ mod drivers;
 mod extraction;
 mod failsafe;
 mod failures;
+mod forks;
 mod gaps;
 mod hazards;
 mod hooks;

@@ -119,6 +119,7 @@ fn configure(node: &Cluster, follow: Option<&Cluster>) -> Vec<String> {
         recovery = Recovery::Set(recovered);
     }
     let wanted = DesiredFiles {
+        inherited: Default::default(),
         major: version,
         parameters: server.parameters,
         custom_conf: None,
@@ -168,6 +169,7 @@ fn configure_for_bootstrap(node: &Cluster, recovery_conf: &Parameters) -> Vec<St
     });
     let local = "127.0.0.1".parse().unwrap();
     let wanted = DesiredFiles {
+        inherited: Default::default(),
         major: version,
         parameters: server.parameters,
         custom_conf: None,

@@ -11,8 +11,8 @@ use crate::store::Dynamic;
 use crate::world::{Disk, Planted, World};
 
 /// A machine that boots within so many milliseconds of the first one must be waited for.
-const LATEST_BOOT: u64 = 15_000;
-const NEVER: u64 = 10_000_000;
+pub(crate) const LATEST_BOOT: u64 = 15_000;
+pub(crate) const NEVER: u64 = 10_000_000;
 
 /// Which disks the machines boot from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

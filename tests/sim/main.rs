@@ -36,6 +36,7 @@ mod early_end;
 mod exhaustive;
 mod failsafe;
 mod faults;
+mod forks;
 mod invariants;
 mod members_lease;
 mod observation;

@@ -97,6 +97,8 @@ pub(crate) struct Pg {
     pub(crate) waits_for_standbys: bool,
     /// The directory has come back from a snapshot.
     pub(crate) is_reverted: bool,
+    /// The marker of data that its cluster has gone on without.
+    pub(crate) is_left_behind: bool,
     /// The process ID of the last postmaster.
     pub(crate) pid: u64,
     /// This postmaster has accepted connections.
@@ -155,6 +157,7 @@ impl Pg {
             cached_settings: None,
             waits_for_standbys: false,
             is_reverted: false,
+            is_left_behind: false,
             pid: 0,
             was_ready: false,
             stopping: false,

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use howdah::cluster::{Cluster, FailoverRequest, HistoryEntry, Leader, Schedule, wire};
+use howdah::cluster::{Cluster, FailoverRequest, HistoryEntry, Intent, Leader, Schedule, wire};
 use howdah::ha::observation::Synchronous;
 use howdah::types::{Lsn, MemberName, Moment, Revision, SystemId, Timeline, WallTime};
 use member::dcs::{Document, Expect};
@@ -70,6 +70,33 @@ impl Store {
     /// Returns the cluster for modification. It is copied on write, so earlier readers keep their snapshot.
     pub(crate) fn changing(&mut self) -> &mut Cluster {
         Arc::make_mut(&mut self.cluster)
+    }
+
+    /// Rewrites the store as `continue-alone` does.
+    pub(crate) fn fork(&mut self, identity: String, intent: Intent, ancestors: &[String]) {
+        let (mut primaries, status) = self.cluster.forked(identity, intent, ancestors);
+        // The simulated data has no subscriptions or scheduled jobs.
+        primaries
+            .fork
+            .iter_mut()
+            .for_each(|it| it.has_inherited_effects = false);
+        self.end_sessions(|_| true);
+        // The members that are given up lose their slots.
+        self.ever_retained.clear();
+        for document in [
+            Document::Sync,
+            Document::Failover,
+            Document::Failsafe,
+            Document::Tenure,
+        ] {
+            self.write(document, None, Expect::Anything);
+        }
+        for (document, text) in [
+            (Document::Primaries, wire::primaries_text(&primaries)),
+            (Document::Status, wire::status_text(&status)),
+        ] {
+            self.write(document, Some(&text), Expect::Anything);
+        }
     }
 
     fn next(&mut self) -> Revision {

@@ -7,6 +7,7 @@ mod custody;
 mod dcs;
 mod decisions;
 mod disk;
+mod forks;
 mod init;
 mod instance;
 mod job;
@@ -96,6 +97,8 @@ pub(crate) enum Planted {
     ComparesNumbers,
     /// A member starts its node of the embedded store without a roll call.
     OpensAtOnce,
+    /// The claim of a store that has continued alone is believed, whatever has become of its original.
+    BelievesEveryClaim,
     /// A member promises whatever the leader says about its health.
     PromisesToABrokenLeader,
     /// A router knows no member that the store does not list.

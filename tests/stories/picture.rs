@@ -224,6 +224,7 @@ impl Picture {
                 missing_wal: None,
                 is_astray: false,
                 is_left_behind: false,
+                is_quiet: false,
                 is_damaged: false,
                 cut: None,
                 received_at: None,
@@ -465,7 +466,7 @@ impl Picture {
             "container" => self.death(rest)?,
             "tenure" => tenure::change(&mut self.obs, &mut self.cluster, rest)?,
             "primaries" => self.shows_primaries = true,
-            "unleased" | "reserved" | "waypoint" | "knock" => {
+            "unleased" | "forked" | "quiet" | "reserved" | "waypoint" | "knock" => {
                 primaries::change(&mut self.obs, &mut self.cluster, &words)?
             }
             "cut" => {

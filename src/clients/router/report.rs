@@ -58,6 +58,8 @@ struct SeenDocument {
     revision: u64,
     #[serde(default)]
     system_ids: Option<Vec<String>>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    fork: Option<String>,
     members: Vec<ListedDocument>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     drain_timeout: Option<u64>,
@@ -95,6 +97,7 @@ pub fn text(report: &Report) -> String {
             revision: seen.leader.as_ref().map_or(0, |(_, revision)| revision.0),
             system_ids: (seen.system_ids.as_ref())
                 .map(|ids| ids.iter().map(SystemId::to_string).collect()),
+            fork: seen.fork.clone(),
             members: seen.members.iter().map(listed).collect(),
             drain_timeout: seen.drain_timeout.map(|limit| limit.as_secs()),
         }),
@@ -126,6 +129,7 @@ pub fn parse(text: &str) -> Option<Report> {
                 .map(|name| (name, Revision(seen.revision))),
             system_ids: (seen.system_ids)
                 .map(|ids| ids.iter().filter_map(|id| id.parse().ok()).collect()),
+            fork: seen.fork,
             members: seen.members.into_iter().filter_map(listed).collect(),
             drain_timeout: seen.drain_timeout.map(Duration::from_secs),
         }),
@@ -191,6 +195,7 @@ mod tests {
             system_id: "7000000000000000001".parse().ok(),
             itself: availability,
             cluster: Some(ClusterSnapshot {
+                fork: Some("f".to_owned()),
                 leader: Some((name("a"), Revision(77))),
                 drain_timeout: Some(Duration::from_secs(9)),
                 system_ids: Some(vec!["7000000000000000001".parse().unwrap()]),

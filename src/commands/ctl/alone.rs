@@ -1,20 +1,24 @@
-//! `continue-alone` (not in Patroni): makes the member on this host the only voter of the embedded store, after the others are lost for good.
+//! `continue-alone` (not in Patroni): makes the member on this host the only voter of the embedded store, as the successor of lost members or as
+//! a copy beside them.
 
 use std::time::Duration;
 
 use clap::Args;
 use futures_util::future::join_all;
 use howdah_member::roll_call::ANSWER_TIMEOUT;
+use serde_json::{Map, Value};
 
-use super::{Done, Failure, Session, error, settings};
-use crate::cluster::Intent;
+use super::{ClusterArgument, Done, Failure, Session, error, settings};
+use crate::cluster::{Cluster, ForkKind, Intent, wire};
 use crate::config::Config;
-use crate::holdings::{Data, Holdings, WalEnd};
+use crate::config::inherited::{self, Inherited};
+use crate::holdings::{Data, Holdings, RollCall, WalEnd};
+use crate::host::DYNAMIC_CACHE_FILE;
 use crate::peers::roll_call::Caller;
 use crate::peers::{Client, ClientSettings};
 use crate::postgres::directory;
 use crate::stores::keys::Keys;
-use crate::stores::{AloneRequest, StoreDisk};
+use crate::stores::{AloneRequest, Document, Expect, Freshness, StoreDisk, Write};
 
 /// A running member takes the request well within this time.
 const PICKUP_TIMEOUT: Duration = Duration::from_secs(15);
@@ -43,88 +47,241 @@ impl Session<'_> {
                 "this is not one of several nodes of the embedded store; run the command on the surviving member, with its configuration",
             );
         };
-        let data_dir = &config.postgresql.data_dir;
-        if directory::major_version(data_dir).is_none() {
-            return error(format!(
-                "{} holds no database; run the command on a member that has one",
-                data_dir.display()
-            ));
+        let keys = Keys::new(
+            &config.base_path(),
+            config.citus.as_ref().map(|it| it.group),
+        );
+        let (stored, cluster) = disk.peek(keys.prefix()).map_err(|cause| {
+            Failure::Error(format!("cannot read this member's Raft directory: {cause}"))
+        })?;
+        if arguments.replaces && cluster.is_copy() && self.replace_original(&arguments).await? {
+            return Ok(());
+        }
+        let has_data = directory::major_version(&config.postgresql.data_dir).is_some();
+        if !has_data {
+            refuse_unless_all_are_empty(&config, stored.as_ref().map(|_| &cluster)).await?;
         }
         let own = refuse_unless_alone(&config, &disk).await?;
-        let position = match own.as_ref().and_then(Holdings::database).map(|it| it.end) {
+        let intent = match &stored {
+            _ if arguments.replaces => Intent::Replace,
+            _ if arguments.copy => Intent::Copy,
+            Some(it)
+                if (has_data || cluster.system_id().is_some())
+                    && !disk.shares_host_with(&it.voters).await =>
+            {
+                Intent::Copy
+            }
+            Some(_) | None => Intent::Survive,
+        };
+        let dynamic = changed_configuration(&config, &cluster, intent);
+        let position = match own.database().map(|it| it.end) {
             Some(WalEnd::At(timeline, lsn)) => {
                 format!(", which ends at {lsn} on timeline {timeline}")
             }
             Some(WalEnd::Pending | WalEnd::Unknown) | None => String::new(),
         };
-        self.screen.line(&format!(
-            "The cluster will continue with this member's data{position}, and keeps its settings.\n\
-             Commits that only the other members had are lost. Unless this member was the leader, those may include acknowledged ones, \
-             even in a synchronous mode.\n\
-             If the other members are only cut off from this host, they still take writes, and there will be two primaries."
-        ))?;
-        if !arguments.force {
-            self.screen.confirm_or(
-                "Are the other members lost for good?",
-                "Nothing was changed",
+        self.screen.line(&match intent {
+            Intent::Copy => describe_copy(&position, dynamic.as_ref()),
+            _ if !has_data => "No member has a database. The store will continue with this member as its only voter.".to_owned(),
+            Intent::Survive | Intent::Replace => format!(
+                "The cluster will continue with this member's data{position}, and keeps its settings.\n\
+                 Commits that only the other members had are lost. Unless this member was the leader, those may include acknowledged ones, \
+                 even in a synchronous mode.\n\
+                 If the other members are only cut off from this host, they still take writes, and there will be two primaries.\n\
+                 For a drill or for staging, use --copy instead."
+            ),
+        })?;
+        if intent == Intent::Survive && cluster.is_copy() {
+            self.screen.line(
+                "This cluster was made as a copy, and stays one unless you pass --replaces.",
             )?;
+        }
+        if !arguments.force {
+            let question = match intent {
+                Intent::Copy => "Make this member a copy?",
+                Intent::Survive | Intent::Replace => "Are the other members lost for good?",
+            };
+            self.screen.confirm_or(question, "Nothing was changed")?;
             refuse_unless_alone(&config, &disk).await?;
         }
-        let keys = Keys::new(
-            &config.base_path(),
-            config.citus.as_ref().map(|it| it.group),
-        );
-        let (stored, _) = disk.peek(keys.prefix()).map_err(|cause| {
-            Failure::Error(format!("cannot read this member's Raft directory: {cause}"))
-        })?;
-        let intent = match &stored {
-            _ if arguments.replaces => Intent::Replace,
-            _ if arguments.copy => Intent::Copy,
-            Some(it) if !disk.shares_host_with(&it.voters).await => Intent::Copy,
-            Some(_) | None => Intent::Survive,
+        let request = AloneRequest {
+            intent,
+            prefix: Some(keys.prefix().to_owned()),
+            config: dynamic.as_ref().map(wire::config_text),
         };
-        let prefix = Some(keys.prefix().to_owned());
-        disk.request_alone(&AloneRequest { intent, prefix })
-            .map_err(|cause| {
-                Failure::Error(format!(
-                    "cannot write to this member's Raft directory: {cause}"
-                ))
-            })?;
-        let picked_up = async {
-            while disk.is_alone_requested() {
-                tokio::time::sleep(POLL_INTERVAL).await;
-            }
-        };
-        self.screen.line(match tokio::time::timeout(PICKUP_TIMEOUT, picked_up).await {
-            Ok(()) => "This member is the only voter of the store. Add members by starting them with empty volumes.",
-            Err(_) => "This member does not seem to run. It becomes the only voter of the store when it starts.",
+        disk.request_alone(&request).map_err(|it| unwritable(&it))?;
+        self.screen.line(match is_picked_up(|| disk.is_alone_requested()).await {
+            true => "This member is the only voter of the store. Add members by starting them with empty volumes.",
+            false => "This member does not seem to run. It becomes the only voter of the store when it starts.",
         })
+    }
+
+    /// Turns a running copy into the original's successor. Returns `false` if its store does not answer.
+    async fn replace_original(&mut self, arguments: &ContinueAlone) -> Result<bool, Failure> {
+        let (cluster, group) = (None, None);
+        let store = self
+            .open_default(&ClusterArgument { cluster, group })
+            .await?
+            .store;
+        let Ok(mut cluster) = store.load(Freshness::Latest).await else {
+            return Ok(false);
+        };
+        self.screen.line(
+            "This copy will take the original's place, and keeps its members. It resumes the original's subscriptions, pg_cron jobs, archiving \
+             and backups. If the original still runs, both do all of that.",
+        )?;
+        if !arguments.force {
+            self.screen
+                .confirm_or("Is the original lost for good?", "Nothing was changed")?;
+        }
+        let mut writes = Vec::new();
+        if let Some(mut config) = cluster.config
+            && config.data.shift_remove(inherited::KEY).is_some()
+        {
+            writes.push((
+                Document::Config,
+                wire::config_text(&config.data),
+                cluster.config_revision,
+            ));
+        }
+        // The kind changes last, so that an interrupted command can be repeated.
+        if let Some(fork) = &mut cluster.primaries.fork {
+            fork.kind = ForkKind::Successor;
+        }
+        writes.push((
+            Document::Primaries,
+            wire::primaries_text(&cluster.primaries),
+            cluster.primaries.revision,
+        ));
+        for (document, text, revision) in writes {
+            if !matches!(
+                store
+                    .put(document, &text, Expect::unchanged(revision))
+                    .await,
+                Write::Done(_)
+            ) {
+                return error("the store has not confirmed the change; run the command again");
+            }
+        }
+        self.screen.line("This cluster has taken the original's place. Take a backup, because the archive may lack the WAL that it wrote as a copy.")?;
+        Ok(true)
     }
 }
 
-/// Fails if another member answers that has data or a copy of the store. Returns what this member holds, if it says so.
-async fn refuse_unless_alone(
+/// The dynamic configuration of the new store, unless it stays as it is.
+fn changed_configuration(
     config: &Config,
-    disk: &StoreDisk,
-) -> Result<Option<Holdings>, Failure> {
-    let client = Client::new(&ClientSettings::for_daemon(config));
-    let caller = Caller::of(config, client.map_err(|it| Failure::Error(it.to_string()))?);
-    let mut alive = disk.partners_with_a_copy().await;
-    let mut own = None;
-    if let Some(caller) = caller {
-        own = caller.ask(&caller.host, ANSWER_TIMEOUT).await;
-        if alive.is_empty() {
-            let answers = join_all(
-                caller
-                    .others
-                    .iter()
-                    .map(|it| caller.ask(it, ANSWER_TIMEOUT)),
-            );
-            let holds = |it: &Holdings| it.data != Data::Empty || it.store.is_some();
-            let all = caller.others.iter().zip(answers.await);
-            let holding = all.filter(|(_, answer)| answer.as_ref().is_some_and(holds));
-            alive.extend(holding.map(|(host, _)| host.clone()));
+    cluster: &Cluster,
+    intent: Intent,
+) -> Option<Map<String, Value>> {
+    let cached = || {
+        serde_json::from_slice(
+            &std::fs::read(config.postgresql.data_dir.join(DYNAMIC_CACHE_FILE)).ok()?,
+        )
+        .ok()
+    };
+    let stored = cluster.config.as_ref().map(|it| it.data.clone());
+    let mut dynamic = stored
+        .or_else(cached)
+        .unwrap_or_else(|| config.bootstrap.dcs.clone());
+    match intent {
+        Intent::Survive => return None,
+        Intent::Replace => drop(dynamic.shift_remove(inherited::KEY)?),
+        Intent::Copy => {
+            Inherited::list_all(config, &mut dynamic);
+            // Nobody would start the server of a paused cluster.
+            dynamic.shift_remove("pause");
         }
+    }
+    Some(dynamic)
+}
+
+fn describe_copy(position: &str, dynamic: Option<&Map<String, Value>>) -> String {
+    let commands = dynamic
+        .map(Inherited::listed_in)
+        .unwrap_or_default()
+        .names();
+    let commands = match commands.is_empty() {
+        true => String::new(),
+        false => format!("- It ignores the original's {}.\n", commands.join(", ")),
+    };
+    format!(
+        "This member will become an independent copy of the cluster, with its data{position}. A copy leaves alone what the original uses:\n\
+         - It disables all subscriptions and pg_cron jobs, and logs their names.\n\
+         - It archives nothing in the original's stanza, and takes no backups until it has its own PATRONI_BACKUP_STANZA or repository.\n\
+         {commands}\
+         If this is the original cluster on renamed hosts, run `patronictl continue-alone --replaces`, instead or afterwards."
+    )
+}
+
+pub(super) fn unwritable(cause: &std::io::Error) -> Failure {
+    Failure::Error(format!(
+        "cannot write to this member's Raft directory: {cause}"
+    ))
+}
+
+/// Waits for the member to take a request, and returns whether it has.
+pub(super) async fn is_picked_up(is_pending: impl Fn() -> bool) -> bool {
+    let picked_up = async {
+        while is_pending() {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    };
+    tokio::time::timeout(PICKUP_TIMEOUT, picked_up)
+        .await
+        .is_ok()
+}
+
+/// Asks the listed members, including the one on this host. Returns `None` without a list.
+pub(super) async fn call_roll(config: &Config) -> Result<Option<RollCall>, Failure> {
+    let client = Client::new(&ClientSettings::for_daemon(config));
+    let Some(caller) = Caller::of(config, client.map_err(|it| Failure::Error(it.to_string()))?)
+    else {
+        return Ok(None);
+    };
+    let others = join_all(
+        caller
+            .others
+            .iter()
+            .map(|it| caller.ask(it, ANSWER_TIMEOUT)),
+    );
+    let (own, others) = tokio::join!(caller.ask(&caller.host, ANSWER_TIMEOUT), others);
+    Ok(Some(RollCall {
+        host: caller.host,
+        own: own.unwrap_or_default(),
+        others: caller.others.into_iter().zip(others).collect(),
+    }))
+}
+
+/// Fails if another member may have a database, which a member without one must not replace. `cluster` is from this member's store, if it has one.
+async fn refuse_unless_all_are_empty(config: &Config, cluster: Option<&Cluster>) -> Done {
+    let remedy = match call_roll(config).await? {
+        Some(roll) => (roll
+            .hosts(|it| it.is_none_or(|it| it.data != Data::Empty))
+            .any())
+        .map(|hosts| format!(". If {hosts} have none either, start them first")),
+        None => cluster
+            .is_none_or(|it| it.system_id().is_some())
+            .then(String::new),
+    };
+    remedy.map_or(Ok(()), |remedy| {
+        error(format!(
+            "{} holds no database; run the command on a member that has one{remedy}",
+            config.postgresql.data_dir.display()
+        ))
+    })
+}
+
+/// Fails if another member answers that has data or a vote. Returns what this member holds, as far as it says so.
+async fn refuse_unless_alone(config: &Config, disk: &StoreDisk) -> Result<Holdings, Failure> {
+    let (mut alive, roll) = tokio::join!(disk.voting_partners(), call_roll(config));
+    let roll = roll?.unwrap_or_default();
+    if alive.is_empty() {
+        // A node that has not started yet may have a vote.
+        let holds = |it: &Holdings| {
+            it.data != Data::Empty || it.store.as_ref().is_some_and(|it| !it.is_open)
+        };
+        alive = roll.hosts(|it| it.is_some_and(holds)).0;
     }
     if !alive.is_empty() {
         return error(format!(
@@ -133,8 +290,8 @@ async fn refuse_unless_alone(
             alive.join(", ")
         ));
     }
-    if (own.as_ref().and_then(|it| it.store.as_ref())).is_some_and(|it| it.is_current) {
+    if roll.own.store.as_ref().is_some_and(|it| it.is_current) {
         return error("nothing was changed, because the store has a majority");
     }
-    Ok(own)
+    Ok(roll.own)
 }

@@ -1,5 +1,7 @@
 //! What `continue-alone` makes of a cluster's documents. The command starts a new store from one member's disk, which *forks* the cluster.
 
+use std::collections::BTreeSet;
+
 use super::{Cluster, Primaries, Status};
 use crate::types::{SystemId, Timeline};
 
@@ -11,6 +13,19 @@ pub struct Fork {
     pub kind: ForkKind,
     /// The data, and the highest timeline that the old store knew. Other hosts may still write on that one or an earlier one.
     pub after: Option<(SystemId, Timeline)>,
+    /// The identities of the stores that this one was made as a copy of. It replaces them if it is a successor nevertheless.
+    pub copied_from: BTreeSet<String>,
+    /// The data has yet to be searched for the original's effects.
+    pub has_inherited_effects: bool,
+    /// The effects that the copy disables. Each is listed before it is disabled, and until a successor has enabled it again.
+    pub disabled: BTreeSet<Effect>,
+}
+
+/// Something in the data that acts outside of the cluster, and that a copy must not repeat.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Effect {
+    Subscription { database: String, name: String },
+    CronJob { database: String, id: i64 },
 }
 
 /// What a forked cluster is to its original.
@@ -41,9 +56,16 @@ impl Cluster {
         (self.primaries.fork.as_ref()).is_some_and(|it| it.kind == ForkKind::Copy)
     }
 
-    /// The documents that the new store gets in a changed form. The rest of `status` is about WAL that only the other members may have.
+    /// Whether servers must run without subscriptions and scheduled jobs, because the original's are still enabled in the data.
     #[must_use]
-    pub fn forked(&self, id: String, intent: Intent) -> (Primaries, Status) {
+    pub fn must_be_quiet(&self) -> bool {
+        self.is_copy() && (self.primaries.fork.as_ref()).is_some_and(|it| it.has_inherited_effects)
+    }
+
+    /// The documents that the new store gets in a changed form. The rest of `status` is about WAL that only the other members may have.
+    /// `ancestors` are the identities of the old store, and of those that it has replaced.
+    #[must_use]
+    pub fn forked(&self, id: String, intent: Intent, ancestors: &[String]) -> (Primaries, Status) {
         let kind = match intent {
             Intent::Copy => ForkKind::Copy,
             Intent::Survive if self.is_copy() => ForkKind::Copy,
@@ -54,10 +76,20 @@ impl Cluster {
             let highest = reserved.max(self.timeline());
             (system_id.clone(), highest.unwrap_or(Timeline(1)))
         });
-        let primaries = Primaries {
-            fork: Some(Fork { id, kind, after }),
-            ..self.primaries.clone()
+        let mut fork = Fork {
+            id,
+            kind,
+            after,
+            ..self.primaries.fork.clone().unwrap_or_default()
         };
+        let mut primaries = self.primaries.clone();
+        if intent == Intent::Copy {
+            // A copy must neither wait for the original's primary nor ask it to stop.
+            primaries.unleased.clear();
+            fork.copied_from.extend(ancestors.iter().cloned());
+            fork.has_inherited_effects = true;
+        }
+        primaries.fork = Some(fork);
         let status = Status {
             unarchived: self.status.unarchived.clone(),
             ..Status::default()

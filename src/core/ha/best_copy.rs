@@ -53,6 +53,7 @@ pub fn holdings(obs: &Observation, memory: &Memory, before: &Holdings) -> Holdin
         data: local.directory.holding(database),
         store: None,
         has_served,
+        ..before.clone()
     }
 }
 
@@ -103,7 +104,7 @@ pub(super) fn before_election(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice 
             own.end = WalEnd::At(timeline, turn.my_lsn());
         }
         let own = &own;
-        let rivals = || roll.databases().map(|(_, it)| it);
+        let rivals = || roll.candidates().map(|(_, it)| it);
         turn.memory.best_copy.is_best = roll.is_start_of_all()
             && rivals().any(|it| own.is_better_than(it))
             && !rivals().any(|it| it.is_better_than(own));
@@ -146,7 +147,7 @@ fn better_copy(
     own: &Database,
     since: Moment,
 ) -> Option<Why> {
-    let mut better = (roll.databases()).filter(|(_, it)| it.may_lead && it.is_better_than(own));
+    let mut better = (roll.candidates()).filter(|(_, it)| it.may_lead && it.is_better_than(own));
     let runs = better.clone().any(|(_, it)| it.is_running);
     let (host, best) = better.next()?;
     if own.has_skipped(best) {

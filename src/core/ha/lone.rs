@@ -9,7 +9,7 @@ use super::decision::{Step, Why};
 use super::facts::histories;
 use super::observation::ControlState;
 use super::turn::{Choice, PASS, Turn};
-use super::{disk, timelines, waypoint};
+use super::{disk, fork, timelines, waypoint};
 
 const RETRY_DELAY_MILLIS: u64 = 200;
 
@@ -38,7 +38,9 @@ pub(super) fn take_key(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
 
 /// Whether the stopped server may continue its timeline as the primary, given the key.
 pub(super) fn may_resume(turn: &Turn<'_>, cluster: &Cluster) -> bool {
-    has_the_end(turn, cluster) && is_only_member(turn, cluster)
+    has_the_end(turn, cluster)
+        && is_only_member(turn, cluster)
+        && !fork::needs_promotion(turn, cluster)
 }
 
 /// Whether this member's primary was shut down cleanly, and the store knows of nothing later.

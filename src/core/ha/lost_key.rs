@@ -12,7 +12,7 @@ use super::facts::lease;
 use super::memory::Bootstrap;
 use super::observation::{Directory, JobView, Outcome, Position};
 use super::turn::{Choice, PASS, Turn, stop};
-use super::{bootstrap, standby, timelines, waypoint};
+use super::{bootstrap, fork, standby, timelines, waypoint};
 
 /// The stop is immediate, because the server must not acknowledge another commit.
 fn stop_at_once(why: Why) -> (Step, Why) {
@@ -105,6 +105,7 @@ pub(super) fn with_store(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
         (None, Some(Position::Primary { timeline, .. })) if may_retake(turn, cluster) => {
             standby::demote_if_standby_cluster(turn)
                 .or_else(|| waypoint::stop_if_behind(turn, cluster))
+                .or_else(|| fork::leave_timeline(turn, cluster, *timeline))
                 .or_else(|| Some(retake_or_stop(turn, cluster, *timeline)))
         }
         (_, Some(Position::Primary { .. }) | None) => stop_if_unfit(turn, cluster),

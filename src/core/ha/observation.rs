@@ -398,6 +398,8 @@ pub struct Local {
     pub is_damaged: bool,
     /// The cluster has gone on without this data, which may have acknowledged commits that exist nowhere else.
     pub is_left_behind: bool,
+    /// The server was started without subscriptions and scheduled jobs ([`Cluster::must_be_quiet`]).
+    pub is_quiet: bool,
     /// The waypoint in `status`, if it is of this data's system and the local WAL does not hold it. Data on a later timeline lacks nothing.
     pub lacks: Option<Waypoint>,
     /// The server's position, if it is running and has answered in this turn.

@@ -9,7 +9,7 @@ use super::facts::election;
 use super::facts::histories;
 use super::observation::{Directory, Position, Process};
 use super::turn::{Choice, PASS, Turn};
-use super::{bootstrap, leader, race, recovery, replica, standby, timelines};
+use super::{bootstrap, fork, leader, race, recovery, replica, standby, timelines};
 
 /// Decides while the cluster is paused.
 pub(super) fn paused(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
@@ -109,6 +109,7 @@ fn standby(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
             } else {
                 // The requested promotion includes any restart that it needs.
                 replica::restart_with_primary_limits(turn)
+                    .or_else(|| fork::restart_for_effects(turn, cluster))
                     .unwrap_or_else(|| leader::promote(turn, cluster))
             }
         }

@@ -9,7 +9,9 @@ use super::decision::{Job, Step, StopMode, StopPurpose, Why};
 use super::facts::lease;
 use super::observation::{Directory, Process};
 use super::turn::{Choice, PASS, Turn, stop};
-use super::{availability, crash, lone, rejoin, serving, switchover, sync, upgrade, waypoint};
+use super::{
+    availability, crash, fork, lone, rejoin, serving, switchover, sync, upgrade, waypoint,
+};
 
 /// How soon a failed start is retried, if no event wakes the loop earlier.
 pub(super) const RETRY_DELAY_MILLIS: u64 = 1000;
@@ -196,7 +198,9 @@ pub(super) fn lead(turn: &mut Turn<'_>, cluster: &Cluster, crashed: bool) -> (St
     {
         return choice;
     }
-    if turn.is_primary_in_place() || lone::may_resume(turn, cluster) {
+    if (turn.is_primary_in_place() && !fork::needs_promotion(turn, cluster))
+        || lone::may_resume(turn, cluster)
+    {
         let is_out_of_time = turn.obs.settings.primary_start_timeout.is_zero()
             || availability::crashes_too_long(turn).is_some();
         if is_out_of_time && crashed {

@@ -7,7 +7,7 @@ use super::decision::{Job, Refused, Step, Why};
 use super::facts::histories::{self, Reference};
 use super::observation::{Directory, Outcome, Process, Request};
 use super::turn::Turn;
-use super::{race, recovery, rejoin, standby};
+use super::{fork, race, recovery, rejoin, standby};
 
 /// Whether the server is down in a paused cluster, so that only a request starts it.
 pub(super) fn is_due(turn: &Turn<'_>) -> bool {
@@ -130,7 +130,7 @@ fn way(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
 /// Takes the free key before a former primary starts. If the cluster has moved to a newer timeline since, the server starts read-only instead.
 fn as_primary(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
     let mine = turn.control().map(|control| control.timeline);
-    if mine < cluster.timeline() {
+    if mine < cluster.timeline() || fork::needs_promotion(turn, cluster) {
         return rejoin::start_without_upstream(turn);
     }
     let targets = race::members_to_ask(turn, cluster, None);

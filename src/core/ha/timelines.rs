@@ -13,7 +13,7 @@ use super::turn::{Choice, PASS, Turn};
 
 const RETRY_DELAY_MILLIS: u64 = 100;
 /// A number further ahead than this is not from the data's history. Each skipped number costs a file.
-const MAX_SKIPPED: u32 = 10_000;
+pub(super) const MAX_SKIPPED: u32 = 10_000;
 
 /// The highest number that was reserved for this member's data.
 pub(super) fn reserved(turn: &Turn<'_>, cluster: &Cluster) -> Option<Timeline> {

@@ -507,6 +507,14 @@ pub enum Why {
         mine: Timeline,
         cluster: Timeline,
     },
+    /// A primary is stopped after `continue-alone`, in order to be promoted to a new timeline.
+    LeavingSharedTimeline {
+        timeline: Timeline,
+    },
+    /// The server of a copy is restarted, without subscriptions and scheduled jobs or with them.
+    RestartingCopy {
+        is_quiet: bool,
+    },
     /// A primary is stopped because it could not take the free key.
     PrimaryLostRace,
 

@@ -540,6 +540,13 @@ impl Why {
             Why::StalePrimary { mine, cluster } => says(format!(
                 "demoting self because timeline {mine} is behind the cluster's {cluster} and nobody leads"
             )),
+            Why::LeavingSharedTimeline { timeline } => says(format!(
+                "demoting self to continue alone on a new timeline, because other hosts may write on timeline {timeline}"
+            )),
+            Why::RestartingCopy { is_quiet: true } => {
+                says("restarting without subscriptions and scheduled jobs, until those of the original are disabled")
+            }
+            Why::RestartingCopy { is_quiet: false } => says("restarting to allow subscriptions and scheduled jobs again"),
             Why::PrimaryLostRace => says("demoted self after trying and failing to obtain lock")
                 .that_is("it runs as primary and could not take the leader key, so it is stopped"),
 

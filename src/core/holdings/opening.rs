@@ -7,10 +7,14 @@ mod tests;
 use std::fmt;
 use std::time::Duration;
 
+use super::claims::{self, Claimant};
 use super::{AWAY_TIMEOUT, Data, Holdings, Hosts, RollCall, StoreCopy};
 
 /// How long a member that answers is waited for, if it is still reading its disk or has a newer copy of the store.
 const STARTING_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// How long a serving cluster waits for a claimant to stop. A claimant goes on if it does not list these members, or is of an earlier release.
+const CLAIMANT_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Why a member's node must not run.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -21,6 +25,10 @@ pub enum Hindrance {
     NewerStore(String),
     /// This member's store has gone on without this disk's latest state. The member sets its copy of the store aside and joins as a new node.
     LeftBehind(String),
+    /// This member's store claims to replace one that has gone on. These members hold that one, and there are none while they are away.
+    OriginalGoesOn(Hosts),
+    /// This member's store has served beside that member's, which claims to replace it and does not stop.
+    ClaimantGoesOn(String),
     /// These members hold another cluster.
     OtherCluster(Hosts),
     /// The stored voters are other hosts than the configured nodes.
@@ -32,9 +40,14 @@ pub enum Hindrance {
 pub fn hindrance(roll: &RollCall, nodes: &[String], waited: Duration) -> Option<Hindrance> {
     let Some(store) = &roll.own.store else {
         // A store that is in use knows its system identifier, and a new one is formed only by all of its nodes.
-        return other_cluster(roll).filter(|_| roll.is_start_of_all());
+        return other_cluster(roll, nodes).filter(|_| roll.is_start_of_all());
     };
-    if let Some(hindrance) = left_behind(roll, store).or_else(|| other_cluster(roll)) {
+    if let Some(hindrance) = claimed(roll, store, waited)
+        .or_else(|| disputed(roll, store))
+        .or_else(|| copied(roll, store, nodes))
+        .or_else(|| left_behind(roll, store))
+        .or_else(|| other_cluster(roll, nodes))
+    {
         return Some(hindrance);
     }
     if copies(roll, store).any(|(_, it)| it.is_current) {
@@ -45,13 +58,94 @@ pub fn hindrance(roll: &RollCall, nodes: &[String], waited: Duration) -> Option<
         .or_else(|| newer_store(roll, store).filter(|_| waited < STARTING_TIMEOUT))
 }
 
-/// Returns why a running member must stop. It has started while the members that contradict it were away.
+/// Whether the answers so far let a member start, whatever the others are going to say. Only a majority's word does, because Raft may prefer the
+/// log of members that are not heard yet to that of a running primary.
 #[must_use]
-pub fn hindrance_while_running(roll: &RollCall) -> Option<Hindrance> {
+pub fn is_settled(roll: &RollCall, nodes: &[String]) -> bool {
+    let is_confirmed = match &roll.own.store {
+        Some(store) => copies(roll, store).any(|(_, it)| it.is_current),
+        None => roll.own.database().is_none() || roll.answers().any(|(_, it)| it.serves()),
+    };
+    is_confirmed && hindrance(roll, nodes, Duration::ZERO).is_none()
+}
+
+/// Returns why a running member must stop. It has started while the members that contradict it were away. `contested` is the time since the
+/// first of the consecutive roll calls for which [`claims::is_contested`] holds.
+#[must_use]
+pub fn hindrance_while_running(
+    roll: &RollCall,
+    nodes: &[String],
+    contested: Duration,
+) -> Option<Hindrance> {
     let store = roll.own.store.as_ref()?;
-    let rivals = roll.hosts(|it| it.is_some_and(|it| it.store.is_some() && is_rival(roll, it)));
-    left_behind(roll, store)
-        .or_else(|| (roll.is_majority(rivals.0.len())).then_some(Hindrance::OtherCluster(rivals)))
+    let rivals =
+        roll.hosts(|it| it.is_some_and(|it| it.store.is_some() && is_rival(roll, nodes, it)));
+    // One of two listed members is no majority of the list, but has one of the store together with a witness.
+    let is_original =
+        |it: &Holdings| it.serves() && store.copied_from.iter().any(|from| it.holds(from));
+    let is_outvoted = roll.is_majority(rivals.0.len())
+        || (!shares_store(&roll.own) && roll.answers().any(|(_, it)| is_original(it)));
+    (claims::opponents(roll).map(Hindrance::OriginalGoesOn))
+        .or_else(|| claimed_while_running(roll, store, contested))
+        .or_else(|| left_behind(roll, store))
+        .or_else(|| is_outvoted.then_some(Hindrance::OtherCluster(rivals)))
+}
+
+/// Keeps a claimant from starting once its original has been seen to go on, even while that one is away.
+fn disputed(roll: &RollCall, store: &StoreCopy) -> Option<Hindrance> {
+    let noted =
+        || claims::has_withdrawn(roll, store).then(|| claims::originals(roll, store, |_| true));
+    claims::opponents(roll)
+        .or_else(noted)
+        .map(Hindrance::OriginalGoesOn)
+}
+
+/// Decides for a starting member whose store another one claims to replace.
+fn claimed(roll: &RollCall, store: &StoreCopy, waited: Duration) -> Option<Hindrance> {
+    let Claimant {
+        host,
+        store: theirs,
+    } = claims::claimants(roll).find(|it| !claims::has_gone_on(roll, store, it.store))?;
+    if claims::is_disputed(roll, theirs, store) {
+        return Some(Hindrance::ClaimantGoesOn(host.to_owned()));
+    }
+    // A member that has not answered yet may show that the original has gone on.
+    unheard(roll, waited)
+        .filter(|_| !theirs.is_current)
+        .or_else(|| Some(Hindrance::LeftBehind(host.to_owned())))
+}
+
+fn claimed_while_running(
+    roll: &RollCall,
+    store: &StoreCopy,
+    contested: Duration,
+) -> Option<Hindrance> {
+    let Claimant {
+        host,
+        store: theirs,
+    } = claims::claimants(roll).find(|it| it.store.is_current)?;
+    if claims::serves(roll, store) || claims::is_disputed(roll, theirs, store) {
+        let goes_on = contested >= CLAIMANT_TIMEOUT || claims::is_held_by_most(roll, theirs);
+        return goes_on.then(|| Hindrance::ClaimantGoesOn(host.to_owned()));
+    }
+    // A serving cluster looks lost during each election of its store, so one roll call is not enough.
+    (!roll.own.has_served || !contested.is_zero()).then(|| Hindrance::LeftBehind(host.to_owned()))
+}
+
+/// Whether `store` is on another copied disk of the cluster that `copy` was made from. It can never start among these nodes.
+fn joins_copy(store: &StoreCopy, copy: &StoreCopy, nodes: &[String]) -> bool {
+    copy.copied_from.contains(&store.identity)
+        && !store.is_open
+        && store.voters.len() > 1
+        && !store.voters.iter().any(|it| nodes.contains(it))
+}
+
+fn copied(roll: &RollCall, store: &StoreCopy, nodes: &[String]) -> Option<Hindrance> {
+    let is_joined = |it: &StoreCopy| it.is_current && joins_copy(store, it, nodes);
+    let (host, _) = roll
+        .answers()
+        .find(|(_, it)| it.store.as_ref().is_some_and(is_joined))?;
+    (!claims::serves(roll, store)).then(|| Hindrance::LeftBehind(host.to_owned()))
 }
 
 /// The other members' copies of the same store.
@@ -64,14 +158,11 @@ fn copies<'a>(
 }
 
 fn left_behind(roll: &RollCall, store: &StoreCopy) -> Option<Hindrance> {
-    let replaces = |it: &StoreCopy| it.replaces.contains(&store.identity);
-    let successor = (roll.answers()).find(|(_, it)| it.store.as_ref().is_some_and(replaces));
     let forks = copies(roll, store).filter(|(_, it)| it.history.has_forked_from(&store.history));
     let are_most = forks.clone().count() * 2 > store.voters.len();
     let prevailing =
         (forks.clone()).find(|(_, it)| !store.is_current && (it.is_current || are_most));
-    let host = (successor.map(|it| it.0)).or(prevailing.map(|it| it.0))?;
-    Some(Hindrance::LeftBehind(host.to_owned()))
+    prevailing.map(|(host, _)| Hindrance::LeftBehind(host.to_owned()))
 }
 
 /// Whether the member has a store that it shares with other voters. One that is its store's only voter may have been started for a trial.
@@ -82,7 +173,12 @@ fn shares_store(member: &Holdings) -> bool {
 /// Whether two members hold the same cluster, or `None` if that is unknown.
 fn is_same_cluster(own: &Holdings, other: &Holdings) -> Option<bool> {
     match (&own.store, &other.store) {
-        (Some(mine), Some(theirs)) if mine.replaces.contains(&theirs.identity) => None,
+        (Some(mine), Some(theirs))
+            if mine.replaces.contains(&theirs.identity)
+                || theirs.replaces.contains(&mine.identity) =>
+        {
+            None
+        }
         (Some(mine), Some(theirs)) => Some(mine.identity == theirs.identity),
         // The shared store will judge the other member's data.
         (Some(_), None) if shares_store(own) => None,
@@ -90,14 +186,18 @@ fn is_same_cluster(own: &Holdings, other: &Holdings) -> Option<bool> {
     }
 }
 
-fn is_rival(roll: &RollCall, other: &Holdings) -> bool {
+fn is_rival(roll: &RollCall, nodes: &[String], other: &Holdings) -> bool {
+    let stores = roll.own.store.as_ref().zip(other.store.as_ref());
+    if stores.is_some_and(|(mine, theirs)| joins_copy(theirs, mine, nodes)) {
+        return false;
+    }
     let counts = !shares_store(&roll.own) || shares_store(other) || other.has_served;
     counts && is_same_cluster(&roll.own, other) == Some(false)
 }
 
 /// Where the members hold different clusters, only one that most of the list holds may start.
-fn other_cluster(roll: &RollCall) -> Option<Hindrance> {
-    let rivals = roll.hosts(|it| it.is_some_and(|it| is_rival(roll, it)));
+fn other_cluster(roll: &RollCall, nodes: &[String]) -> Option<Hindrance> {
+    let rivals = roll.hosts(|it| it.is_some_and(|it| is_rival(roll, nodes, it)));
     let agrees = |(_, it): &(&str, &Holdings)| is_same_cluster(&roll.own, it) == Some(true);
     let prevails = roll.is_majority(1 + roll.answers().filter(agrees).count());
     rivals
@@ -146,7 +246,10 @@ impl Hindrance {
     #[must_use]
     pub fn is_contradiction(&self) -> bool {
         match self {
-            Hindrance::OtherCluster(_) | Hindrance::OtherVoters(_) => true,
+            Hindrance::OriginalGoesOn(_)
+            | Hindrance::ClaimantGoesOn(_)
+            | Hindrance::OtherCluster(_)
+            | Hindrance::OtherVoters(_) => true,
             Hindrance::Unheard(_) | Hindrance::NewerStore(_) | Hindrance::LeftBehind(_) => false,
         }
     }
@@ -167,6 +270,23 @@ impl fmt::Display for Hindrance {
                 f,
                 "the cluster has gone on at {host} without this member's latest state, after a restore of disks or `patronictl continue-alone`; \
                  this member joins it as a new node, and keeps its data if that has commits which the cluster lacks"
+            ),
+            Hindrance::OriginalGoesOn(hosts) => write!(
+                f,
+                "serving no clients: this volume has continued alone, but the cluster that it was to replace is not lost{}. Each side may have \
+                 commits that the other lacks. To keep that cluster, run `patronictl rejoin` on this member, which sets its data aside. To keep \
+                 this member's data instead, stop the other members, run `patronictl continue-alone` here, and start them again",
+                hosts
+                    .clone()
+                    .any()
+                    .map(|it| format!(" and is held by {it}"))
+                    .unwrap_or_default()
+            ),
+            Hindrance::ClaimantGoesOn(host) => write!(
+                f,
+                "serving no clients: `patronictl continue-alone` was run on the volume of {host}, and this cluster has served beside it. Each \
+                 side may have commits that the other lacks. To keep the data of {host}, run `patronictl rejoin` on this member, which sets its \
+                 own data aside. To keep this cluster instead, stop {host} and move its volume's contents to a safe place"
             ),
             Hindrance::OtherCluster(hosts) => write!(
                 f,

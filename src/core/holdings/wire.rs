@@ -2,8 +2,8 @@
 
 use serde_json::{Value, json};
 
-use super::{Data, Database, Holdings, LogHistory, StoreCopy, WalEnd};
-use crate::types::{Lsn, SystemId, Timeline};
+use super::{Data, Database, Holdings, LogHistory, Notes, StoreCopy, WalEnd};
+use crate::types::{Lsn, SystemId, Timeline, WallTime};
 
 #[must_use]
 pub fn render(holdings: &Holdings) -> Value {
@@ -24,9 +24,14 @@ pub fn render(holdings: &Holdings) -> Value {
         }),
     };
     let store = holdings.store.as_ref().map(|it| {
+        // A released member gives way as soon as it finds its store in `replaces`.
+        let stands = (it.is_open || holdings.is_unopposed)
+            && !holdings.notes.disputed.contains(&it.identity);
         json!({
             "identity": it.identity,
-            "replaces": it.replaces,
+            "replaces": if stands { it.replaces.as_slice() } else { &[] },
+            "claims": it.replaces,
+            "copied_from": it.copied_from,
             "voters": it.voters,
             "last": it.last,
             "applied": it.history.applied,
@@ -35,7 +40,13 @@ pub fn render(holdings: &Holdings) -> Value {
             "current": it.is_current,
         })
     });
-    json!({"data": data, "store": store, "has_served": holdings.has_served})
+    json!({
+        "data": data,
+        "store": store,
+        "has_served": holdings.has_served,
+        "served_at": holdings.notes.served_at.map(|at| at.0),
+        "disputed": holdings.notes.disputed,
+    })
 }
 
 /// Returns `None` if the value is not such a field.
@@ -50,6 +61,14 @@ pub fn parse(value: &Value) -> Option<Holdings> {
         data,
         store: parse_store(&value["store"]),
         has_served: value["has_served"] == true,
+        notes: Notes {
+            served_at: value["served_at"].as_i64().map(WallTime),
+            disputed: list(&value["disputed"], text)
+                .into_iter()
+                .flatten()
+                .collect(),
+        },
+        is_unopposed: false,
     })
 }
 
@@ -72,10 +91,10 @@ fn parse_database(value: &Value) -> Database {
 }
 
 fn parse_store(value: &Value) -> Option<StoreCopy> {
-    let text = |it: &Value| it.as_str().map(str::to_owned);
     Some(StoreCopy {
         identity: text(&value["identity"])?,
-        replaces: list(&value["replaces"], text)?,
+        replaces: list(&value["claims"], text).or_else(|| list(&value["replaces"], text))?,
+        copied_from: list(&value["copied_from"], text).unwrap_or_default(),
         voters: list(&value["voters"], text)?,
         last: pair(&value["last"])?,
         history: LogHistory {
@@ -85,6 +104,10 @@ fn parse_store(value: &Value) -> Option<StoreCopy> {
         is_open: value["open"] == true,
         is_current: value["current"] == true,
     })
+}
+
+fn text(value: &Value) -> Option<String> {
+    value.as_str().map(str::to_owned)
 }
 
 fn pair(value: &Value) -> Option<(u64, u64)> {

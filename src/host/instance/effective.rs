@@ -11,6 +11,7 @@ use serde_json::{Map, Value, json};
 use super::member_access;
 use crate::backup::options::Address;
 use crate::config::dynamic::LOCAL_ONLY;
+use crate::config::inherited::{self, Inherited};
 use crate::config::{
     Callbacks, Config, Credentials, Dynamic, Raw, env, extensions, value, variables,
 };
@@ -40,6 +41,8 @@ pub(crate) struct Effective {
     /// Lines of pg_ident.conf; `None` = the file is left alone.
     pub(crate) pg_ident: Option<Vec<String>>,
     pub(crate) recovery_conf: Parameters,
+    /// The original's archive commands, which this copy does not run.
+    pub(crate) inherited: Inherited,
     /// `custom_conf`; may be set and empty (§6.1).
     pub(crate) custom_conf: Option<String>,
     /// Replication slots for members.
@@ -92,7 +95,12 @@ impl Effective {
         if let Some(role) = role {
             override_for(role, &mut section, &mut warnings);
         }
+        let inherited = Inherited::listed_in(&dynamic.document);
+        for settings in section.values_mut().filter_map(Value::as_object_mut) {
+            settings.retain(|name, it| !it.as_str().is_some_and(|it| inherited.contains(name, it)));
+        }
         let mut effective = typed(config, section, &mut warnings);
+        effective.override_inherited(inherited, &mut warnings);
         let mut kinds = dynamic.slots.values().map(|slot| &slot.kind);
         let has_consumers = dynamic.consumers_wait_for_standbys
             && kinds.any(|it| matches!(it, crate::config::dynamic::SlotKind::Logical { .. }))
@@ -108,6 +116,38 @@ impl Effective {
             effective.close(config, Move::of(&dynamic.document).map(|it| it.route));
         }
         (effective, warnings)
+    }
+
+    /// Overrides the inherited commands in PostgreSQL's own files, where the configuration has no others.
+    fn override_inherited(&mut self, inherited: Inherited, warnings: &mut Vec<String>) {
+        for name in inherited.names() {
+            warnings.push(format!(
+                "this cluster is a copy, and ignores the original's {name}; set another one with `patronictl edit-config`, or remove its entry from {} there",
+                inherited::KEY
+            ));
+            if version_rules::is_recovery(name) {
+                if self.recovery_conf.get(name).is_none() {
+                    self.recovery_conf.set(name, "");
+                }
+            } else if self
+                .parameters
+                .get("archive_library")
+                .is_none_or(str::is_empty)
+            {
+                if name == "archive_library" {
+                    self.parameters.set(name, "");
+                }
+                // Without a command, PostgreSQL would keep all WAL.
+                if self
+                    .parameters
+                    .get("archive_command")
+                    .is_none_or(str::is_empty)
+                {
+                    self.parameters.set("archive_command", "true");
+                }
+            }
+        }
+        self.inherited = inherited;
     }
 
     /// Admits only the members, and runs no scheduled jobs, while a move's source takes the writes.
@@ -479,6 +519,7 @@ fn typed(config: &Config, section: Map<String, Value>, warnings: &mut Vec<String
         pg_ident,
         extensions: read.extensions(config.production.is_some()),
         recovery_conf,
+        inherited: Inherited::default(),
         custom_conf: read
             .section
             .get("custom_conf")

@@ -35,6 +35,8 @@ pub(in crate::host) struct Files {
     pub(in crate::host) unused: bool,
     pub(in crate::host) unusable: Option<Unusable>,
     pub(in crate::host) is_left_behind: bool,
+    /// The last server was started without subscriptions and scheduled jobs.
+    pub(in crate::host) is_quiet: bool,
     /// A copy that was left behind and then set aside.
     pub(in crate::host) kept: Option<PathBuf>,
     /// The timeline on which this member was a primary, if it has since been started for reads only.
@@ -66,6 +68,7 @@ impl Files {
             unused: false,
             unusable: None,
             is_left_behind: false,
+            is_quiet: false,
             kept: None,
             was_primary_on: None,
             opener: None,
@@ -106,6 +109,7 @@ impl Files {
             unused: marks::is_unused(data_dir),
             unusable: directory::unusable::read(data_dir),
             is_left_behind: left_behind::is_marked(data_dir),
+            is_quiet: crate::postgres::copies::was_started_quiet(data_dir),
             kept: left_behind::kept(data_dir),
             was_primary_on: former_primary::read(data_dir, me),
             opener: former_primary::read_opener(data_dir),

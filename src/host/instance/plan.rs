@@ -10,6 +10,7 @@ use crate::config::{Backup, Bootstrap, Config, Secret, dynamic};
 use crate::ha::observation::{StandbyNames, Upstream};
 use crate::postgres::LocalHost;
 use crate::postgres::control::Limits;
+use crate::postgres::copies;
 use crate::postgres::files::conninfo::{self, PrimaryConninfo};
 use crate::postgres::files::params::{
     self, FollowInputs, Parameters, PendingRestart, ServerInputs, StandbyCluster, SynchronousNames,
@@ -47,6 +48,8 @@ pub(in crate::host) struct Plan {
     pub(in crate::host) is_paused: bool,
     /// Clients may not write until the synchronous standbys have the end of the WAL (`ha::admission`).
     pub(in crate::host) waits_for_standbys: bool,
+    /// A server starts without subscriptions and scheduled jobs (`ha::fork`).
+    pub(in crate::host) is_quiet: bool,
     /// The core's decision about `synchronous_standby_names`, or `None` if there has been none since the agent started.
     pub(in crate::host) standby_names: Option<StandbyNames>,
     /// This node, or one that streams through it, has logical slots: `hot_standby_feedback` is forced on.
@@ -215,12 +218,19 @@ impl Plan {
                 (Recovery::Set(settings), passwords)
             }
         };
+        let mut quiet = Vec::new();
+        if self.is_quiet {
+            quiet = copies::quiet(version);
+            // A restart follows, so clients had better not begin.
+            quiet.push("--default_transaction_read_only=on".to_owned());
+        }
         Layout {
             output: Output::StandardError,
             arguments: server
                 .command_line
                 .iter()
                 .map(|(name, value)| format!("--{name}={value}"))
+                .chain(quiet)
                 .collect(),
             raised: server.raised,
             problems,
@@ -232,6 +242,7 @@ impl Plan {
                 ident: self.effective.pg_ident.clone(),
                 recovery,
                 passwords,
+                inherited: self.effective.inherited.clone(),
                 keep_auto_conf: matches!(way, StartAs::Restored(Restored { keep: true, .. })),
                 bootstrap_hba: match way {
                     StartAs::Restored(restored) => Some(self.bootstrap_hba(restored)),

@@ -73,6 +73,7 @@ pub fn should_wake_between(
         || before.history != after.history
         || before.failsafe != after.failsafe
         || before.tenure != after.tenure
+        || before.primaries.fork != after.primaries.fork
         || before.primaries.unleased != after.primaries.unleased
         || !ignores_status && before.status != after.status
         || names

@@ -51,6 +51,8 @@ pub struct ClusterSnapshot {
     pub leader: Option<(MemberName, Revision)>,
     /// The system identifiers that the members' data may have. Empty before the cluster is initialised, and `None` if unknown.
     pub system_ids: Option<Vec<SystemId>>,
+    /// The id of the cluster's [`crate::cluster::Fork`]. Empty if it has none, and `None` if unknown.
+    pub fork: Option<String>,
     pub members: Vec<ListedMember>,
     /// The cluster's `drain_timeout`, if it is set.
     pub drain_timeout: Option<Duration>,
@@ -84,6 +86,9 @@ impl ClusterSnapshot {
             members: (cluster.members.values())
                 .map(|member| listed(cluster, member, address_of))
                 .collect(),
+            fork: Some(
+                (cluster.primaries.fork.as_ref()).map_or_else(String::new, |it| it.id.clone()),
+            ),
             drain_timeout: None,
         }
     }

@@ -9,6 +9,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use crate::config::Secret;
+use crate::config::inherited::Inherited;
 use crate::postgres::Settings;
 use crate::postgres::files::atomic_write::{
     owner_to_give, place, place_over, remove_if_exists, replace,
@@ -51,6 +52,8 @@ pub struct DesiredFiles {
     pub recovery: Recovery,
     /// The content of the password file that `primary_conninfo` names, or `None` to leave the file unchanged.
     pub passwords: Option<Secret>,
+    /// The commands that are disabled in postgresql.auto.conf.
+    pub inherited: Inherited,
     /// A custom bootstrap asked to keep its recovery settings in postgresql.auto.conf.
     pub keep_auto_conf: bool,
     /// Text of pg_hba.conf while a custom bootstrap runs; overrides `hba` and the `hba_file` setting.
@@ -146,6 +149,9 @@ pub fn write(settings: &Settings, wanted: &DesiredFiles) -> Result<Written, File
     if wanted.major.at_least(12) && !wanted.keep_auto_conf {
         written.auto_conf = clean_auto_conf(settings)?;
     }
+    written.auto_conf |= change_auto_conf(settings, |text| {
+        Some(wanted.inherited.applied_to(text)).filter(|it| it != text)
+    })?;
     let ours = |parameter: Option<&str>, path: &Path| {
         parameter.is_none_or(|value| Path::new(value) == path)
     };
@@ -260,13 +266,20 @@ fn ensure_include(files: &ManagedFiles) -> Result<(), FileError> {
 }
 
 pub(crate) fn clean_auto_conf(settings: &Settings) -> Result<bool, FileError> {
+    change_auto_conf(settings, render::auto_conf_without_recovery)
+}
+
+fn change_auto_conf(
+    settings: &Settings,
+    change: impl FnOnce(&str) -> Option<String>,
+) -> Result<bool, FileError> {
     let path = settings.data_dir.join("postgresql.auto.conf");
     let text = match fs::read(&path) {
         Ok(bytes) => String::from_utf8_lossy(&bytes).into_owned(),
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
         Err(error) => return Err(FileError::wrap("read", &path)(error)),
     };
-    match render::auto_conf_without_recovery(&text) {
+    match change(&text) {
         Some(cleaned) => place(settings, &path, &cleaned),
         None => Ok(false),
     }
@@ -495,6 +508,7 @@ pub(in crate::postgres) mod tests {
 
     fn wanted(major: u32, recovery: Recovery) -> DesiredFiles {
         DesiredFiles {
+            inherited: Inherited::default(),
             major: PgVersion(major),
             parameters: [("work_mem", "4MB")].into_iter().collect(),
             custom_conf: None,

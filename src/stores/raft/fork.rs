@@ -1,9 +1,10 @@
 //! Rewrites the state of a store for `continue-alone`.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use super::state::{Change, REPLACED_PREFIX, State};
-use crate::cluster::{Cluster, wire};
+use super::state::{Change, REPLACED_PREFIX, Record, State};
+use crate::cluster::{Cluster, ForkKind, Initialize, Intent, wire};
+use crate::holdings::StoreCopy;
 use crate::stores::{AloneRequest, Document};
 use crate::types::Revision;
 
@@ -19,6 +20,24 @@ const KEPT: [Document; 4] = [
 fn prefix_of(key: &str) -> Option<&str> {
     let prefix = KEPT.iter().find_map(|it| key.strip_suffix(it.key()))?;
     (prefix.ends_with('/') && !prefix.ends_with("/members/")).then_some(prefix)
+}
+
+/// Describes what a store with these records replaces or is a copy of. The other fields have their defaults.
+pub(super) fn ancestry(records: &BTreeMap<String, Record>) -> StoreCopy {
+    let mut copy = StoreCopy::default();
+    for (key, record) in records {
+        copy.replaces
+            .extend(key.strip_prefix(REPLACED_PREFIX).map(str::to_owned));
+        if key.ends_with(Document::Primaries.key())
+            && let Some(fork) = wire::parse_primaries(&record.value, Revision(record.revision)).fork
+        {
+            match fork.kind {
+                ForkKind::Successor => copy.replaces.extend(fork.copied_from),
+                ForkKind::Copy => copy.copied_from.extend(fork.copied_from),
+            }
+        }
+    }
+    copy
 }
 
 impl State {
@@ -37,21 +56,35 @@ impl State {
     pub(super) fn fork(&mut self, identity: &str, request: &AloneRequest, index: u64) {
         let known = self.records.keys().filter_map(|key| prefix_of(key));
         let prefixes: BTreeSet<&str> = known.chain(request.prefix.as_deref()).collect();
+        let mut ancestors = ancestry(&self.records).replaces;
+        ancestors.extend(self.identity.replace(identity.to_owned()));
         let mut changes = Vec::new();
+        if request.intent != Intent::Copy {
+            changes.extend(
+                (ancestors.iter())
+                    .map(|it| Change::permanent(format!("{REPLACED_PREFIX}{it}"), "")),
+            );
+        }
         for prefix in prefixes {
             let key = |document: Document| format!("{prefix}{}", document.key());
             let cluster = self.cluster(prefix);
-            let (primaries, status) = cluster.forked(identity.to_owned(), request.intent);
+            let (primaries, status) =
+                cluster.forked(identity.to_owned(), request.intent, &ancestors);
+            // The member that was creating the cluster is given up too.
+            if cluster.initialize == Initialize::InProgress {
+                changes.push(Change::Delete(key(Document::Initialize)));
+            }
+            if let Some(config) = &request.config
+                && request.prefix.as_deref() == Some(prefix)
+            {
+                changes.push(Change::permanent(key(Document::Config), config));
+            }
             changes.extend([
                 Change::permanent(key(Document::Primaries), &wire::primaries_text(&primaries)),
                 Change::permanent(key(Document::Status), &wire::status_text(&status)),
             ]);
         }
-        (self.records)
-            .retain(|key, _| prefix_of(key).is_some() || key.starts_with(REPLACED_PREFIX));
-        if let Some(old) = self.identity.replace(identity.to_owned()) {
-            changes.push(Change::permanent(format!("{REPLACED_PREFIX}{old}"), ""));
-        }
+        self.records.retain(|key, _| prefix_of(key).is_some());
         for change in changes {
             self.change(index, change);
         }

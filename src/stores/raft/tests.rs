@@ -1,5 +1,6 @@
 //! Clusters of real nodes on loopback, in one process.
 
+mod alone;
 mod distance;
 mod holes;
 mod rotation;

@@ -72,7 +72,7 @@ pub(crate) struct Introduction {
 }
 
 impl Introduction {
-    fn history(&self) -> LogHistory {
+    pub(super) fn history(&self) -> LogHistory {
         let (applied, marks) = self.history.clone().unwrap_or_default();
         LogHistory { applied, marks }
     }

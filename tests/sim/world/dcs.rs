@@ -38,7 +38,7 @@ impl Host {
         let limit = with(|world| crate::observation::retry_timeout(world.allowed));
         let deadline = tokio::time::Instant::now() + limit;
         // A node of the embedded store holds a request until it knows a leader.
-        while with(|world| world.lacks_store_node(node)) {
+        while with(|world| world.lacks_store_node(node) || world.holds_other_store(node)) {
             if tokio::time::Instant::now() >= deadline {
                 return Err(error("no Raft leader"));
             }

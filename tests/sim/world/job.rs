@@ -412,7 +412,10 @@ impl Work {
                 detail: reason,
                 is_rewindable,
             },
-            _ => Divergence::Prefix { of },
+            _ => {
+                mine.is_left_behind = false;
+                Divergence::Prefix { of }
+            }
         })))
     }
 

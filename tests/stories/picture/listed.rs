@@ -48,5 +48,6 @@ fn holdings(text: &str) -> Result<Option<Holdings>, String> {
         data,
         store: None,
         has_served: has("served"),
+        ..Holdings::default()
     }))
 }

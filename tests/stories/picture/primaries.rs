@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use howdah_core::cluster::{Addresses, Cluster, Waypoint};
+use howdah_core::cluster::{Addresses, Cluster, Intent, Waypoint};
 use howdah_core::ha::observation::{Knock, Observation};
 use howdah_core::types::{Lsn, Timeline};
 
 use super::{MINE, name, number, system_id};
 
 /// Parses "reserved timeline 3", "reserved failsafe 60", "unleased b", "unleased nobody", "knock refused after shutdown", and
-/// "waypoint by a at 2000 lacked", which may end with "synchronous".
+/// "waypoint by a at 2000 lacked", which may end with "synchronous". After `continue-alone` there are "forked", "forked as a copy" and "quiet".
 pub(crate) fn change(
     obs: &mut Observation,
     cluster: &mut Cluster,
@@ -26,6 +26,11 @@ pub(crate) fn change(
         ["reserved", "failsafe", time] => {
             primaries.failsafe_ttl = Some(Duration::from_secs(number(time)?))
         }
+        ["forked"] => cluster.primaries = cluster.forked(String::new(), Intent::Survive, &[]).0,
+        ["forked", "as", "a", "copy"] => {
+            cluster.primaries = cluster.forked(String::new(), Intent::Copy, &[]).0
+        }
+        ["quiet"] => obs.postgres.is_quiet = true,
         ["unleased", "nobody"] => primaries.unleased.clear(),
         ["unleased", who] => {
             let addresses = Addresses {

@@ -79,6 +79,7 @@ impl Router {
         self.revision += 1;
         let (name, itself) = (members[0].name.clone(), members[0].availability);
         let cluster = Some(ClusterSnapshot {
+            fork: None,
             leader: Some((name.clone(), Revision(self.revision))),
             system_ids: None,
             members,

@@ -59,6 +59,7 @@ fn store(leader: Option<(&str, u64)>) -> Option<ClusterSnapshot> {
         },
     };
     Some(ClusterSnapshot {
+        fork: None,
         leader: leader.map(|(leader, revision)| (name(leader), Revision(revision))),
         system_ids: Some(vec![id(1)]),
         members: ["a", "b", "c"].map(listed).into(),
@@ -462,4 +463,19 @@ fn a_new_router_finds_a_leader_without_keys_through_a_member_that_has_promised()
     );
     say(&mut routing, "a", STOPS, None);
     assert_eq!(primary(&routing), None, "its own word counts for more");
+}
+
+#[test]
+fn a_member_that_has_continued_alone_is_followed_only_by_routers_of_its_store() {
+    let of = |fork: Option<&str>, leader| {
+        let fork = fork.map(str::to_owned);
+        store(Some(leader)).map(|seen| ClusterSnapshot { fork, ..seen })
+    };
+    for (fork, expected) in [(Some("drill"), "a"), (Some(""), "c"), (None, "c")] {
+        let mut routing = RoutingState::new("demo", Some("b".to_owned()), &[].into());
+        say(&mut routing, "a", PRIMARY, of(Some(""), ("a", 10)));
+        say(&mut routing, "b", REPLICA, of(Some(""), ("a", 10)));
+        say(&mut routing, "c", PRIMARY, of(fork, ("c", 1010)));
+        assert_eq!(primary(&routing).as_deref(), Some(expected));
+    }
 }

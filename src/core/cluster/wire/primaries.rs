@@ -7,7 +7,7 @@ use serde_json::{Map, Value, json};
 use crate::cluster::{Addresses, Primaries, Waypoint};
 use crate::types::{Lsn, MemberName, Revision, Timeline};
 
-pub(super) fn timeline(value: &Value) -> Option<Timeline> {
+fn timeline(value: &Value) -> Option<Timeline> {
     Some(Timeline(value.as_u64()?.try_into().ok()?))
 }
 

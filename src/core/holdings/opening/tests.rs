@@ -1,6 +1,6 @@
 use super::super::{Database, LogHistory, WalEnd, wire};
 use super::*;
-use crate::types::{Lsn, Timeline};
+use crate::types::{Lsn, Timeline, WallTime};
 
 const NOW: Duration = Duration::ZERO;
 const LATER: Duration = Duration::from_secs(3600);
@@ -70,6 +70,10 @@ fn roll(own: Holdings, b: Option<Holdings>, c: Option<Holdings>) -> RollCall {
     }
 }
 
+fn while_running(roll: &RollCall) -> Option<Hindrance> {
+    hindrance_while_running(roll, &nodes(), NOW)
+}
+
 fn hosts(text: &str) -> Hosts {
     Hosts(text.split(' ').map(str::to_owned).collect())
 }
@@ -122,7 +126,7 @@ fn the_volume_of_a_single_server_becomes_the_cluster_only_where_there_is_none() 
     let beside_it = roll(member(1, "a b c", 10), Some(trial()), None);
     assert_eq!(hindrance(&beside_it, &nodes(), LATER), None);
 
-    let running = |b, c| hindrance_while_running(&roll(serving(trial()), b, c));
+    let running = |b, c| while_running(&roll(serving(trial()), b, c));
     assert_eq!(running(cluster(), None), None);
     assert_eq!(running(cluster(), cluster()), other("b c"));
     assert_eq!(running(Some(data(1)), Some(data(1))), None);
@@ -147,17 +151,206 @@ fn a_copied_disk_does_not_start_among_other_hosts_but_a_renamed_member_does() {
     assert_eq!(hindrance(&all_renamed, &nodes(), NOW), None);
 }
 
+fn original() -> Holdings {
+    member(1, "a b c", 10)
+}
+
+fn claimant() -> Holdings {
+    with(member(2, "c", 1010), |it| {
+        it.replaces = vec!["1".to_owned()]
+    })
+}
+
+fn served(mut member: Holdings, at: i64) -> Holdings {
+    member.notes.served_at = Some(WallTime(at));
+    member
+}
+
+/// This member's holdings after it has taken its notes of the roll call.
+fn noted(roll: &RollCall) -> Holdings {
+    let mut own = roll.own.clone();
+    own.notes.disputed.extend(claims::newly_disputed(roll));
+    own
+}
+
+fn at_start(own: Holdings, b: Option<Holdings>, c: Option<Holdings>) -> Option<Hindrance> {
+    hindrance(&roll(own, b, c), &nodes(), LATER)
+}
+
 #[test]
-fn lost_hosts_give_way_to_the_survivor_although_they_are_more() {
-    let lost = || member(1, "a b c", 10);
-    let survivor = with(member(2, "c", 20), |it| it.replaces = vec!["1".to_owned()]);
-    let returning = roll(serving(lost()), Some(lost()), Some(survivor.clone()));
+fn lost_hosts_give_way_to_a_serving_survivor_although_they_are_more_and_their_clocks_are_ahead() {
+    let (lost, survivor) = (|| served(original(), 9), || serving(served(claimant(), 5)));
+    let returning = roll(lost(), Some(lost()), Some(survivor()));
     let left_behind = Some(Hindrance::LeftBehind("c".to_owned()));
     assert_eq!(hindrance(&returning, &nodes(), NOW), left_behind);
-    assert_eq!(hindrance_while_running(&returning), left_behind);
-    let surviving = roll(survivor, Some(serving(lost())), Some(lost()));
-    assert_eq!(hindrance(&surviving, &nodes(), NOW), None);
-    assert_eq!(hindrance_while_running(&surviving), None);
+    assert_eq!(while_running(&returning), left_behind);
+    let surviving = roll(survivor(), Some(lost()), Some(lost()));
+    assert_eq!(while_running(&surviving), None);
+    assert_eq!(noted(&surviving), survivor());
+}
+
+#[test]
+fn a_claimant_that_has_seen_its_original_serve_waits_even_while_that_is_away() {
+    let healthy = || Some(serving(original()));
+    let returning = roll(claimant(), healthy(), None);
+    let waits = |hosts| Some(Hindrance::OriginalGoesOn(hosts));
+    assert_eq!(hindrance(&returning, &nodes(), NOW), waits(hosts("b")));
+    assert_eq!(
+        at_start(noted(&returning), None, None),
+        waits(Hosts::default())
+    );
+    assert_eq!(at_start(claimant(), None, None), None);
+    assert_eq!(
+        at_start(original(), healthy(), Some(serving(claimant()))),
+        None
+    );
+    assert_eq!(at_start(original(), None, Some(noted(&returning))), None);
+    let released = Some(Holdings {
+        has_served: true,
+        ..data(1)
+    });
+    assert_eq!(
+        at_start(claimant(), released.clone(), released),
+        waits(hosts("b c"))
+    );
+}
+
+#[test]
+fn at_a_start_of_all_the_side_that_has_served_last_goes_on() {
+    let decide = |at| {
+        let (original, claimant) = (|| served(original(), at), || served(claimant(), 5));
+        (
+            at_start(original(), None, Some(claimant())),
+            at_start(claimant(), Some(original()), None),
+        )
+    };
+    assert_eq!(
+        decide(9),
+        (None, Some(Hindrance::OriginalGoesOn(hosts("b"))))
+    );
+    assert_eq!(
+        decide(1),
+        (Some(Hindrance::LeftBehind("c".to_owned())), None)
+    );
+}
+
+#[test]
+fn of_two_serving_sides_one_stops_and_neither_gives_way_after_a_restart() {
+    let (most, alone) = (|| serving(original()), || serving(claimant()));
+    let of_claimant = roll(alone(), Some(most()), Some(most()));
+    assert_eq!(
+        while_running(&of_claimant),
+        Some(Hindrance::OriginalGoesOn(hosts("b c")))
+    );
+    let stopping = roll(most(), Some(most()), Some(noted(&of_claimant)));
+    assert_eq!(hindrance_while_running(&stopping, &nodes(), LATER), None);
+
+    let unaware = roll(most(), Some(most()), Some(alone()));
+    let goes_on = Some(Hindrance::ClaimantGoesOn("c".to_owned()));
+    assert_eq!(while_running(&unaware), None);
+    assert_eq!(hindrance_while_running(&unaware, &nodes(), LATER), goes_on);
+    let restarted = || Holdings {
+        notes: noted(&unaware).notes,
+        ..original()
+    };
+    assert_eq!(
+        at_start(restarted(), Some(original()), Some(alone())),
+        goes_on
+    );
+    assert_eq!(
+        at_start(original(), Some(restarted()), Some(alone())),
+        goes_on
+    );
+    assert_eq!(at_start(restarted(), Some(original()), None), None);
+}
+
+#[test]
+fn a_successor_that_most_members_hold_is_not_stopped_by_its_original() {
+    let (old, new) = (|| serving(original()), || serving(claimant()));
+    assert_eq!(while_running(&roll(new(), Some(new()), Some(old()))), None);
+    let stops = Some(Hindrance::ClaimantGoesOn("b".to_owned()));
+    assert_eq!(while_running(&roll(old(), Some(new()), Some(new()))), stops);
+}
+
+#[test]
+fn a_released_member_hears_only_of_a_claim_that_stands() {
+    let is_told = |it: Holdings| wire::render(&it)["store"]["replaces"][0] == "1";
+    assert!(is_told(open(claimant())));
+    assert!(!is_told(claimant()));
+    assert!(!is_told(noted(&roll(
+        serving(claimant()),
+        Some(serving(original())),
+        None
+    ))));
+}
+
+#[test]
+fn a_copy_is_joined_by_other_copied_disks_and_never_by_its_original() {
+    let copy = || {
+        serving(with(member(2, "c", 1010), |it| {
+            it.copied_from = vec!["1".to_owned()]
+        }))
+    };
+    let copied = || member(1, "x y z", 10);
+    assert_eq!(
+        at_start(copied(), Some(copied()), Some(copy())),
+        Some(Hindrance::LeftBehind("c".to_owned()))
+    );
+    assert_eq!(
+        while_running(&roll(copy(), Some(copied()), Some(copied()))),
+        None
+    );
+    assert_eq!(at_start(original(), Some(original()), Some(copy())), None);
+    assert_eq!(
+        while_running(&roll(copy(), Some(serving(original())), None)),
+        Some(Hindrance::OtherCluster(hosts("b")))
+    );
+}
+
+#[test]
+fn a_reverted_disk_hears_everybody_unless_the_store_has_a_majority() {
+    let primary = || Holdings {
+        has_served: true,
+        ..open(member(1, "a b c", 90))
+    };
+    assert!(!is_settled(
+        &roll(original(), Some(primary()), None),
+        &nodes()
+    ));
+    assert!(is_settled(
+        &roll(original(), Some(serving(primary())), None),
+        &nodes()
+    ));
+    let all = roll(original(), Some(primary()), Some(original()));
+    assert_eq!(
+        hindrance(&all, &nodes(), NOW),
+        Some(Hindrance::NewerStore("b".to_owned()))
+    );
+}
+
+#[test]
+fn a_witness_leaves_its_store_only_for_a_successor_and_only_if_no_member_needs_it() {
+    let leaves = |own: Holdings, others: Vec<Holdings>| {
+        let others: Vec<_> = others
+            .into_iter()
+            .map(|it| (String::new(), it.store.unwrap()))
+            .collect();
+        claims::successor_for_witness(&own.store.unwrap(), &others).is_some()
+    };
+    assert!(leaves(
+        original(),
+        vec![serving(claimant()), open(original())]
+    ));
+    assert!(leaves(open(original()), vec![serving(claimant())]));
+    assert!(!leaves(
+        open(original()),
+        vec![serving(claimant()), open(original())]
+    ));
+    assert!(!leaves(
+        original(),
+        vec![serving(claimant()), serving(original())]
+    ));
+    assert!(!leaves(original(), vec![serving(member(2, "c", 10))]));
 }
 
 #[test]
@@ -176,5 +369,5 @@ fn the_newest_disk_gives_way_to_a_reverted_majority_that_has_gone_on() {
     );
     assert_eq!(decide(Some(serving(resumed_at(51))), None), None);
     let majority = roll(serving(resumed_at(20)), Some(member(1, "a b c", 50)), None);
-    assert_eq!(hindrance_while_running(&majority), None);
+    assert_eq!(while_running(&majority), None);
 }

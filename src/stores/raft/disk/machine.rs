@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use super::super::election_timeout::FlushLatency;
-use super::super::state::{Applied, Outcome, REPLACED_PREFIX, Renewals, State};
+use super::super::state::{Applied, Outcome, Renewals, State};
 use crate::holdings::{LogHistory, StoreCopy};
 use crate::mutex::lock;
 use crate::types::Moment;
@@ -50,7 +50,7 @@ pub(crate) struct AppliedState {
     pub(crate) renewals: Renewals,
     /// The last entry in `state`.
     pub(crate) last: Option<LogId<NodeId>>,
-    membership: Membership,
+    pub(super) membership: Membership,
 }
 
 impl AppliedState {
@@ -99,16 +99,12 @@ impl AppliedState {
     pub(crate) fn copy(&self) -> Option<StoreCopy> {
         let (membership, last) = (self.membership.membership(), self.last?);
         let voters = (membership.voter_ids()).filter_map(|id| membership.get_node(&id));
-        let keys = self.state.records.keys();
-        let replaced = keys.filter_map(|key| key.strip_prefix(REPLACED_PREFIX));
         Some(StoreCopy {
             identity: self.state.identity.clone()?,
-            replaces: replaced.map(str::to_owned).collect(),
             voters: voters.map(|node| node.addr.clone()).collect(),
             last: (last.leader_id.term, last.index),
             history: self.history(),
-            is_open: false,
-            is_current: false,
+            ..super::super::fork::ancestry(&self.state.records)
         })
     }
 }

@@ -9,10 +9,11 @@ use anyhow::Context as _;
 use openraft::{BasicNode, LogId, SnapshotMeta, StoredMembership};
 
 use super::machine::{AppliedState, SnapshotFile, read_snapshot};
-use super::{DIRECTORY_NAME, Directory, LogMemory, NodeFile, frame, parse_log, replace};
+use super::{DIRECTORY_NAME, Directory, LogMemory, NodeFile, NodeId, frame, parse_log, replace};
 use crate::cluster::Cluster;
 use crate::holdings::StoreCopy;
 use crate::stores::AloneRequest;
+use crate::stores::notes::NoteFiles;
 
 /// The file with which an operator asks the node to become the store's only voter.
 const ALONE_REQUEST: &str = "continue-alone";
@@ -24,16 +25,16 @@ fn request_file(data_dir: &Path) -> PathBuf {
     data_dir.join(DIRECTORY_NAME).join(ALONE_REQUEST)
 }
 
+pub(in crate::stores) fn notes(data_dir: &Path) -> NoteFiles {
+    NoteFiles(data_dir.join(DIRECTORY_NAME))
+}
+
 /// Asks the node in `data_dir` to become the only voter of a new store with the same settings. A node that is not running does so when it starts.
 ///
 /// # Errors
 /// The node's directory cannot be written.
 pub(in crate::stores) fn request_alone(data_dir: &Path, request: &AloneRequest) -> io::Result<()> {
-    replace(
-        &data_dir.join(DIRECTORY_NAME),
-        ALONE_REQUEST,
-        request.text().as_bytes(),
-    )
+    notes(data_dir).request(ALONE_REQUEST, &request.text())
 }
 
 /// Whether the node has yet to carry out [`request_alone`].
@@ -91,6 +92,13 @@ pub(in crate::stores) fn peek(
     Ok((applied.copy(), applied.state.cluster(prefix)))
 }
 
+/// The ids of the voters that the node knows of. The node may be running.
+pub(in crate::stores::raft) fn voter_ids(data_dir: &Path) -> io::Result<BTreeSet<NodeId>> {
+    let (mut applied, log) = load(&data_dir.join(DIRECTORY_NAME))?;
+    applied.apply_new(log.entries.values());
+    Ok(applied.membership.voter_ids().collect())
+}
+
 /// The state of the snapshot, and the log. The log is read first, because a running node purges what a new snapshot has.
 fn load(directory: &Path) -> io::Result<(AppliedState, LogMemory)> {
     let path = directory.join("log");
@@ -120,7 +128,11 @@ impl Directory {
         let last = applied.last.unwrap_or_default();
         let last = LogId::new(last.leader_id, last.index + INDEX_GAP);
         let mut state = applied.state;
-        let asked = AloneRequest::parse(&fs::read(&request)?);
+        // The empty request of a released version may be readable only by root.
+        let asked = match fs::metadata(&request)?.len() {
+            0 => AloneRequest::default(),
+            _ => AloneRequest::parse(&fs::read(&request)?),
+        };
         let identity = format!("{:032x}", rand::random::<u128>());
         state.fork(&identity, &asked, last.index);
         let nodes = BTreeMap::from([(node.id, BasicNode::new(address))]);
@@ -133,6 +145,7 @@ impl Directory {
         let mut bytes = Vec::new();
         frame(&SnapshotFile { meta, state }, &mut bytes)?;
         replace(&self.path, "snapshot", &bytes)?;
+        NoteFiles(self.path.clone()).note_serving(crate::clock::wall())?;
         fs::remove_file(request)?;
         File::open(&self.path)?.sync_all()?;
         tracing::warn!("raft: this node continues as the only voter of the store, on request");

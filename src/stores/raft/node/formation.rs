@@ -320,6 +320,18 @@ impl Node {
         if is_voter_at(membership, id, address) {
             return Reply::Admitted;
         }
+        // Raft replicates to a new node before that change is committed, which would tie the node to a store that may never have a majority again.
+        if membership.get_node(&id).is_none()
+            && !matches!(
+                timeout(ATTEMPT_TIMEOUT, raft.get_read_log_id()).await,
+                Ok(Ok(_))
+            )
+        {
+            return Reply::Failed(format!(
+                "a majority of the present voters does not answer; if it is lost for good, run `patronictl continue-alone` on the member at {}",
+                self.settings().self_addr
+            ));
+        }
         let former: BTreeSet<NodeId> = membership
             .nodes()
             .filter(|(other, node)| **other != id && node.addr == address)

@@ -585,6 +585,7 @@ pub(super) fn base_observation(me: usize, cluster: Cluster) -> Observation {
             missing_wal: None,
             is_astray: false,
             is_left_behind: false,
+            is_quiet: false,
             is_damaged: false,
             cut: None,
             received_at: None,

@@ -1,0 +1,83 @@
+//! Finds out which stores the other nodes hold. It calls them as a client, because nodes of different stores refuse each other.
+
+use std::io;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+
+use super::client::Client;
+use super::disk::NodeId;
+use super::transport::{Credentials, Introduction};
+use super::{Settings, fork, peer, stored};
+use crate::holdings::StoreCopy;
+
+/// A store that takes longer for a read counts as having no majority.
+const READ_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The node at `address` and its copy of a store, if it has one. What that store replaces is known only if it has a majority.
+async fn ask(settings: &Settings, address: &str) -> io::Result<Option<(NodeId, StoreCopy)>> {
+    let credentials = Credentials {
+        introduction: Introduction {
+            address: "client".to_owned(),
+            ..Introduction::default()
+        },
+        secret: settings.password.clone(),
+        other_secret: settings.other_password.clone(),
+    };
+    let peer = peer::connect_to(address, None, settings.connection_timeout, &credentials)
+        .await?
+        .peer;
+    let Some((id, identity)) = peer.node.zip(peer.formation.clone()) else {
+        return Ok(None);
+    };
+    let client = Client::new(
+        vec![address.to_owned()],
+        credentials.secret,
+        credentials.other_secret,
+        String::new(),
+    );
+    let records = client.records("", crate::clock::now() + READ_TIMEOUT).await;
+    let copy = StoreCopy {
+        identity,
+        history: peer.history(),
+        is_open: true,
+        is_current: records.is_ok(),
+        ..fork::ancestry(&records.into_iter().flatten().collect())
+    };
+    Ok(Some((id, copy)))
+}
+
+/// The partners that answer, with their copies.
+pub(super) async fn copies(settings: &Settings) -> Vec<(String, StoreCopy)> {
+    let asked = settings.partners().into_iter().map(async |address| {
+        let (_, copy) = ask(settings, &address).await.ok()??;
+        Some((address, copy))
+    });
+    join_all(asked).await.into_iter().flatten().collect()
+}
+
+/// The partners that answer, except for those without a majority that have no vote in this node's store, or hold one that it has replaced. It reads
+/// this node's directory, and blocks meanwhile.
+pub(in crate::stores) async fn voting(settings: &Settings) -> Vec<String> {
+    let own = stored::peek(&settings.data_dir, "")
+        .ok()
+        .and_then(|(copy, _)| copy)
+        .unwrap_or_default();
+    let voters = stored::voter_ids(&settings.data_dir).ok();
+    let asked = settings.partners().into_iter().map(async |address| {
+        let votes = match ask(settings, &address).await {
+            Ok(None) => false,
+            Ok(Some((_, it))) if it.is_current => true,
+            // A node that is ahead of this one may have been admitted since.
+            Ok(Some((id, it))) if it.identity == own.identity => {
+                it.history.applied > own.history.applied
+                    || voters.as_ref().is_none_or(|all| all.contains(&id))
+            }
+            Ok(Some((_, it))) => !own.replaces.contains(&it.identity),
+            // A node that refuses this secret is alive, and may hold anything.
+            Err(error) => error.kind() == io::ErrorKind::PermissionDenied,
+        };
+        votes.then_some(address)
+    });
+    join_all(asked).await.into_iter().flatten().collect()
+}

@@ -1,0 +1,197 @@
+//! Volumes that have continued alone, beside a cluster that is not lost.
+
+use std::fs;
+use std::process::Command;
+
+use howdah::config::cluster_secret::ClusterSecret;
+use rustix::process::Signal;
+
+use crate::best_copy::{
+    ALL, app, await_leader, await_rows, copy_disk, insert, prepare, snapshot, start,
+};
+use crate::cluster::{Cluster, Node, PROGRAMS, TIMEOUT, as_database_user, give, wait_until};
+use crate::restore::ctl;
+
+const ALONE: [&str; 2] = ["continue-alone", "--force"];
+const IS_NOT_LOST: &str = "the cluster that it was to replace is not lost";
+
+fn superuser(node: &Node, statement: &str) -> Result<String, String> {
+    let address = format!(
+        "host={} port={} user=postgres",
+        node.dir.display(),
+        node.port
+    );
+    let mut psql = Command::new(format!("{PROGRAMS}/psql"));
+    psql.args(["-wXqAt", &address, "-c", statement]);
+    let output = as_database_user(psql.current_dir(&node.dir))
+        .output()
+        .unwrap();
+    match output.status.success() {
+        true => Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned()),
+        false => Err(String::from_utf8_lossy(&output.stderr).into_owned()),
+    }
+}
+
+/// A cluster whose leader has continued alone and written one row. The others are stopped.
+fn forked() -> (Cluster, [usize; 3]) {
+    let (mut cluster, order @ [claimant, first, second]) = start();
+    await_rows(&cluster, &ALL, "0");
+    for at in [first, second] {
+        cluster.nodes[at].kill();
+    }
+    let node = &cluster.nodes[claimant];
+    wait_until("the command is accepted", TIMEOUT, || {
+        ctl(node, &ALONE).is_ok()
+    });
+    wait_until("it writes on a new timeline", TIMEOUT, || {
+        app(node, "SELECT pg_walfile_name(pg_current_wal_lsn())")
+            .is_ok_and(|it| it.starts_with("00000002"))
+    });
+    await_leader(&cluster, &[claimant]);
+    app(node, "INSERT INTO t VALUES (0)").unwrap();
+    (cluster, order)
+}
+
+/// Starts the lost members, which write 100 rows.
+fn go_on(cluster: &mut Cluster, lost: [usize; 2]) {
+    for at in lost {
+        cluster.nodes[at].start();
+    }
+    insert(&cluster.nodes[await_leader(cluster, &lost)]);
+}
+
+#[test]
+fn a_drill_waits_beside_its_cluster_until_it_is_told_to_rejoin() {
+    let (mut cluster, [drill, first, second]) = forked();
+    cluster.nodes[drill].kill();
+    go_on(&mut cluster, [first, second]);
+    cluster.nodes[drill].start();
+    cluster.nodes[drill].await_log(IS_NOT_LOST);
+    insert(&cluster.nodes[await_leader(&cluster, &[first, second])]);
+    let refusal = ctl(&cluster.nodes[first], &["rejoin", "--force"]).unwrap_err();
+    assert!(refusal.contains("does not wait"), "{refusal}");
+
+    ctl(&cluster.nodes[drill], &["rejoin", "--force"]).unwrap();
+    await_rows(&cluster, &ALL, "200");
+    assert!(
+        cluster.nodes[drill]
+            .dir
+            .join("data.unrewindable/PG_VERSION")
+            .exists()
+    );
+}
+
+#[test]
+fn a_survivor_that_meets_its_serving_cluster_stops_and_can_still_be_chosen() {
+    let (mut cluster, [survivor, first, second]) = forked();
+    cluster.nodes[survivor].signal_all(Signal::STOP);
+    go_on(&mut cluster, [first, second]);
+    let node = &mut cluster.nodes[survivor];
+    node.signal_all(Signal::CONT);
+    node.await_log(IS_NOT_LOST);
+    wait_until("its server stops", TIMEOUT, || node.postmaster().is_none());
+    await_rows(&cluster, &[first, second], "100");
+
+    cluster.nodes.iter_mut().for_each(Node::kill);
+    let node = &mut cluster.nodes[survivor];
+    node.start();
+    node.await_log(&format!("{IS_NOT_LOST}. "));
+    ctl(node, &ALONE).unwrap();
+    for at in [first, second] {
+        cluster.nodes[at].start();
+    }
+    await_rows(&cluster, &ALL, "1");
+    assert!(
+        cluster.nodes[first]
+            .dir
+            .join("data.unrewindable/PG_VERSION")
+            .exists()
+    );
+}
+
+#[test]
+fn a_copy_does_nothing_outside_until_it_replaces_the_original() {
+    let logical = "{ignore_slots: [{name: sold}], postgresql: {parameters: {wal_level: logical}}}";
+    let publisher = Cluster::start_with(1, &[("PATRONI_BOOTSTRAP_DCS", logical)]);
+    let publisher = &publisher.nodes[0];
+    publisher.query("CREATE TABLE sales (v int); CREATE PUBLICATION sold FOR TABLE sales");
+    let outside = tempfile::tempdir().unwrap();
+    give(outside.path());
+    let touch = |name: &str| format!("touch {}", outside.path().join(name).display());
+    let settings = format!(
+        "{{postgresql: {{recovery_conf: {{restore_command: '{}; false'}}, parameters: {{archive_mode: 'on', archive_command: '{}', \
+         shared_preload_libraries: pg_cron, cron.use_background_workers: 'on'}}}}}}",
+        touch("restored"),
+        touch("overridden"),
+    );
+    let secret = ClusterSecret::generate();
+    let mut original = prepare(&secret);
+    for node in &mut original.nodes {
+        node.environment
+            .insert("PATRONI_BOOTSTRAP_DCS".to_owned(), settings.clone());
+        node.start();
+    }
+    let leader = &original.nodes[await_leader(&original, &ALL)];
+    let source = format!(
+        "host=127.0.0.1 port={} user=postgres password=super",
+        publisher.port
+    );
+    for statement in [
+        "CREATE TABLE sales (v int)",
+        "CREATE EXTENSION pg_cron",
+        &format!(
+            "CREATE SUBSCRIPTION sold CONNECTION '{source}' PUBLICATION sold WITH (copy_data = false)"
+        ),
+        &format!(
+            "CREATE SUBSCRIPTION idle CONNECTION '{source}' PUBLICATION sold WITH (connect = false)"
+        ),
+        &format!(
+            "SELECT cron.schedule('@reboot', $$COPY (SELECT WHERE false) TO PROGRAM '{}'$$)",
+            touch("ran")
+        ),
+        &format!("ALTER SYSTEM SET archive_command = '{}'", touch("archived")),
+    ] {
+        superuser(leader, statement).unwrap();
+    }
+    let mut staging = prepare(&secret);
+    let node = &mut staging.nodes[0];
+    copy_disk(&snapshot(leader), &node.dir);
+    original.nodes.iter_mut().for_each(Node::kill);
+    let traces = || {
+        fs::read_dir(outside.path())
+            .unwrap()
+            .map(|it| it.unwrap().path())
+    };
+    traces().for_each(|it| fs::remove_file(it).unwrap());
+    publisher.query("INSERT INTO sales VALUES (1)");
+
+    node.start();
+    let said = ctl(node, &ALONE).unwrap();
+    assert!(
+        said.contains("ignores the original's archive_command, restore_command"),
+        "{said}"
+    );
+    node.await_log("promoted self");
+    node.kill();
+    node.start();
+    let node = &staging.nodes[await_leader(&staging, &[0])];
+    let shows = |query: &str, value: &str| {
+        wait_until(query, TIMEOUT, || {
+            superuser(node, query).as_deref() == Ok(value)
+        })
+    };
+    let enabled = "SELECT (SELECT count(*) FROM pg_subscription WHERE subenabled) + (SELECT count(*) FROM cron.job WHERE active)";
+    shows(enabled, "0");
+    shows("SHOW max_logical_replication_workers", "4");
+    shows(
+        "SELECT least(archived_count, 1) FROM pg_stat_archiver, pg_switch_wal()",
+        "1",
+    );
+    shows("SELECT count(*) FROM sales", "0");
+    assert_eq!(traces().next(), None);
+
+    ctl(node, &["continue-alone", "--replaces", "--force"]).unwrap();
+    shows("SELECT count(*) FROM sales", "1");
+    shows(enabled, "2");
+    shows("SHOW archive_command", &touch("archived"));
+}

@@ -86,6 +86,7 @@ impl Cluster {
         if intent == Intent::Copy {
             // A copy must neither wait for the original's primary nor ask it to stop.
             primaries.unleased.clear();
+            primaries.stanza = None;
             fork.copied_from.extend(ancestors.iter().cloned());
             fork.has_inherited_effects = true;
         }

@@ -21,6 +21,8 @@ pub struct Identity {
     pub owner: Owner,
     /// The run of `continue-alone` after which the name was chosen. A store from another run is another cluster's.
     pub fork: Option<String>,
+    /// The family that the cluster had before that run, unless the run has made it a copy.
+    pub succeeds: Option<Token>,
     pub trust: Trust,
 }
 

@@ -189,11 +189,9 @@ fn is_of_store(identity: &Identity, primaries: &Primaries) -> bool {
 #[must_use]
 pub fn trust(primaries: &Primaries) -> Trust {
     match &primaries.stanza {
-        Some(identity) if is_of_store(identity, primaries) || !is_copy(primaries) => {
-            identity.trust.clone()
-        }
-        _ if is_copy(primaries) => Trust::Nothing,
-        _ => Trust::All,
+        Some(identity) => identity.trust.clone(),
+        None if is_copy(primaries) => Trust::Nothing,
+        None => Trust::All,
     }
 }
 
@@ -202,7 +200,7 @@ pub fn decide(leader: &Leader<'_>, stanzas: &BTreeMap<u32, Stanza>, memory: &mut
     let mut identity = identity(leader, stanzas, memory);
     let me = identity.owner;
     let rights: BTreeMap<u32, Right> = (stanzas.iter())
-        .map(|(number, stanza)| (*number, right(leader, me, (*number, stanza), memory)))
+        .map(|(number, stanza)| (*number, right(leader, &identity, (*number, stanza), memory)))
         .collect();
     let lacked = rights.values().filter_map(|it| match it {
         Right::Holds => None,
@@ -269,6 +267,7 @@ fn identity(leader: &Leader<'_>, stanzas: &BTreeMap<u32, Stanza>, memory: &Memor
                 id: random,
             },
             fork: primaries.fork.as_ref().map(|it| it.id.clone()),
+            succeeds: primaries.stanza.as_ref().map(|it| it.owner.family),
             trust: trust(primaries),
         });
     let may_be_copy = |stanza: &Stanza| {
@@ -290,10 +289,11 @@ fn identity(leader: &Leader<'_>, stanzas: &BTreeMap<u32, Stanza>, memory: &Memor
 
 fn right(
     leader: &Leader<'_>,
-    me: Owner,
+    identity: &Identity,
     (repository, stanza): (u32, &Stanza),
     memory: &mut Memory,
 ) -> Right {
+    let me = identity.owner;
     let claimed = memory.claimed.remove(&repository);
     let is_unused = match &stanza.contents {
         Contents::Unrelated(theirs) => {
@@ -309,7 +309,10 @@ fn right(
     if leader.told.is_some() {
         return Right::Holds;
     }
-    if is_copy(leader.primaries) && !is_family {
+    // A copy may have a stanza of its own, which its survivor claims like any other.
+    let was_own = (stanza.record.as_ref())
+        .is_some_and(|it| Some(it.holder.owner.family) == identity.succeeds);
+    if is_copy(leader.primaries) && !is_family && !was_own {
         return Right::Lacks(Standing::Copy);
     }
     let Some(record) = stanza.record.as_ref().filter(|it| it.holder.owner != me) else {

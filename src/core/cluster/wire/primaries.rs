@@ -4,12 +4,9 @@ use std::time::Duration;
 
 use serde_json::{Map, Value, json};
 
+use super::stanza::timeline;
 use crate::cluster::{Addresses, Primaries, Waypoint};
 use crate::types::{Lsn, MemberName, Revision, Timeline};
-
-fn timeline(value: &Value) -> Option<Timeline> {
-    Some(Timeline(value.as_u64()?.try_into().ok()?))
-}
 
 /// Reads `primaries`. An entry that cannot be read is left out.
 #[must_use]

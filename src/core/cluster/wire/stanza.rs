@@ -33,6 +33,7 @@ pub(super) fn parse_identity(value: &Value) -> Option<Identity> {
     Some(Identity {
         owner: owner(value)?,
         fork: value["fork"].as_str().map(str::to_owned),
+        succeeds: token(&value["succeeds"]),
         trust: match trust.as_bool() {
             Some(true) => Trust::All,
             Some(false) => Trust::Nothing,
@@ -47,6 +48,7 @@ pub(super) fn parse_identity(value: &Value) -> Option<Identity> {
 pub(super) fn identity_value(identity: &Identity) -> Value {
     let mut value = owner_value(&identity.owner);
     value["fork"] = identity.fork.as_deref().into();
+    value["succeeds"] = identity.succeeds.as_ref().map(token_value).into();
     value["trust"] = match &identity.trust {
         Trust::All => true.into(),
         Trust::Nothing => false.into(),

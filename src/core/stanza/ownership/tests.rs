@@ -78,6 +78,7 @@ impl Primary {
     fn alone(&self, kind: ForkKind) -> Primary {
         let mut alone = self.on_disk(9).promoted(2);
         alone.memory.note_following();
+        alone.store.stanza.take_if(|_| kind == ForkKind::Copy);
         alone.store.fork = Some(Fork {
             id: "new".to_owned(),
             kind,
@@ -242,6 +243,9 @@ fn a_copy_writes_nothing_but_may_have_a_stanza_of_its_own() {
     };
     copy.archive(&mut own);
     assert_eq!(copy.on_disk(4).settle(&mut own, None), Standing::Owner);
+    let mut survivor = copy.on_disk(5).promoted(3);
+    survivor.store.fork.as_mut().unwrap().id = "again".to_owned();
+    assert_eq!(survivor.settle(&mut own, None), Standing::Owner);
 }
 
 #[test]

@@ -444,6 +444,10 @@ impl Task {
         {
             bail!("this member is no longer the leader");
         }
+        let run = |it: &Primaries| it.fork.as_ref().map(|it| it.id.clone());
+        if self.primaries.as_ref().and_then(run) != run(&cluster.primaries) {
+            bail!("the cluster has just continued alone");
+        }
         let mut primaries = cluster.primaries.clone();
         change(&mut primaries);
         if primaries != cluster.primaries {

@@ -144,6 +144,7 @@ impl Directory {
         };
         let mut bytes = Vec::new();
         frame(&SnapshotFile { meta, state }, &mut bytes)?;
+        let _saving = crate::mutex::lock(&self.saving);
         replace(&self.path, "snapshot", &bytes)?;
         NoteFiles(self.path.clone()).note_serving(crate::clock::wall())?;
         fs::remove_file(request)?;

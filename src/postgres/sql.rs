@@ -79,7 +79,11 @@ impl Target {
             LocalHost::Tcp(_) => Some(local_address(settings, &LocalHost::DefaultSocket)),
             LocalHost::Socket(_) | LocalHost::DefaultSocket => None,
         };
-        Target { detour, ..target }
+        Target {
+            detour,
+            connect_limit: settings.connect_timeout.unwrap_or(CONNECT_TIMEOUT),
+            ..target
+        }
     }
 
     /// The local server on a replication connection.

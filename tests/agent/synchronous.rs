@@ -62,8 +62,9 @@ fn survives_its_leader(cluster: &mut Cluster, synchronous: usize) {
         let old = cluster.await_primary();
         let lost = clock::now();
         cluster.nodes[old].kill();
+        let killed = clock::now();
         let new = cluster.await_other(old, TIMEOUT);
-        let first = writer.await_write(lost + Duration::from_millis(200), TIMEOUT);
+        let first = writer.await_write(killed + Duration::from_millis(200), TIMEOUT);
         let took = first.at.since(lost);
         println!("node killed: first write after {} ms", took.as_millis());
         assert_eq!(first.port, cluster.nodes[new].port);

@@ -503,6 +503,7 @@ pub(in crate::postgres) mod tests {
             source: None,
             krbsrvname: None,
             pg_ctl_timeout: Duration::from_secs(60),
+            connect_timeout: None,
         }
     }
 

@@ -76,6 +76,8 @@ impl ScratchServer {
                 config_dir: data_dir.to_owned(),
                 unix_socket_directories: Some(vec![dir.display().to_string()]),
                 use_unix_socket: true,
+                // The server runs at low priority, so a busy machine makes it slow to answer.
+                connect_timeout: Some(Duration::from_secs(120)),
                 ..settings.clone()
             },
             dir: dir.to_owned(),

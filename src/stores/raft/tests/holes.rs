@@ -4,7 +4,7 @@ use std::fs;
 use std::path::PathBuf;
 
 use super::*;
-use crate::stores::store_disk::AloneRequest;
+use crate::stores::AloneRequest;
 
 impl Nodes {
     fn file(&self, index: usize, name: &str) -> PathBuf {

@@ -49,7 +49,7 @@ fn carry_out(step: &Step, obs: &mut Observation) -> bool {
         (Step::ForgetLease, _) => obs.lease = None,
         (Step::Answer { .. }, _) => obs.requests.clear(),
         (Step::Write(Write::Primaries(primaries)), StoreView::Fresh(cluster)) => {
-            Arc::make_mut(cluster).primaries = primaries.clone();
+            Arc::make_mut(cluster).primaries = (**primaries).clone();
             obs.tried.write = Some(Outcome::Done);
         }
         _ => return false,

@@ -272,7 +272,7 @@ impl Picture {
         else {
             return decision;
         };
-        self.cluster.primaries = primaries.clone();
+        self.cluster.primaries = (**primaries).clone();
         self.obs.store = StoreView::Fresh(Arc::new(self.cluster.clone()));
         let before = self.obs.tried.write.replace(Outcome::Done);
         let decision = self.decide(&decision.memory);

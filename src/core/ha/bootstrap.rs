@@ -407,7 +407,7 @@ fn record_restore(turn: &Turn<'_>, cluster: &Cluster) -> Choice {
             ..cluster.primaries.clone()
         };
         (
-            Step::Write(Write::Primaries(primaries)),
+            Step::Write(Write::Primaries(primaries.into())),
             Why::RecordingRestore,
         )
     })

@@ -150,7 +150,7 @@ pub enum Write {
     /// Write `failsafe`, which maps the names of all members, including this one, to their `api_url`. An empty map means that the mode is off.
     Failsafe(BTreeMap<MemberName, String>),
     /// Write `primaries`; compare-and-set on the revision in it.
-    Primaries(Primaries),
+    Primaries(Box<Primaries>),
     /// Write this position to `status`. It is where a leader that keeps the key shut its server down.
     Status(Lsn),
 }

@@ -97,7 +97,7 @@ fn publish_ttl(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
         ..cluster.primaries.clone()
     };
     Some((
-        Step::Write(Write::Primaries(primaries)),
+        Step::Write(Write::Primaries(primaries.into())),
         Why::WritingFailsafe,
     ))
 }

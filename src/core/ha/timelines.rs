@@ -71,7 +71,7 @@ pub(super) fn reserve(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
         turn.obs.me.clone(),
         causes::of_promotion(turn, cluster),
     );
-    Some((Step::Write(Write::Primaries(primaries)), why))
+    Some((Step::Write(Write::Primaries(primaries.into())), why))
 }
 
 /// Gives the number back after a promotion has failed before PostgreSQL was told, so that the next one need not skip it.
@@ -81,7 +81,7 @@ pub(super) fn give_back(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let mut primaries = cluster.primaries.clone();
     (primaries.timelines).insert(turn.system_id()?.clone(), Timeline(timeline.0 - 1));
     Some((
-        Step::Write(Write::Primaries(primaries)),
+        Step::Write(Write::Primaries(primaries.into())),
         Why::ReturningTimeline { timeline },
     ))
 }

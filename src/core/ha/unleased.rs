@@ -34,7 +34,7 @@ pub(super) fn is_lease_waived(obs: &Observation) -> bool {
 fn without(cluster: &Cluster, is_out: impl Fn(&MemberName) -> bool) -> Step {
     let mut primaries = cluster.primaries.clone();
     primaries.unleased.retain(|name, _| !is_out(name));
-    Step::Write(Write::Primaries(primaries))
+    Step::Write(Write::Primaries(primaries.into()))
 }
 
 /// Records whether another member has taken this primary off the list.
@@ -73,7 +73,10 @@ pub(super) fn keep(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
         let (conn_url, api_url) = member.conn_url.clone().zip(member.api_url.clone())?;
         let mut primaries = cluster.primaries.clone();
         (primaries.unleased).insert(obs.me.clone(), Addresses { conn_url, api_url });
-        return Some((Step::Write(Write::Primaries(primaries)), Why::WaivingLease));
+        return Some((
+            Step::Write(Write::Primaries(primaries.into())),
+            Why::WaivingLease,
+        ));
     }
     let has_lease = turn.leads && turn.deadline().is_some_and(|it| obs.now < it);
     let is_primary = matches!(obs.postgres.position, Some(Position::Primary { .. }));

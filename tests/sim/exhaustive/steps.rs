@@ -224,7 +224,7 @@ impl Model {
                 Outcome::Done
             }
             Write::Primaries(primaries) => {
-                self.cluster.primaries = primaries;
+                self.cluster.primaries = *primaries;
                 Outcome::Done
             }
             Write::DropSync => {

@@ -382,7 +382,7 @@ impl World {
                 }
                 Step::SetSynchronousNames(names) => set = Some(names),
                 Step::Write(Write::Primaries(primaries)) => {
-                    reserved = primaries;
+                    reserved = *primaries;
                     tried.write = Some(Outcome::Done);
                 }
                 Step::Start(Job::Promote) => break,

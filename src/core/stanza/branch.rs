@@ -35,6 +35,8 @@ pub struct Listing {
     pub histories: BTreeMap<Timeline, Lineage>,
     /// The timelines that the times of their commits have shown to be foreign ([`super::succession`]).
     pub strangers: BTreeSet<Timeline>,
+    /// An earlier timeline has gone on beside the primary's, or that has not been ruled out yet.
+    pub may_have_rival: bool,
     /// The last whole segment on the primary's timeline.
     pub last: Option<Segment>,
 }
@@ -138,8 +140,22 @@ impl Branch {
     }
 
     /// Whether `own` descends from the recorded timeline.
-    pub(super) fn leads_to(&self, own: &Lineage) -> bool {
+    fn leads_to(&self, own: &Lineage) -> bool {
         own.shares(&self.lineage, self.lineage.timeline())
+    }
+
+    /// Whether the owner's history goes on in `own`. A release that records nothing may have restored the cluster to an earlier timeline, and the
+    /// archive then ends on one of `own`.
+    pub(super) fn is_continued_by(&self, own: &Lineage, listing: &Listing) -> bool {
+        let is_foreign = |timeline: &Timeline| {
+            listing.strangers.contains(timeline)
+                || self.foreign.iter().any(|it| it.timeline() == *timeline)
+        };
+        let newest = listing.timelines.iter().rfind(|it| !is_foreign(it));
+        let is_own = |it: &Timeline| {
+            (listing.histories.get(it)).is_some_and(|theirs| own.shares(theirs, *it))
+        };
+        self.leads_to(own) || newest.is_some_and(|it| *it > self.lineage.timeline() && is_own(it))
     }
 
     /// Whether a later leader has been recorded than one with this lineage can be.
@@ -166,7 +182,7 @@ impl Branch {
             foreign: last.map(|it| it.foreign.clone()).unwrap_or_default(),
             unproven: last.map(|it| it.unproven.clone()).unwrap_or_default(),
         };
-        if let Some(last) = last.filter(|it| is_heir && !it.leads_to(lineage)) {
+        if let Some(last) = last.filter(|it| is_heir && !it.is_continued_by(lineage, listing)) {
             // From where the two histories part, each is what the other calls foreign.
             let parting = lineage
                 .timelines()
@@ -174,7 +190,10 @@ impl Branch {
                 .max();
             (next.foreign)
                 .retain(|it| Some(it.timeline()) < parting || !lineage.has(it.timeline()));
-            for theirs in last.lineage.timelines().filter(|it| !lineage.has(*it)) {
+            let unrecorded = listing.timelines.range(last.lineage.timeline()..).copied();
+            for theirs in
+                (last.lineage.timelines().chain(unrecorded)).filter(|it| !lineage.has(*it))
+            {
                 next.add(Foreign::whole(theirs));
             }
         }

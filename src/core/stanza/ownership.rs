@@ -68,6 +68,8 @@ pub struct Memory {
     is_continuous: bool,
     /// Since when each repository has shown this cluster's claim.
     claimed: BTreeMap<u32, Moment>,
+    /// Whom each repository's record has last named, in case it is damaged or deleted.
+    holders: BTreeMap<u32, Holder>,
 }
 
 /// What a primary may do with its stanza.
@@ -245,7 +247,17 @@ pub fn decide(leader: &Leader<'_>, stanzas: &BTreeMap<u32, Stanza>, memory: &mut
     };
     let needs_confirmation = (branches.iter())
         .any(|(next, last)| next.foreign != last.map_or(&[][..], |it| &it.foreign));
-    records.retain(|number, record| stanzas[number].record.as_ref() != Some(record));
+    // A cluster that may have branched off from another archives as an older release does, and leaves the first record to that other.
+    let is_doubtful = |number: &u32| {
+        (leader.told, &standing) == (None, &Standing::Owner)
+            && !memory.holders.contains_key(number)
+            && stanzas[number]
+                .listing()
+                .is_some_and(|it| it.may_have_rival)
+    };
+    records.retain(|number, record| {
+        stanzas[number].record.as_ref() != Some(record) && !is_doubtful(number)
+    });
     Plan {
         identity,
         taken: timelines.max(),
@@ -304,6 +316,11 @@ fn right(
         Contents::OtherVersion => false,
         Contents::Archive(listing) => listing.timelines.is_empty(),
     };
+    match &stanza.record {
+        Some(record) => memory.holders.extend([(repository, record.holder.clone())]),
+        None if is_unused => drop(memory.holders.remove(&repository)),
+        None => {}
+    }
     let is_family =
         (stanza.record.as_ref()).map_or(is_unused, |it| it.holder.owner.family == me.family);
     if leader.told.is_some() {
@@ -315,22 +332,21 @@ fn right(
     if is_copy(leader.primaries) && !is_family && !was_own {
         return Right::Lacks(Standing::Copy);
     }
-    let Some(record) = stanza.record.as_ref().filter(|it| it.holder.owner != me) else {
+    let Some(holder) = memory.holders.get(&repository).filter(|it| it.owner != me) else {
         return Right::Holds;
     };
     let contested = |has_answered| {
-        let leader = record.holder.leader.clone();
+        let leader = holder.leader.clone();
         Right::Lacks(Standing::Contested {
             leader,
             has_answered,
         })
     };
-    let continues = stanza
-        .branch()
-        .is_none_or(|it| it.leads_to(&leader.wal.layout.lineage))
-        && stanza
-            .listing()
-            .is_none_or(|it| leader.wal.overtaken(it).is_none());
+    let Some(record) = &stanza.record else {
+        return contested(false);
+    };
+    let continues = is_continued(leader, stanza)
+        && (stanza.listing()).is_none_or(|it| leader.wal.overtaken(it).is_none());
     if record.refused.contains(&me.id) {
         return contested(true);
     }
@@ -352,6 +368,12 @@ fn right(
     } else {
         contested(false)
     }
+}
+
+/// Whether the stanza's recorded timelines go on in the leader's.
+fn is_continued(leader: &Leader<'_>, stanza: &Stanza) -> bool {
+    (stanza.branch().zip(stanza.listing()))
+        .is_none_or(|(branch, listing)| branch.is_continued_by(&leader.wal.layout.lineage, listing))
 }
 
 /// Whether this cluster is the one that has lost the stanza by its silence.
@@ -427,7 +449,9 @@ fn as_owner(leader: &Leader<'_>, me: Owner, stanza: &Stanza) -> Option<Record> {
     }
     record.refused.retain(|it| *it != me.id);
     if let Some(listing) = stanza.listing() {
-        let is_taken = leader.told.is_some() && last.owner != me;
+        // Either side may be a copy of the other, or the same cluster before a return to snapshots.
+        let has_left = !is_continued(leader, stanza);
+        let is_taken = (leader.told.is_some() || has_left) && last.owner != me;
         let mut branch = Branch::next(stanza.branch(), is_heir || is_taken, leader.wal, listing);
         leader.told.inspect(|at| branch.review(*at));
         record.branches.insert(listing.name.clone(), branch);

@@ -27,6 +27,7 @@ struct Primary {
     lineage: Lineage,
     /// The segment that it writes.
     at: u64,
+    may_have_rival: bool,
 }
 
 /// A cluster that owns the stanza and has archived.
@@ -38,6 +39,7 @@ fn production() -> (Primary, Repository) {
         disk: 1,
         lineage: Lineage::new(&[], Timeline(1)),
         at: 1,
+        may_have_rival: false,
     };
     primary.archive(&mut repository);
     (primary, repository)
@@ -99,6 +101,7 @@ impl Primary {
                 .filter(|(it, _)| self.lineage.has(*it)))
             .collect(),
             strangers: BTreeSet::new(),
+            may_have_rival: self.may_have_rival,
             last: segments.iter().rfind(|it| it.timeline == timeline).copied(),
         };
         let stanza = Stanza {
@@ -306,4 +309,67 @@ fn timelines_from_the_time_of_a_rollback_are_the_owners() {
         Standing::Owner
     );
     assert!(repository.foreign().is_empty());
+}
+
+/// A restore leaves the recorded timeline, and only the archive shows that the cluster has gone on from there.
+#[test]
+fn a_restore_during_a_rollback_is_the_owners_too() {
+    for has_archived in [true, false] {
+        let (first, mut repository) = production();
+        let mut older = first.on_disk(2).promoted(3);
+        older.store = Primaries::default();
+        first.promoted(2).archive(&mut repository);
+        if has_archived {
+            older.push(&mut repository);
+        }
+        let standing = older.promoted(4).settle(&mut repository, None);
+        assert_eq!(standing.is_owner(), has_archived);
+        assert!(repository.foreign().is_empty());
+    }
+}
+
+#[test]
+fn what_a_copied_volume_has_archived_while_the_owner_was_down_is_foreign() {
+    let (owner, mut repository) = production();
+    let mut copy = owner.on_disk(2).promoted(2);
+    copy.settle(&mut repository, None);
+    copy.archive(&mut repository);
+    let mut owner = owner.on_disk(1).promoted(3);
+    assert_eq!(owner.settle(&mut repository, None), Standing::Owner);
+    assert_eq!(repository.foreign(), ["timeline 2"]);
+}
+
+#[test]
+fn a_return_to_snapshots_from_before_a_switchover_makes_the_later_timeline_foreign() {
+    let (owner, mut repository) = production();
+    let mut reverted = owner.on_disk(2).promoted(3);
+    owner.promoted(2).archive(&mut repository);
+    assert_eq!(reverted.settle(&mut repository, None), Standing::Owner);
+    assert_eq!(repository.foreign(), ["timeline 2"]);
+}
+
+#[test]
+fn a_lost_record_is_replaced_only_by_its_owner() {
+    let (mut owner, mut repository) = production();
+    let mut copy = owner.on_disk(2);
+    copy.settle(&mut repository, Some(&mut owner));
+    repository.record = None;
+    assert!(is_contested(&copy.settle(&mut repository, None)));
+    owner.may_have_rival = true;
+    owner.archive(&mut repository);
+    assert!(repository.record.is_some());
+}
+
+#[test]
+fn a_copy_that_an_older_release_has_made_does_not_become_the_owner_by_its_update() {
+    let (mut real, mut repository) = production();
+    (real.store, real.memory, repository.record) = Default::default();
+    let mut staging = real.on_disk(2).promoted(2);
+    staging.may_have_rival = true;
+    staging.archive(&mut repository);
+    real.archive(&mut repository);
+    assert!(is_contested(
+        &staging.settle(&mut repository, Some(&mut real))
+    ));
+    assert_eq!(repository.foreign(), ["timeline 2"]);
 }

@@ -123,6 +123,7 @@ impl Repositories {
                 {
                     *old = new
                 }
+                (Ok(None), None) => {}
                 _ => return false,
             }
         }
@@ -161,6 +162,8 @@ impl Repositories {
                     .filter(|it| it.is_whole())
                     .map(Foreign::timeline)
                     .collect();
+                // Only the backup task's readings have epochs and rivals.
+                listing.may_have_rival &= part.epochs.is_empty() || !part.rivals.is_empty();
                 Contents::Archive(listing)
             }
             None if is_related => Contents::OtherVersion,
@@ -181,6 +184,7 @@ impl Repositories {
             timelines: tree.timelines().collect(),
             histories: BTreeMap::new(),
             strangers: BTreeSet::new(),
+            may_have_rival: tree.before(own.timeline()).is_some(),
             last: archive.last_segment(own.timeline(), &tree).await?,
         };
         let higher = tree

@@ -78,6 +78,9 @@ impl Repositories {
         let wal = local::wal(settings, timeline).await?;
         let predecessor = beside(&settings.data_dir, |it| Ok(marks::predecessor(it))).await?;
         let mut failure = inventory.failure().map(|(_, reason)| anyhow!(reason));
+        // A history file that still waits may arrive just after the listing, and must not be sent twice.
+        let waits = move |it: &Spool| Ok(it.waits_since(&timeline.history_name()).is_some());
+        let is_on_its_way = beside(&Spool::of(&settings.data_dir), waits).await?;
         self.stanzas.clear();
         for there in inventory.usable() {
             match self
@@ -97,6 +100,7 @@ impl Repositories {
             return Err(failure);
         }
         self.inventory = Some(inventory);
+        self.lacked.retain(|_| !is_on_its_way);
         let mut own = local::progress(settings, &wal).await?;
         if let Some(segment) = refused.first().copied().filter(|_| is_settled && is_same) {
             own.conflict = local::conflicts(address, settings, &wal, segment)

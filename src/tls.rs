@@ -5,6 +5,7 @@
 pub(crate) mod alert;
 pub(crate) mod check;
 pub(crate) mod client;
+pub(crate) mod end_point;
 pub(crate) mod expiry;
 pub(crate) mod issued;
 pub(crate) mod legacy;

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
+use tokio_postgres::config::ChannelBinding;
 use tokio_postgres::types::ToSql;
 use tokio_postgres::{Client, NoTls, Row, SimpleQueryMessage};
 
@@ -254,6 +255,7 @@ impl Target {
     ) -> Result<Session, SqlError> {
         let mode = match address {
             Address::Unix(..) => SslMode::Disable,
+            Address::Tcp(..) if self.binds_channel(address) => SslMode::Require,
             Address::Tcp(..) => SslMode::of(&self.credentials)?,
         };
         let session = match mode {
@@ -349,7 +351,12 @@ impl Target {
             .dbname(&self.database)
             .application_name(&self.application_name)
             .options(self.options())
-            .ssl_mode(mode);
+            .ssl_mode(mode)
+            // A binding that nobody has asked for would fail behind a proxy that ends TLS.
+            .channel_binding(match self.binds_channel(address) {
+                true => ChannelBinding::Require,
+                false => ChannelBinding::Disable,
+            });
         if let Some(password) = &self.credentials.password {
             config.password(password.expose());
         }
@@ -391,6 +398,11 @@ impl Target {
                 .map(|limit| limit + CLIENT_TIMEOUT_MARGIN),
             stream_after_driver,
         })
+    }
+
+    fn binds_channel(&self, address: &Address) -> bool {
+        matches!(address, Address::Tcp(..))
+            && self.credentials.channel_binding.as_deref() == Some("require")
     }
 
     fn options(&self) -> String {

@@ -1,8 +1,7 @@
 //! TLS for connections to a PostgreSQL server, with libpq's meaning of `sslmode` (spec/configuration.md §3.3).
 //!
 //! `verify-full` checks the chain and the name, and `verify-ca` only the chain. `require` checks the chain if a root certificate is given, as libpq
-//! does. `prefer` and `allow` check nothing. Certificates are read again for each connection, so a renewed file is used at once. Channel binding to
-//! the certificate is not supported.
+//! does. `prefer` and `allow` check nothing. Certificates are read again for each connection, so a renewed file is used at once.
 
 use std::fs;
 use std::io;
@@ -27,6 +26,10 @@ use crate::tls::legacy::certified_key;
 use crate::tls::libpq::LikeLibpq;
 use crate::tls::pem::{self, Pem};
 use crate::tls::self_signed::server_verifier;
+use crate::tls::{end_point, system};
+
+/// The `sslrootcert` that stands for the system's authorities.
+const SYSTEM_ROOTS: &str = "system";
 
 /// libpq's `sslmode`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -40,7 +43,7 @@ pub enum SslMode {
 }
 
 impl SslMode {
-    /// The `sslmode` of these credentials, or `prefer` if they have none.
+    /// The `sslmode` of these credentials, or libpq's default if they have none.
     ///
     /// # Errors
     /// The value is not a known mode.
@@ -48,6 +51,9 @@ impl SslMode {
         match credentials.sslmode.as_deref() {
             Some("disable") => Ok(SslMode::Disable),
             Some("allow") => Ok(SslMode::Allow),
+            None | Some("") if credentials.sslrootcert.as_deref() == Some(SYSTEM_ROOTS) => {
+                Ok(SslMode::VerifyFull)
+            }
             None | Some("" | "prefer") => Ok(SslMode::Prefer),
             Some("require") => Ok(SslMode::Require),
             Some("verify-ca") => Ok(SslMode::VerifyCa),
@@ -129,18 +135,13 @@ impl Connector {
     /// Prepares TLS to `host` as the credentials ask for.
     pub(super) fn new(credentials: &Credentials, host: &str) -> Result<Connector, TlsError> {
         let mode = SslMode::of(credentials)?;
-        if credentials.channel_binding.as_deref() == Some("require") {
-            return Err(TlsError::Unsupported(
-                "channel_binding=require is not supported; use prefer",
-            ));
-        }
         let provider = Arc::new(ring::default_provider());
         let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
             .with_safe_default_protocol_versions()
             .map_err(library)?
             .dangerous()
             .with_custom_certificate_verifier(verifier(credentials, mode, &provider)?);
-        let config = match (&credentials.sslcert, &credentials.sslkey) {
+        let mut config = match (&credentials.sslcert, &credentials.sslkey) {
             (Some(certificate), Some(key)) => {
                 let chain = Pem::from(certificate).certificates();
                 let chain = chain.map_err(naming("sslcert", certificate))?;
@@ -158,6 +159,9 @@ impl Connector {
                 ));
             }
         };
+        if credentials.sslnegotiation.as_deref() == Some("direct") {
+            config.alpn_protocols = vec![b"postgresql".to_vec()];
+        }
         let name = ServerName::try_from(host.to_owned()).map_err(library)?;
         Ok(Connector {
             config: Arc::new(config),
@@ -183,6 +187,8 @@ fn verifier(
     if mode < SslMode::Require {
         return Ok(RelaxedVerifier::nothing(Arc::clone(provider)));
     }
+    let bundle = (path == SYSTEM_ROOTS).then(system::bundle);
+    let path = bundle.as_deref().unwrap_or(path);
     let roots = Pem::from(path)
         .roots()
         .map_err(naming("sslrootcert", path))?;
@@ -210,8 +216,8 @@ fn verifier(
     })
 }
 
-/// A TLS session on a connection. [`Replication`] wraps it again, because the startup message is sent inside the session.
-pub(super) struct Session(Replication);
+/// A TLS session and its channel binding. [`Replication`] wraps it again, because the startup message is sent inside the session.
+pub(super) struct Session(Replication, Option<Vec<u8>>);
 
 impl TlsConnect<Replication> for Connector {
     type Stream = Session;
@@ -223,14 +229,16 @@ impl TlsConnect<Replication> for Connector {
             let heir = stream.take_heir();
             let connector = tokio_rustls::TlsConnector::from(self.config);
             let session = connector.connect(self.name, stream).await?;
-            Ok(Session(Replication::new(Box::new(session), heir)))
+            let chain = session.get_ref().1.peer_certificates();
+            let binding = chain.and_then(|it| end_point::of(it.first()?));
+            Ok(Session(Replication::new(Box::new(session), heir), binding))
         })
     }
 }
 
 impl TlsStream for Session {
     fn channel_binding(&self) -> ChannelBinding {
-        ChannelBinding::none()
+        (self.1.clone()).map_or_else(ChannelBinding::none, ChannelBinding::tls_server_end_point)
     }
 }
 

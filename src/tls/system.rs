@@ -12,6 +12,7 @@ use rustls::crypto::CryptoProvider;
 use super::check::{Presented, Rule, Verdict};
 use super::pem::Pem;
 use super::self_signed::server_verifier;
+use crate::config::{Environment as _, ProcessEnvironment};
 
 /// Where distributions keep the bundle.
 pub(crate) const BUNDLES: [&str; 4] = [
@@ -20,6 +21,15 @@ pub(crate) const BUNDLES: [&str; 4] = [
     "/etc/ssl/ca-bundle.pem",
     "/etc/ssl/cert.pem",
 ];
+
+/// The file in which OpenSSL looks for authorities.
+pub(crate) fn bundle() -> String {
+    let found = BUNDLES
+        .into_iter()
+        .find(|it| std::path::Path::new(it).exists());
+    let named = ProcessEnvironment.variables().remove("SSL_CERT_FILE");
+    named.unwrap_or_else(|| found.unwrap_or(BUNDLES[0]).to_owned())
+}
 
 /// Verifies a server's chain and host name against the system's bundle.
 #[derive(Debug)]

@@ -98,3 +98,47 @@ async fn certificates_of_version_1_and_without_alternative_names_count_as_in_lib
         chained verify-ca, chained verify-full, renamed verify-ca";
     assert_eq!(accepted.join(", "), wanted);
 }
+
+#[tokio::test]
+async fn a_required_channel_binding_is_made_or_the_login_fails() {
+    drop_root();
+    let cluster = Cluster::create();
+    let dir = &cluster.settings.data_dir;
+    let rules = "host all bound all scram-sha-256\nhost all all all trust\nlocal all all trust\n";
+    std::fs::write(dir.join("pg_hba.conf"), rules).unwrap();
+    let mut settings = cluster.settings.clone();
+    settings.use_unix_socket = false;
+    settings.superuser.username = Some("bound".to_owned());
+    settings.superuser.password = Some(howdah::config::Secret::new("word"));
+    settings.superuser.channel_binding = Some("require".to_owned());
+    for (ssl, key) in [
+        ("off", "rsa:2048"),
+        ("on", "rsa:2048"),
+        ("on", "rsa:2048 -sha512 -sigopt rsa_padding_mode:pss"),
+        ("on", "ec -pkeyopt ec_paramgen_curve:P-256 -sha384"),
+    ] {
+        let make = format!(
+            "openssl req -x509 -nodes -newkey {key} -subj /CN=db -keyout server.key -out server.crt"
+        );
+        let made = Command::new("sh")
+            .args(["-c", &make])
+            .current_dir(dir)
+            .output()
+            .unwrap();
+        assert!(made.status.success(), "{made:?}");
+        cluster.configure(&format!("ssl = {ssl}\n"));
+        let server = cluster.start().await;
+        let session = Target::local(&cluster.settings).connect().await.unwrap();
+        session
+            .execute("DROP ROLE IF EXISTS bound; CREATE ROLE bound LOGIN PASSWORD 'word'")
+            .await
+            .unwrap();
+        let login = Target::local(&settings)
+            .connect()
+            .await
+            .map(|it| it.refused().is_none());
+        assert_eq!(matches!(login, Ok(true)), ssl == "on", "{key}: {login:?}");
+        let stopped = stop::stop(&cluster.settings, &server, Mode::Fast, None, &mut ()).await;
+        stopped.unwrap();
+    }
+}

@@ -230,6 +230,7 @@ fn credentials(
         sslcrl: variable("PGSSLCRL"),
         sslcrldir: variable("PGSSLCRLDIR"),
         sslnegotiation: variable("PGSSLNEGOTIATION"),
+        channel_binding: variable("PGCHANNELBINDING"),
         ..Credentials::default()
     }
 }

@@ -170,6 +170,8 @@ pub struct StoreHealth {
     error: Option<String>,
     /// The store answers but denies this member read access. A snapshot cached from a watch would hide that.
     refuses: bool,
+    /// The store has been asked for a pause since the server has exited.
+    knows_of_exit: bool,
 }
 
 /// When the loop runs next if no event wakes it.
@@ -213,6 +215,7 @@ impl Agent {
                 heard: None,
                 heard_wall: WallTime(0),
                 answered: None,
+                knows_of_exit: false,
                 error: None,
                 refuses: false,
             },

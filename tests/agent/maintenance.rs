@@ -83,3 +83,41 @@ fn with_another_leader_a_former_primary_follows_or_stays_down_untouched() {
     cluster.await_healthy();
     assert!(heir.is_primary());
 }
+
+#[test]
+fn a_server_that_is_stopped_before_its_member_has_heard_of_the_pause_stays_down() {
+    let etcd = crate::etcd::Etcd::start();
+    let (cluster, wires) = Cluster::start_over(&etcd, 2, &[]);
+    let leader = cluster.await_primary();
+    let at = cluster.others(leader)[0];
+    let standby = &cluster.nodes[at];
+    let stop = || {
+        rustix::process::kill_process(standby.postmaster().unwrap(), rustix::process::Signal::INT)
+            .unwrap()
+    };
+    let starts = || standby.log().matches("INFO: postmaster started").count();
+    let before = starts();
+    wires[at].cut();
+    cluster.configure_at(leader, r#"{"pause": true}"#);
+    stop();
+    standby.await_log("It exited unexpectedly");
+    wires[at].release();
+    wait_until("the member has decided", TIMEOUT, || {
+        starts() > before || standby.log().contains("PAUSE: postgres is not running")
+    });
+    let log = standby.log();
+    let (_, since) = log.split_once("It exited unexpectedly").unwrap();
+    assert!(
+        !since.contains("comparing histories"),
+        "a start was prepared"
+    );
+    assert_eq!(starts(), before);
+
+    cluster.configure_at(leader, r#"{"pause": null}"#);
+    cluster.await_healthy();
+    wires[at].cut();
+    stop();
+    wait_until("a silent store holds up no restart", TIMEOUT, || {
+        starts() == before + 2
+    });
+}

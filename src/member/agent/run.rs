@@ -11,7 +11,7 @@ use crate::agent::server::{Event, Notice, Server};
 use crate::clock;
 use crate::cluster::{Cluster, Initialize, Member};
 use crate::dcs::{Freshness, wakeup};
-use crate::ha::observation::{Heard, Listed, Observation, StoreView, Tried};
+use crate::ha::observation::{Heard, Listed, Observation, Process, StoreView, Tried};
 use crate::ha::{self, Step};
 use crate::types::Moment;
 
@@ -28,6 +28,9 @@ const ISOLATED_CALL_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// How long a leader waits for the store between turns. Only a turn holds commits or asks the members if the store is gone.
 const CHANGE_CHECK_TIMEOUT: Duration = Duration::from_millis(200);
+
+/// How long a restart waits to hear whether the cluster has just been paused.
+const PAUSE_CHECK_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// What woke the loop. The list is complete: nothing else can start a turn.
 enum Wake<C> {
@@ -330,6 +333,11 @@ impl Agent {
             server.take_dynamic_configuration(self, cluster);
         }
         let mut obs = self.observation(server, store).await;
+        if let Some(cluster) = self.changed_configuration_after_exit(&obs, freshness).await {
+            server.take_dynamic_configuration(self, &cluster);
+            let store = self.remember(server, cluster);
+            obs = self.observation(server, store).await;
+        }
         if self.is_upgrade_abandoned(&obs) && server.undo_upgrade(self).await {
             obs = self.observation(server, obs.store).await;
         }
@@ -398,6 +406,31 @@ impl Agent {
             }
         }
         end
+    }
+
+    /// Reads the store itself once after the server has exited unasked, and returns it if its configuration is newer than the copy's.
+    /// An operator stops a server right after a pause, which may not have arrived yet.
+    async fn changed_configuration_after_exit(
+        &mut self,
+        obs: &Observation,
+        freshness: Freshness,
+    ) -> Option<Cluster> {
+        let has_exited = obs.postgres.process == (Process::Down { crashed: true });
+        let is_news =
+            !std::mem::replace(&mut self.store_health.knows_of_exit, has_exited) && has_exited;
+        let copy = obs
+            .cluster()
+            .filter(|_| is_news && freshness == Freshness::Recent)?;
+        let limit = self.budget(
+            self.monitors
+                .round_trips
+                .longest_timeout(PAUSE_CHECK_TIMEOUT),
+        );
+        let latest = tokio::time::timeout(limit, self.store.load(Freshness::Latest))
+            .await
+            .ok()?
+            .ok()?;
+        (latest.config_revision != copy.config_revision).then_some(latest)
     }
 
     fn update_monitors(&self, obs: &Observation) {

@@ -212,6 +212,11 @@ impl Wire {
         self.state.set(|state| state.cut = true);
     }
 
+    /// Ends a cut, and delivers what has waited on the existing connections.
+    pub fn release(&self) {
+        self.state.set(|state| state.cut = false);
+    }
+
     pub fn mend(&self) {
         self.state.set(|state| {
             state.cut = false;

@@ -145,7 +145,7 @@ impl Slots {
         self.logged = problems;
     }
 
-    /// Collects the results of finished tasks. The current sample may predate their changes, so `carry_out` starts their work again only in the next turn.
+    /// Collects the results of finished tasks. The current sample may predate their changes, so `carry_out` creates and drops slots again only in the next turn.
     async fn collect(&mut self) -> Option<LogicalSlotsReport> {
         (self.statements_ended, self.logical_ended) = (false, false);
         if self
@@ -522,7 +522,7 @@ impl Slots {
 
     /// Starts tasks that run the actions. Whatever is not done in time is planned again.
     fn carry_out(&mut self, settings: Settings, version: PgVersion, actions: Vec<SlotAction>) {
-        let (create, others): (Vec<SlotAction>, Vec<SlotAction>) = actions
+        let (create, mut others): (Vec<SlotAction>, Vec<SlotAction>) = actions
             .into_iter()
             .filter(|action| !matches!(action, SlotAction::Busy { .. }))
             .partition(|action| matches!(action, SlotAction::CreateLogical { .. }));
@@ -545,7 +545,13 @@ impl Slots {
         if self.statements.is_none() && !self.statements_ended && others.is_empty() {
             note_failures(&self.failures, BTreeSet::new());
         }
-        if self.statements.is_none() && !self.statements_ended && !others.is_empty() {
+        if self.statements_ended {
+            // An advance does no harm if it is repeated. But alone it would clear the failures of the other statements.
+            others.retain(|it| {
+                matches!(it, SlotAction::Advance { .. }) && self.failures.borrow().is_empty()
+            });
+        }
+        if self.statements.is_none() && !others.is_empty() {
             let failures = Rc::clone(&self.failures);
             let session = self.session.take().filter(|session| !session.is_closed());
             self.statements = Some(tokio::task::spawn_local(async move {

@@ -76,9 +76,8 @@ impl Registration {
     /// Returns the service's ID if it is time to check that the Consul agent still has it as registered. That is due in the turn after the
     /// registration, and then once per `ttl`.
     ///
-    /// Consul removes a service whose check fails for a long time. Also, with `EnableTagOverride`, an agent that is syncing with its servers during
-    /// the registration restores their old tags (hashicorp/consul issue 13578). A new primary would then be tagged as a replica until its next
-    /// change.
+    /// Consul removes a service whose check fails for a long time. Also, over an older registration with `EnableTagOverride`, an agent that is
+    /// syncing with its servers restores their old tags (hashicorp/consul issue 13578). A new primary would then be tagged as a replica.
     pub(super) fn unseen(&self, now: Moment, ttl: Duration) -> Option<&str> {
         match &self.last_sent {
             Some((Request::Register(_), seen))
@@ -150,7 +149,6 @@ impl Registration {
             "Address": host,
             "Port": port,
             "Tags": tags,
-            "EnableTagOverride": true,
             "Check": check,
         }))
     }
@@ -223,7 +221,6 @@ mod tests {
             "Address": "10.0.0.1",
             "Port": 5433,
             "Tags": ["master", "primary", "zone-b"],
-            "EnableTagOverride": true,
             "Check": {
                 "HTTP": "http://10.0.0.1:8008/primary",
                 "Interval": "5s",

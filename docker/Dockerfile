@@ -16,10 +16,10 @@ RUN set -eu; \
     # Init scripts may be compressed (xz, zstd), and volumes created by the official `postgres` image need its locale, en_US.UTF-8.
     apt-get install -y -qq --no-install-recommends "postgresql-$PG_MAJOR" libnss-wrapper ca-certificates locales libcap2-bin pgbackrest pgbouncer xz-utils zstd >/dev/null; \
     localedef -i en_US -c -f UTF-8 en_US.UTF-8; \
-    # Install the most popular extensions, if this Debian release has them for this major version.
-    for name in pgvector cron pgaudit repack wal2json hypopg; do \
-        package=postgresql-$PG_MAJOR-$name; \
-        ! apt-cache show "$package" >/dev/null 2>&1 || echo "$package"; \
+    # Install the most popular extensions, if this Debian release has them for this major version. Newer releases have separate packages for JIT,
+    # and for the older names of time zones, which Java and browsers still send.
+    for package in tzdata-legacy $(printf "postgresql-$PG_MAJOR-%s " jit pgvector cron pgaudit repack wal2json hypopg); do \
+        [ -z "$(apt-cache madison "$package")" ] || echo "$package"; \
     done | xargs apt-get install -y -qq --no-install-recommends >/dev/null; \
     # Unpack pg_partman instead of installing it. Its package depends on Python, for scripts that the extension does not need.
     if apt-cache show "postgresql-$PG_MAJOR-partman" >/dev/null 2>&1; then \
@@ -29,7 +29,8 @@ RUN set -eu; \
         cd /; \
     fi; \
     apt-get clean; \
-    rm -rf /var/lib/apt/lists/* /var/cache/* /var/log/* /tmp/* /var/lib/postgresql /usr/share/doc /usr/share/man; \
+    rm -rf /var/lib/apt/lists/* /var/cache/* /var/log/* /tmp/* /var/lib/postgresql /usr/share/man; \
+    find /usr/share/doc -type f ! -name copyright -delete; \
     # Any user may run this image, so the volume is world-writable. The data directory in it belongs to the user who creates it.
     install -d -o postgres -g postgres -m 1777 /var/lib/postgresql /backups; \
     # Sockets are in /dev/shm, which is writable even with a read-only root file system, and which a tmpfs on /run does not hide.

@@ -49,16 +49,15 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
     }
 
     tasks::moving::prepare(&mut loaded.config)?;
-    // With a move, only the dynamic configuration says whether the router may run.
-    if !crate::moving::is_closed(&loaded.config.bootstrap.dcs) {
-        super::settings::want_router(&guard, &loaded.config, &Dynamic::default());
-    }
-
     // One listener lasts until the agent exits, so that no signal is lost between two listeners.
     let mut signals = super::Signals::new().context("listen for signals")?;
     if let Some(production) = loaded.config.production.clone() {
         let edition = issued::provide(&production)?;
         tokio::spawn(issued::keep(production, edition));
+    }
+    // The certificates are among the router's settings. With a move, only the dynamic configuration says whether it may run.
+    if !crate::moving::is_closed(&loaded.config.bootstrap.dcs) {
+        super::settings::want_router(&guard, &loaded.config, &Dynamic::default());
     }
     let now = clock::now();
     let mut view = NodeView::starting(loaded.config.name.clone(), &loaded.config.scope, now);

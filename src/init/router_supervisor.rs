@@ -103,6 +103,11 @@ impl RouterSupervisor {
         if self.awaited_until.take().is_some() && ended == Ended::Status(0) {
             return true;
         }
+        // SIGHUP ends only a router that has not begun to serve, and the next one reads the new settings.
+        if ended == Ended::Signal(Signal::HUP.as_raw()) {
+            self.due = self.wanted.as_ref().map(|_| now);
+            return true;
+        }
         let wait = self.ends.count(now).filter(|_| self.wanted.is_some());
         self.due = wait.map(|wait| now + wait);
         let next = match wait {

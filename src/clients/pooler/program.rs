@@ -134,6 +134,10 @@ pub(super) fn forward_log_line(line: &str) {
     let (printed, level, text) = parts(line);
     match level {
         "FATAL" | "ERROR" => tracing::error!("PgBouncer: {text}"),
+        // Any client that exits without closing its connection causes this.
+        "WARNING" if text.ends_with("unexpected eof while reading") => {
+            tracing::info!("PgBouncer: {text}")
+        }
         "WARNING" => tracing::warn!("PgBouncer: {text}"),
         "LOG" => tracing::info!("PgBouncer: {text}"),
         "DEBUG" | "NOISE" => tracing::debug!("PgBouncer: {text}"),

@@ -559,8 +559,7 @@ impl Node {
     fn route(&self) -> Route {
         let Some(raft) = self.raft() else {
             return Route::Nowhere(
-                "the Raft node has not joined its cluster yet, or its disk failed (see its log)"
-                    .to_owned(),
+                "the Raft node has not joined its cluster yet (see its log)".to_owned(),
             );
         };
         let metrics = raft.server_metrics();

@@ -91,6 +91,8 @@ impl Peer {
 #[derive(Default)]
 pub(crate) struct ProblemLog {
     logged: Mutex<HashMap<String, (String, Moment)>>,
+    /// Since when each node has been waited for.
+    awaited: Mutex<HashMap<String, Moment>>,
     /// The peers that support only the first protocol.
     outdated: Mutex<HashSet<String>>,
     /// The peers whose last connection ended in a refusal, as it does if the secrets differ.
@@ -100,6 +102,22 @@ pub(crate) struct ProblemLog {
 impl ProblemLog {
     /// Logs `text` about `subject`, unless the same text was logged recently.
     pub(crate) fn say(&self, subject: &str, text: &str, now: Moment) {
+        if self.is_news(subject, text, now) {
+            tracing::warn!("raft: {subject}: {text}");
+        }
+    }
+
+    /// Like [`ProblemLog::say`], for a wait that every start or restart of a node causes. It becomes a warning if it lasts.
+    pub(crate) fn say_waiting(&self, subject: &str, text: &str, now: Moment) {
+        let since = *lock(&self.awaited).entry(subject.to_owned()).or_insert(now);
+        if now.since(since) >= LOG_REPEAT_INTERVAL {
+            self.say(subject, text, now);
+        } else if self.is_news(subject, text, now) {
+            tracing::info!("raft: {subject}: {text}");
+        }
+    }
+
+    fn is_news(&self, subject: &str, text: &str, now: Moment) -> bool {
         let mut logged = lock(&self.logged);
         let fresh = match logged.get(subject) {
             Some((before, at)) => before != text || now.since(*at) >= LOG_REPEAT_INTERVAL,
@@ -110,8 +128,8 @@ impl ProblemLog {
                 logged.clear();
             }
             logged.insert(subject.to_owned(), (text.to_owned(), now));
-            tracing::warn!("raft: {subject}: {text}");
         }
+        fresh
     }
 
     fn note_attempt(&self, address: &str, failure: Option<&io::Error>) {
@@ -128,6 +146,7 @@ impl ProblemLog {
 
     /// Clears the problem with `subject`, and logs that if there was one.
     pub(crate) fn over(&self, subject: &str) {
+        lock(&self.awaited).remove(subject);
         if lock(&self.logged).remove(subject).is_some() {
             tracing::info!("raft: {subject}: connected");
         }
@@ -191,7 +210,14 @@ async fn run(settings: PeerSettings, mut queue: mpsc::Receiver<Call>) {
                     _ => format!("cannot connect: {error}"),
                 };
                 let now = (settings.clock)();
-                settings.troubles.say(&settings.address, &trouble, now);
+                match error.kind() {
+                    io::ErrorKind::PermissionDenied | io::ErrorKind::InvalidData => {
+                        settings.troubles.say(&settings.address, &trouble, now)
+                    }
+                    _ => settings
+                        .troubles
+                        .say_waiting(&settings.address, &trouble, now),
+                }
                 let _ = call.reply.send(Err(CallError::NotSent(format!(
                     "{}: {trouble}",
                     settings.address

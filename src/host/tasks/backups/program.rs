@@ -577,7 +577,16 @@ async fn within(
 fn checked(output: ToolOutput) -> Result<String, ProgramError> {
     match output.status.code() {
         Some(0) => {
-            for line in output.stderr.lines().filter(|line| !line.is_empty()) {
+            // The agent offers waiting files beside the archiver, so either may find that the other was first.
+            let is_repeat = |line: &str| {
+                line.ends_with("with the same checksum")
+                    || line.contains("valid in some recovery scenarios")
+            };
+            for line in output
+                .stderr
+                .lines()
+                .filter(|line| !line.is_empty() && !is_repeat(line))
+            {
                 tracing::warn!("{PROGRAM}: {line}");
             }
             Ok(output.stdout)
@@ -614,6 +623,9 @@ fn error_summary(said: &str) -> String {
         text.push_str(
             ": that needs pgBackRest 2.46 or later, and this member has an older version",
         );
+    }
+    if text.contains("'auto' is not allowed") && text.contains("azure-key-type") {
+        text.push_str(": the machine's identity on Azure needs pgBackRest 2.58 or later, and this member has an older version; set PATRONI_BACKUP_AZURE_KEY");
     }
     in_message(&text)
 }

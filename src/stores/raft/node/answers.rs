@@ -23,7 +23,7 @@ impl Node {
                     hears_leader: false,
                     configured: self.settings().configured(),
                 }),
-                _ => Reply::Failed("this node is not running yet, or its disk failed".to_owned()),
+                _ => Reply::Failed("this node is not running yet".to_owned()),
             };
         };
         let failed = |error: &dyn std::fmt::Display| Reply::Failed(error.to_string());

@@ -72,7 +72,7 @@ impl Node {
             survey.obstacles.join("; ")
         );
         self.troubles
-            .say(&self.settings().self_addr, &text, (self.clock)());
+            .say_waiting(&self.settings().self_addr, &text, (self.clock)());
     }
 
     /// Asks every partner how far it is in forming a cluster.

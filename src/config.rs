@@ -7,6 +7,7 @@
 pub mod address;
 pub mod backup;
 pub mod cluster_secret;
+pub mod defaults;
 pub mod dynamic;
 pub mod env;
 pub mod extensions;
@@ -312,6 +313,13 @@ impl Loaded {
             }
         }
         Ok(loaded)
+    }
+
+    /// Makes the next [`Loaded::reload`] apply the access rules of the sample configuration.
+    pub fn keep_sample_rules(&mut self) {
+        if let Some(production) = &mut self.source.production {
+            production.ignores_sample_rules = false;
+        }
     }
 }
 

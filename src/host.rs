@@ -14,6 +14,7 @@ mod blocking_worker;
 pub mod citus;
 mod commands;
 mod damage;
+mod defaults;
 mod health;
 pub(crate) mod instance;
 mod job;

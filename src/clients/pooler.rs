@@ -14,13 +14,13 @@ mod own_session;
 mod pause;
 mod program;
 mod server_key;
+mod server_limit;
 mod settings;
 mod share;
 mod upkeep;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU32;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
@@ -39,6 +39,7 @@ use instance::Instance;
 pub(crate) use pause::Primary;
 use pause::{AdminCommand, Pause};
 pub use program::{BECOME_POOLER, prepare_exec};
+pub(crate) use server_limit::ServerLimit;
 use settings::Settings;
 pub(crate) use settings::server_wait;
 use upkeep::Upkeep;
@@ -63,7 +64,7 @@ pub(crate) struct Surroundings {
     /// The number of the cluster's members.
     pub(crate) members: watch::Receiver<usize>,
     /// Where the limit goes to which the router holds the pooler's server connections.
-    pub(crate) server_limit: Arc<AtomicU32>,
+    pub(crate) server_limit: Arc<ServerLimit>,
     /// Whether the router runs beside an agent, and so has a server's files.
     pub(crate) is_member: bool,
 }

@@ -13,6 +13,7 @@ pub mod counters;
 mod cut_off;
 mod follow;
 mod forward;
+mod loopback;
 mod protocol;
 pub mod report;
 mod routing;
@@ -267,6 +268,7 @@ fn run(
             tokio::spawn(issued::keep(production, edition));
         }
         if agent.is_some() {
+            tokio::spawn(figures.loopback.clone().watch(Arc::new(config.clone())));
             let (clients, api) = (figures.clients.clone(), config.restapi.listen.or_port(8008));
             tokio::spawn(async move {
                 if let Err(error) = clients.serve(&api.to_string()).await {

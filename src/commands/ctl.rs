@@ -10,6 +10,7 @@ mod certificate;
 mod check;
 mod clients;
 mod commands;
+mod defaults;
 mod dynamic;
 mod explain;
 mod interrupt;
@@ -182,6 +183,8 @@ enum Command {
     Resume(dynamic::Pause),
     /// Edit the dynamic configuration.
     EditConfig(dynamic::EditConfig),
+    /// Give this cluster the defaults that a new one gets.
+    AdoptDefaults(defaults::AdoptDefaults),
     /// Show the dynamic configuration.
     ShowConfig(ClusterArgument),
     /// Show the history of failovers and switchovers.
@@ -573,6 +576,7 @@ impl Session<'_> {
             Command::Reindex(cluster) => self.reindex(cluster).await,
             Command::Voters(voters) => self.voters(voters).await,
             Command::ContinueAlone(alone) => self.continue_alone(alone).await,
+            Command::AdoptDefaults(adopt) => self.adopt_defaults(adopt).await,
             Command::Rejoin(rejoin) => self.rejoin(rejoin).await,
             Command::Query(query) => self.query(query).await,
             Command::Dsn(dsn) => self.dsn(dsn).await,

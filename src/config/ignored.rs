@@ -17,7 +17,7 @@ use super::{names, variables};
 const DYNAMIC_KEY: &str = "bootstrap.dcs";
 
 /// Known keys that have no variable (spec/configuration.md §2.4, §3.3, §9).
-const KEYS_WITHOUT_VARIABLE: [&str; 23] = [
+const KEYS_WITHOUT_VARIABLE: [&str; 24] = [
     "restapi.auth",
     "ctl.auth",
     "etcd.ca_cert",
@@ -30,6 +30,7 @@ const KEYS_WITHOUT_VARIABLE: [&str; 23] = [
     "zookeeper.exhibitor",
     "bootstrap.post_init",
     "bootstrap.users",
+    "bootstrap.dcs.adopted_defaults",
     "bootstrap.dcs.inherited_commands",
     "bootstrap.dcs.master_start_timeout",
     "bootstrap.dcs.master_stop_timeout",
@@ -153,11 +154,8 @@ fn search(map: &Map<String, Value>, section: &str, found: &mut Vec<(String, Stri
                 search(inner, &key, found);
             }
         } else if !name.starts_with(FREE_PREFIX) && !chosen.iter().any(|chosen| *chosen == name) {
-            let reason = unsupported(section, name)
-                .or_else(|| {
-                    elsewhere(section, name)
-                        .map(|place| format!("has no effect here: it belongs in {place}"))
-                })
+            let reason = elsewhere(section, name)
+                .map(|place| format!("has no effect here: it belongs in {place}"))
                 .or_else(|| {
                     let known = names::closest_match(name, names.iter().copied())?;
                     Some(format!("is not a known key; did you mean {known}?"))
@@ -176,12 +174,6 @@ fn search(map: &Map<String, Value>, section: &str, found: &mut Vec<(String, Stri
             found.extend(reason.map(|reason| (key, reason)));
         }
     }
-}
-
-/// Why a key of Patroni's is ignored, if Howdah does not implement it.
-fn unsupported(section: &str, name: &str) -> Option<String> {
-    (section.ends_with("postgresql") && name.starts_with("pg_hosts"))
-        .then(|| "is not supported and is ignored: write pg_hosts.conf yourself".to_owned())
 }
 
 /// Whether a key that is not known may have a name that the user chose.
@@ -341,17 +333,6 @@ mod tests {
             ]
             .map(unknown)
         );
-    }
-
-    #[test]
-    fn a_key_of_patroni_that_is_not_implemented_is_told_as_such() {
-        let document = json!({"postgresql": {"pg_hosts": ["* a.crt a.key"]}});
-        for told in [of(document.clone()), of_file(document)] {
-            assert!(
-                matches!(&told[..], [only] if only.starts_with("postgresql.pg_hosts is not supported")),
-                "{told:?}"
-            );
-        }
     }
 
     #[test]

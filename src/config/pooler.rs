@@ -18,6 +18,8 @@ pub struct Pooler {
     pub password: Option<Secret>,
     /// Connections to the server for each pair of user and database.
     pub size: u32,
+    /// The user has chosen `size`.
+    pub is_size_given: bool,
     /// The most clients that may be connected at once.
     pub max_connections: u32,
     /// PgBouncer's own settings.
@@ -116,6 +118,7 @@ pub(super) fn section(reader: &mut Reader<'_>) -> Pooler {
         listen: listen.map(|address| address.or_port(6432)),
         password,
         size,
+        is_size_given: reader.is_given("pooler.size"),
         max_connections,
         parameters,
     }

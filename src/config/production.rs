@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use rustls::pki_types::DnsName;
 use serde_json::{Map, Value, json};
@@ -15,7 +15,7 @@ use super::cluster_secret::{ClusterSecret, KeyUse, hexadecimal};
 use super::env::{self, Environment};
 use super::reader::Reader;
 use super::store_table::STORE_SECTIONS;
-use super::{HostPort, Purpose, sample, value};
+use super::{HostPort, Purpose, defaults, sample, value};
 
 /// The keys that define the mode. They are read once, because the paths of all certificates depend on them.
 pub(super) const KEYS: [&str; 3] = ["members", "secret", "tls"];
@@ -82,7 +82,9 @@ pub struct Production {
     pub directory: PathBuf,
     /// The files that are not in `directory`, because this process keeps them in its memory.
     pub in_memory: BTreeMap<TlsFile, PathBuf>,
-    /// The configured access rules are those of the sample configuration, and give way to the mode's.
+    /// The configuration file has the access rules of the sample configuration.
+    pub has_sample_file: bool,
+    /// Those rules give way to the mode's.
     pub ignores_sample_rules: bool,
     /// The operating system's user that runs the member.
     pub system_user: String,
@@ -156,6 +158,8 @@ impl Production {
         let (user, inputs) = (rustix::process::geteuid().as_raw(), inputs.finalize());
         let directory = format!("/dev/shm/howdah-{user}-{}", hexadecimal(&inputs[..8]));
         let system_user = environment.variables().remove("USER");
+        let has_sample_file =
+            has_sample_rules(&reader.layers.local) && reader.layers.variable_of(RULES).is_none();
         Some(Production {
             members,
             own_host,
@@ -165,7 +169,8 @@ impl Production {
             own_certificate,
             directory: directory.into(),
             in_memory: BTreeMap::new(),
-            ignores_sample_rules: ignores_sample_rules(reader, environment),
+            has_sample_file,
+            ignores_sample_rules: has_sample_file && ignores_sample_rules(reader, environment),
             system_user: system_user.unwrap_or_else(|| "postgres".to_owned()),
         })
     }
@@ -342,20 +347,12 @@ fn cluster_defaults() -> [(&'static str, Value); 9] {
     ]
 }
 
-/// Names the mode's defaults that an existing cluster has no setting for.
-pub(crate) fn missed_defaults(existing: &Map<String, Value>) -> Option<String> {
+/// The mode's defaults that an existing cluster has no setting for, by their keys in the dynamic configuration.
+pub(crate) fn missed_defaults(existing: &Map<String, Value>) -> BTreeMap<String, Value> {
     let missed = cluster_defaults()
         .into_iter()
         .filter(|(key, _)| value::at(existing, key).is_none());
-    let options: Vec<_> = missed
-        .map(|(key, value)| format!("-s '{key}={value}'"))
-        .collect();
-    (!options.is_empty()).then(|| {
-        format!(
-            "the cluster was created without some of the production mode's defaults; to get them, run `patronictl edit-config {}`",
-            options.join(" ")
-        )
-    })
+    missed.map(|(key, value)| (key.to_owned(), value)).collect()
 }
 
 /// Templates leave empty values behind, and those must not turn a protection off.
@@ -366,26 +363,43 @@ fn unset_if_empty(local: &mut Map<String, Value>, key: &str) {
 }
 
 /// Whether the rules are the two of the sample configuration. Nobody writes those for this mode, in which the second never applies.
-fn has_sample_rules(local: &Map<String, Value>) -> bool {
+pub(crate) fn has_sample_rules(local: &Map<String, Value>) -> bool {
     let user = value::at(local, "postgresql.authentication.replication.username");
     let user = user.map_or_else(|| "replicator".to_owned(), value::text);
     value::at(local, RULES) == Some(&sample::access_rules(&user, "scram-sha-256"))
 }
 
-/// The sample's rules admit clients without TLS. They stay only on a member that has already run in this mode with them, because its clients may need them.
+/// Whether this data has run in the mode with the sample's rules, and has no mark of newer defaults. A clone has its source's files.
+pub(crate) fn are_sample_rules_in_force(
+    data_dir: &Path,
+    config_dir: &Path,
+    environment: &dyn Environment,
+) -> bool {
+    let files = [
+        config_dir.join("pg_hba.conf"),
+        data_dir.join("pg_hba.conf.backup"),
+    ];
+    let mut rules = files.iter().filter_map(|it| environment.read(it).ok());
+    environment.read(&data_dir.join(defaults::FILE)).is_err()
+        && rules
+            .find(|it| it.contains(CERTIFICATE_MAP))
+            .is_some_and(|it| it.contains("\nhost all all all "))
+}
+
+/// The sample's rules admit clients without TLS. They stay only in a cluster that already has them, because its clients may need them.
 fn ignores_sample_rules(reader: &mut Reader<'_>, environment: &dyn Environment) -> bool {
-    if !has_sample_rules(&reader.layers.local) || reader.layers.variable_of(RULES).is_some() {
-        return false;
-    }
-    let directory = reader
-        .path("postgresql.config_dir")
-        .or_else(|| reader.path("postgresql.data_dir"));
-    let in_force = directory.and_then(|it| environment.read(&it.join("pg_hba.conf")).ok());
-    let are_in_force = in_force
-        .is_some_and(|it| it.contains(CERTIFICATE_MAP) && it.contains("\nhost all all all "));
+    let data_dir = reader.path("postgresql.data_dir").unwrap_or_default();
+    let config_dir = reader.path("postgresql.config_dir");
+    let are_in_force = are_sample_rules_in_force(
+        &data_dir,
+        config_dir.as_ref().unwrap_or(&data_dir),
+        environment,
+    );
     let effect = match are_in_force {
         true => "which admit clients without TLS",
-        false => "which are ignored because they would admit clients without TLS",
+        false => {
+            "which would admit clients without TLS and are ignored unless the cluster already has them"
+        }
     };
     let name = reader.layers.name_of(RULES);
     reader.warnings.push(format!(
@@ -557,12 +571,12 @@ mod tests {
     #[test]
     fn an_existing_cluster_is_told_which_defaults_it_lacks() {
         let mut settings = load("db1", &[]).unwrap().config.bootstrap.dcs;
-        assert_eq!(super::missed_defaults(&settings), None);
+        assert!(super::missed_defaults(&settings).is_empty());
         settings.remove("synchronous_mode");
-        let told = super::missed_defaults(&settings).unwrap();
-        assert!(
-            told.ends_with(r#"edit-config -s 'synchronous_mode="quorum"'`"#),
-            "{told}"
+        let missed = super::missed_defaults(&settings);
+        assert_eq!(
+            missed,
+            [("synchronous_mode".to_owned(), "quorum".into())].into()
         );
     }
 

@@ -438,6 +438,8 @@ fn build() -> Vec<Variable> {
         .about("Lines that replace the contents of pg_hba.conf.");
     rows.add("postgresql.pg_ident", Lines)
         .about("Lines that replace the contents of pg_ident.conf.");
+    rows.add("postgresql.pg_hosts", Lines)
+        .about("Lines that replace the contents of pg_hosts.conf, from PostgreSQL 19 on.");
     rows.add("postgresql.custom_conf", Text)
         .about("A postgresql.conf to include in place of the generated base file.");
     rows.add("postgresql.recovery_conf", Dict)
@@ -508,6 +510,10 @@ fn build() -> Vec<Variable> {
     rows.add("postgresql.extensions", List)
         .named("EXTENSIONS")
         .about("Extensions to prepare the server for, such as `pg_cron,pg_stat_statements`. Their libraries are added to `shared_preload_libraries`, and a new cluster creates them in the application's database. See [Add extensions](postgres-image.md#add-extensions).");
+    rows.add("postgresql.create_extensions", Boolean)
+        .named("CREATE_EXTENSIONS")
+        .default("true")
+        .about("Create the extensions of `PATRONI_EXTENSIONS` in a new cluster. Turn it off if your migrations create them.");
     rows.add("postgresql.parameters", Dict)
         .named("POSTGRESQL_LOCAL_PARAMETERS")
         .about("PostgreSQL parameters for this member only. Those that must match across the cluster are ignored.");

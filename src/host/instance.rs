@@ -221,11 +221,20 @@ impl Instance {
         self.observer.forget();
     }
 
-    /// Notes that neither a postmaster nor a job is running. Logs a warning if this is the agent's first observation of existing data.
+    /// Notes that neither a postmaster nor a job is running. Logs that if this is the agent's first observation of existing data.
     pub(super) fn note_not_running(&mut self) {
         if !std::mem::replace(&mut self.looked, true) && self.control.is_some() {
-            tracing::warn!("Postgresql is not running.");
+            // Patroni warns at every start.
+            match self.plan.effective.is_production && self.was_shut_down() {
+                true => tracing::info!("Postgresql is not running."),
+                false => tracing::warn!("Postgresql is not running."),
+            }
         }
+    }
+
+    pub(super) fn was_shut_down(&self) -> bool {
+        use crate::ha::observation::ControlState::{ShutDown, ShutDownInRecovery};
+        (self.control.as_ref()).is_some_and(|it| matches!(it.state, ShutDown | ShutDownInRecovery))
     }
 
     /// Ends the leftover processes of a dead postmaster. The node is not down before that. Returns `false` if it takes longer than `limit`.

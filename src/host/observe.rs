@@ -151,6 +151,7 @@ impl Host {
     pub(super) async fn prepare_settings(&mut self, agent: &mut Agent, job: &Job) {
         if let Job::StartPrimary { .. } | Job::StartStandby { .. } | Job::Restart { .. } = job {
             self.recognise_superuser(agent).await;
+            self.recognise_sample_rules(agent).await;
         }
         if let Job::Bootstrap
         | Job::StartPrimary { .. }
@@ -167,6 +168,9 @@ impl Host {
         }
         if let Job::StartPrimary { .. } = job {
             self.prepare_role(agent, Role::Primary);
+            if self.instance.was_shut_down() {
+                self.instance.caller.known().resuming();
+            }
         }
         match job {
             Job::Bootstrap

@@ -1,6 +1,7 @@
 //! Gathers this member's facts for `patronictl check`.
 
 use crate::config::dynamic::SynchronousMode;
+use crate::config::production;
 use crate::postgres;
 use crate::view::production::Facts;
 
@@ -19,6 +20,8 @@ impl Host {
         let round_trips = round_trips
             .map(|(name, time)| (name.to_string(), millis(time)))
             .collect();
+        let mut missed_defaults = production::missed_defaults(&self.dynamic.document);
+        missed_defaults.retain(|_, _| config.production.is_some());
         async move {
             let server = postgres::production::facts(&settings).await;
             let server = server.map_err(|error| format!("{error:#}"));
@@ -33,6 +36,7 @@ impl Host {
             );
             Facts {
                 round_trips,
+                missed_defaults,
                 ..facts
             }
         }

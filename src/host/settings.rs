@@ -7,6 +7,7 @@ use std::time::Duration;
 use serde_json::{Map, Value};
 
 use crate::cluster::Cluster;
+use crate::config::defaults::Release;
 use crate::config::dynamic::{Dynamic, SynchronousMode};
 use crate::config::{Config, Loaded, WatchdogMode, secrets};
 use crate::ha::observation::{Settings, Synchronous, Upstream};
@@ -131,9 +132,11 @@ impl Host {
                 tracing::warn!("{warning}");
             }
             if self.loaded.config.production.is_some()
-                && let Some(warning) = crate::config::production::missed_defaults(&document.data)
+                && !crate::config::production::missed_defaults(&document.data).is_empty()
             {
-                tracing::warn!("{warning}");
+                tracing::warn!(
+                    "the cluster was created without some of the production mode's defaults; `patronictl adopt-defaults` lists and applies them"
+                );
             }
         }
         match Dynamic::read(&document.data) {
@@ -394,7 +397,11 @@ impl Host {
         let data_dir = self.instance.plan().effective.settings.data_dir.clone();
         let shown = data_dir.join(DYNAMIC_CACHE_FILE).display().to_string();
         let text = Value::Object(self.dynamic.document.clone()).to_string();
-        let writing = move || write_into_data(&data_dir, DYNAMIC_CACHE_FILE, &text);
+        let adopted = Release::adopted(&self.dynamic.document);
+        let writing = move || {
+            super::defaults::raise_mark(&data_dir, adopted)?;
+            write_into_data(&data_dir, DYNAMIC_CACHE_FILE, &text)
+        };
         let limit = agent.budget(FILE_IO_TIMEOUT);
         let written = self.instance.blocking_worker.run(limit, writing).await;
         match written.and_then(std::convert::identity) {

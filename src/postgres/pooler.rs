@@ -5,6 +5,7 @@ use super::bootstrap::{create_role, quote_identifier};
 use super::provision::session;
 use super::sql::{Session, SqlError};
 use crate::config::Secret;
+use crate::config::defaults::Release;
 use crate::config::superusers::is_password;
 use crate::types::PgVersion;
 
@@ -27,8 +28,8 @@ const COLUMNS: &str = "rolname, rolcanlogin, rolpassword, rolvaliduntil";
 /// The role's attributes, which deny it these privileges even if it was given them in another way.
 const ATTRIBUTES: &str = "NOSUPERUSER NOCREATEDB NOCREATEROLE NOREPLICATION NOBYPASSRLS NOINHERIT";
 
-/// The defaults of a cluster's poolers. They are those of the release that created the role, because applications have come to rely on them. The
-/// comment on the role records them, so they stay with the data.
+/// The defaults of a cluster's poolers. The comment on the role publishes them, because a standalone router has no data directory. In a cluster
+/// without a [`Release`], they are those of the release that created the role, because applications have come to rely on them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Defaults {
     /// The pooler has TLS only if it is configured to.
@@ -104,11 +105,41 @@ impl Survey {
     }
 }
 
+/// Counts the server's connections. `pg_stat_activity` would hide from [`ROLE`] which processes are clients.
+///
+/// # Errors
+/// The server does not answer, or not as expected.
+pub async fn count_connections(client: &tokio_postgres::Client) -> anyhow::Result<u32> {
+    let query = "SELECT pg_catalog.sum(numbackends) FROM pg_catalog.pg_stat_database";
+    for message in client.simple_query(query).await? {
+        if let tokio_postgres::SimpleQueryMessage::Row(row) = message {
+            return Ok(row.try_get(0)?.unwrap_or_default().parse()?);
+        }
+    }
+    anyhow::bail!("the server has not counted its connections")
+}
+
+/// The defaults that poolers get from the role, if that exists. The session is in the agent's database.
+///
+/// # Errors
+/// The server does not answer.
+pub async fn defaults(session: &Session) -> Result<Option<Defaults>, SqlError> {
+    let query = format!(
+        "SELECT {COMMENT}, {MAY_CONNECT} FROM pg_catalog.pg_roles r WHERE rolname = $1::text"
+    );
+    let rows = session.query(&query, &[&ROLE]).await?;
+    Ok(rows.first().map(|row| Defaults::of(row.get(0), row.get(1))))
+}
+
 /// Creates or repairs the role, which may read the passwords in the agent's database and in its own. Returns `true` if anything had to be changed.
 ///
 /// # Errors
 /// The server cannot be reached or rejects a statement.
 pub async fn provide_role(settings: &Settings, password: &Secret) -> Result<bool, SqlError> {
+    let data_dir = settings.data_dir.clone();
+    let release = tokio::task::spawn_blocking(move || Release::of_data(&data_dir))
+        .await
+        .map_err(std::io::Error::from)?;
     let agents = session(settings, &settings.database).await?;
     let found = format!(
         "SELECT {COMMENT}, {MAY_CONNECT}, rolpassword, NOT rolsuper FROM pg_catalog.pg_authid r WHERE rolname = $1::text"
@@ -125,7 +156,10 @@ pub async fn provide_role(settings: &Settings, password: &Secret) -> Result<bool
     let mut can_log_in = false;
     if let Some(row) = found.first() {
         let comment: Option<&str> = row.try_get(0)?;
-        let defaults = Defaults::of(comment, row.try_get(1)?);
+        let defaults = match release {
+            Some(_) => Defaults::Reset,
+            None => Defaults::of(comment, row.try_get(1)?),
+        };
         if comment != Some(defaults.comment()) {
             agents.execute(&record("", defaults)).await?;
         }
@@ -144,12 +178,20 @@ pub async fn provide_role(settings: &Settings, password: &Secret) -> Result<bool
     }
     let mut has_granted = admit(&agents, &settings.database).await?;
     let is_open = format!("{IS_LOOKUP_DATABASE} AND datallowconn");
-    if has_database(&agents, &is_open).await?
-        && admit(&session(settings, ROLE).await?, ROLE).await?
-    {
-        let close = format!("REVOKE ALL ON DATABASE {role} FROM PUBLIC");
-        agents.execute(&close).await?;
-        has_granted = true;
+    if has_database(&agents, &is_open).await? {
+        let lookups = session(settings, ROLE).await?;
+        has_granted |= admit(&lookups, ROLE).await?;
+        // Tools such as pg_dumpall fail unless they get into every database. The comment keeps this from undoing a user's own REVOKE.
+        let is_new =
+            format!("{is_open} AND pg_catalog.shobj_description(oid, 'pg_database') IS NULL");
+        if has_database(&agents, &is_new).await? {
+            let open = format!(
+                "REVOKE ALL ON DATABASE {role} FROM PUBLIC; GRANT CONNECT ON DATABASE {role} TO PUBLIC; \
+                 DO $$ BEGIN REVOKE CREATE ON SCHEMA public FROM PUBLIC; EXCEPTION WHEN invalid_schema_name THEN END $$; \
+                 COMMENT ON DATABASE {role} IS 'Poolers look users up here'"
+            );
+            lookups.execute(&open).await?;
+        }
     }
     // The login comes last, because a pooler chooses its database as soon as it gets in.
     if !can_log_in {

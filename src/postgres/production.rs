@@ -6,7 +6,7 @@ use anyhow::Context as _;
 use serde::Deserialize;
 
 use super::sql::{SqlError, Target};
-use super::{Settings, hazards};
+use super::{Settings, hazards, pooler};
 use crate::view::production::Server;
 use crate::view::production::access::{Exposure, Rule};
 
@@ -60,6 +60,9 @@ pub async fn facts(settings: &Settings) -> anyhow::Result<Server> {
         commits_wait: answer.commits_wait,
         index_build_memory: answer.index_build_memory,
         hazards: hazards::query(&session).await?,
+        has_older_pooler: pooler::defaults(&session)
+            .await?
+            .is_some_and(|it| it < pooler::Defaults::Reset),
         unlogged: Some(unlogged),
         broken_databases: Some(broken_databases),
     })

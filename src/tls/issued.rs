@@ -365,6 +365,7 @@ mod tests {
             own_certificate: None,
             directory: place.join(&ClusterSecret::generate()[..8]),
             in_memory: BTreeMap::new(),
+            has_sample_file: false,
             ignores_sample_rules: false,
             system_user: "postgres".to_owned(),
         };

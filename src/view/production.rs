@@ -11,7 +11,8 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::config::{Config, DcsSection};
+use crate::config::defaults::Release;
+use crate::config::{Config, DcsSection, production};
 
 /// The answer to `POST /check`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -31,6 +32,15 @@ pub struct Facts {
     /// The round trip to each other member, in milliseconds.
     #[serde(default)]
     pub round_trips: BTreeMap<String, u64>,
+    /// The release whose defaults this member gives a new cluster.
+    #[serde(default)]
+    pub latest_defaults: Option<String>,
+    /// The production mode's defaults that the dynamic configuration lacks, by their keys.
+    #[serde(default)]
+    pub missed_defaults: BTreeMap<String, serde_json::Value>,
+    /// The sample configuration's access rules apply, which a new cluster ignores.
+    #[serde(default)]
+    pub has_sample_rules: bool,
     /// What PostgreSQL says, or why it could not be asked.
     pub server: Result<Server, String>,
 }
@@ -46,6 +56,9 @@ pub struct Server {
     pub index_build_memory: u64,
     #[serde(default)]
     pub hazards: hazards::Hazards,
+    /// Poolers get the defaults of an earlier release.
+    #[serde(default)]
+    pub has_older_pooler: bool,
     /// A primary's unlogged tables, or why they could not be listed. A released version reports neither.
     #[serde(default)]
     pub unlogged: Option<Result<Vec<String>, String>>,
@@ -55,6 +68,30 @@ pub struct Server {
 }
 
 impl Facts {
+    /// What a new cluster would do differently.
+    pub fn newer_defaults(&self) -> impl Iterator<Item = String> {
+        let others = [
+            (
+                self.server.as_ref().is_ok_and(|it| it.has_older_pooler),
+                "the pooler resets server connections between clients, and requires TLS if pg_hba.conf does",
+            ),
+            (
+                self.has_sample_rules,
+                "the sample configuration's pg_hba is ignored, so clients need TLS",
+            ),
+        ];
+        let settings = self
+            .missed_defaults
+            .iter()
+            .map(|(key, value)| format!("{key} = {value}"));
+        settings.chain(
+            others
+                .into_iter()
+                .filter(|it| it.0)
+                .map(|it| it.1.to_owned()),
+        )
+    }
+
     /// Adds what the local configuration says to what the member has measured.
     #[must_use]
     pub fn of(
@@ -90,6 +127,13 @@ impl Facts {
             shared_memory,
             ports: clients::Ports::of(config),
             round_trips: BTreeMap::new(),
+            latest_defaults: Some(Release::LATEST.to_string()),
+            missed_defaults: BTreeMap::new(),
+            has_sample_rules: config
+                .production
+                .as_ref()
+                .is_some_and(|it| it.has_sample_file)
+                && production::has_sample_rules(&config.local.0),
             server,
         }
     }

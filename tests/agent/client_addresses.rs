@@ -54,3 +54,25 @@ fn a_remote_client_matches_no_loopback_rule_and_can_be_found() {
         "{said}"
     );
 }
+
+#[test]
+fn a_server_on_loopback_admits_remote_clients_while_it_asks_for_a_password() {
+    leave_the_network();
+    let _host = Host::appear();
+    let cluster = Cluster::start_with(1, &[("PATRONI_ROUTER_LISTEN", "0.0.0.0:5000")]);
+    let address = format!(
+        "host={} port=5000 user=postgres password=super",
+        Host::ADDRESS
+    );
+    for (method, is_admitted) in [("trust", false), ("md5", true), ("trust", false)] {
+        cluster.configure(&format!(r#"{{"postgresql": {{"pg_hba": ["local all all trust", "host all all 127.0.0.1/32 {method}"]}}}}"#));
+        wait_until(
+            &format!("the rule with {method} applies"),
+            TIMEOUT,
+            || match in_runtime(connect(&address.parse().unwrap())) {
+                Ok(_) => is_admitted,
+                Err(error) => !is_admitted && error.code().is_some_and(|it| it.code() == "28000"),
+            },
+        );
+    }
+}

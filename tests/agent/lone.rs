@@ -81,3 +81,23 @@ fn a_copy_of_its_volume_replays_the_archive_instead_of_rewriting_it() {
     assert_eq!(node.query("SELECT sum(v) FROM t"), "3");
     assert_eq!(node.query(TIMELINE), "2");
 }
+
+#[test]
+fn scripts_hear_of_the_start_and_then_of_the_role() {
+    let dir = repository();
+    let calls = dir.path().join("calls");
+    let script = format!("sh -c 'echo $0 $1 >>{}'", calls.display());
+    let names = [
+        "PATRONI_POSTGRESQL_CALLBACKS_ON_START",
+        "PATRONI_POSTGRESQL_CALLBACKS_ON_ROLE_CHANGE",
+    ];
+    let mut cluster = Cluster::start_with(1, &names.map(|name| (name, script.as_str())));
+    let await_calls = |wanted: &str| {
+        wait_until(wanted, TIMEOUT, || {
+            fs::read_to_string(&calls).is_ok_and(|it| it == wanted)
+        })
+    };
+    await_calls("on_start primary\n");
+    restart(&mut cluster, |_| {});
+    await_calls("on_start primary\non_start primary\non_role_change primary\n");
+}

@@ -88,7 +88,26 @@ fn nothing_of_one_client_reaches_the_next_unless_the_cluster_is_older() {
     });
     assert!(!cluster.nodes[0].log().contains(LEAK_WARNING));
 
-    // The role is as 1b3dd43 made it.
+    // The mark counts, whatever a user does to the comment.
+    let comment = "SELECT shobj_description('howdah_pooler'::regrole, 'pg_authid')";
+    let await_reset = |node: &Node| {
+        wait_until("the role has the defaults", TIMEOUT, || {
+            node.query(comment).ends_with("reset")
+        })
+    };
+    cluster.nodes[0].query("COMMENT ON ROLE howdah_pooler IS 'mine'");
+    restart(&mut cluster);
+    await_reset(&cluster.nodes[0]);
+    let advises = |node: &Node| {
+        ctl(node, &["check"])
+            .unwrap_err()
+            .contains("adopt-defaults")
+    };
+    assert!(!advises(&cluster.nodes[0]));
+
+    // The cluster is as 1b3dd43 made it.
+    let mark = cluster.nodes[0].data().join("howdah.defaults");
+    std::fs::remove_file(&mark).unwrap();
     cluster.nodes[0].query("COMMENT ON ROLE howdah_pooler IS NULL");
     restart(&mut cluster);
     await_pooler(port);
@@ -104,6 +123,16 @@ fn nothing_of_one_client_reaches_the_next_unless_the_cluster_is_older() {
         "POOLER_PARAMETERS",
         "{server_reset_query_always: 1}",
     );
+    restart(&mut cluster);
+    await_pooler(port);
+    assert_eq!(left_behind(port), "");
+
+    let node = &mut cluster.nodes[0];
+    assert!(advises(node) && !mark.exists());
+    ctl(node, &["adopt-defaults", "--force"]).unwrap();
+    await_reset(node);
+    assert!(!advises(node) && mark.exists());
+    node.environment.remove("PATRONI_POOLER_PARAMETERS");
     restart(&mut cluster);
     await_pooler(port);
     assert_eq!(left_behind(port), "");
@@ -139,11 +168,11 @@ fn two_busy_applications_leave_connections_to_others() {
                     .unwrap_or_default()
             };
             let sessions = "SELECT count(*)::text FROM pg_stat_activity WHERE usename IN ('one', 'two', 'howdah_pooler')";
-            // The share is four fifths of the 27 connections that ordinary roles may have.
+            // The share is four fifths of the 27 connections that ordinary roles may have. The later pool may exceed it to get its first.
             let mut used = 0;
             while used < 18 || waiting() == 0.0 {
                 used = text(&direct, sessions).await.parse().unwrap();
-                assert!(used <= 21, "the pooler has {used} connections");
+                assert!(used <= 24, "the pooler has {used} connections");
                 tokio::time::sleep(std::time::Duration::from_millis(50)).await;
             }
             connect(&client_of(node.port, "one", "x", "postgres"))
@@ -257,6 +286,7 @@ fn the_pooler_requires_tls_unless_its_cluster_has_always_had_it_without() {
     assert!(!logs_in("disable"));
 
     // The role is as f936d37 made it. The second start shows that repairing it does not change the verdict.
+    std::fs::remove_file(cluster.nodes[0].data().join("howdah.defaults")).unwrap();
     cluster.nodes[0].query("COMMENT ON ROLE howdah_pooler IS NULL; REVOKE CONNECT ON DATABASE postgres FROM howdah_pooler");
     for _ in 0..2 {
         restart(&mut cluster);

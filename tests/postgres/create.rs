@@ -129,6 +129,7 @@ fn configure(node: &Cluster, follow: Option<&Cluster>) -> Vec<String> {
             "host replication replicator 127.0.0.1/32 scram-sha-256".into(),
         ]),
         ident: Some(vec!["m a b".into()]),
+        hosts: None,
         recovery,
         passwords,
         keep_auto_conf: false,
@@ -175,6 +176,7 @@ fn configure_for_bootstrap(node: &Cluster, recovery_conf: &Parameters) -> Vec<St
         custom_conf: None,
         hba: None,
         ident: None,
+        hosts: None,
         recovery: Recovery::Set(params::bootstrap_recovery_settings(
             recovery_conf,
             version,

@@ -2,12 +2,12 @@
 //!
 //! If the rules admit other hosts only with TLS, the pooler requires it too. Any other rule about TLS or addresses is named in a warning.
 
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::PathBuf;
 
+use crate::clients::hba::{self, Files, Hosts, hosts};
 use crate::config::production::CERTIFICATE_MAP;
-use crate::config::{Config, Pooler, server_files, value};
+use crate::config::{Config, Pooler};
 use crate::postgres::pooler::Defaults;
 
 use super::server_key::LockedKey;
@@ -42,38 +42,17 @@ struct Rule {
     wants_certificate: bool,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Hosts {
-    All,
-    ThisOne,
-    Some,
-}
-
 impl Access {
-    /// Reads the files of this member's server. Returns `None` until the server has been started on its data, because they may be incomplete or
-    /// another member's until then.
+    /// Reads the files of this member's server, once [it has them](Files::read).
     pub(super) fn read(config: &Config) -> Option<Access> {
-        let (data_dir, config_dir) = (&config.postgresql.data_dir, &config.postgresql.config_dir);
-        if !data_dir.join("postmaster.opts").exists() {
-            return None;
-        }
-        let base = config.local_postgresql("config_base_name");
-        let base = base.map_or_else(|| "postgresql".to_owned(), value::text);
-        let files = [
-            config_dir.join(format!("{base}.conf")),
-            data_dir.join("postgresql.auto.conf"),
-        ];
-        let statements = files.iter().flat_map(|file| server_files::read(file));
-        let settings: BTreeMap<_, _> = statements.map(|it| (it.name, it.value)).collect();
+        let (Files { settings, rules }, data_dir) =
+            (Files::read(config)?, &config.postgresql.data_dir);
         let path = |name: &str| settings.get(name).map(|path| data_dir.join(path));
-        let rules =
-            std::fs::read(path("hba_file").unwrap_or_else(|| config_dir.join("pg_hba.conf")))
-                .ok()?;
         let key = path("ssl_key_file").unwrap_or_else(|| data_dir.join("server.key"));
         let command = settings.get("ssl_passphrase_command");
         Some(Access {
             locked_key: command.and_then(|command| LockedKey::find(&key, command, data_dir)),
-            rules: parse(&String::from_utf8_lossy(&rules)),
+            rules: parse(&rules),
             certificate: path("ssl_cert_file").unwrap_or_else(|| data_dir.join("server.crt")),
             key,
         })
@@ -164,39 +143,10 @@ impl Access {
 }
 
 fn parse(text: &str) -> Vec<Rule> {
-    let mut rules = Vec::new();
-    let (mut whole, mut first) = (String::new(), None);
-    for (at, line) in text.lines().enumerate() {
-        let number = *first.get_or_insert(at + 1);
-        if let Some(continued) = line.strip_suffix('\\') {
-            whole.push_str(continued);
-            continue;
-        }
-        whole.push_str(line);
-        rules.extend(rule(number, &fields(&whole)));
-        (whole, first) = (String::new(), None);
-    }
-    rules
-}
-
-/// Splits a line into its fields. Quotes are kept, because they turn a keyword into a name.
-fn fields(line: &str) -> Vec<String> {
-    let (mut fields, mut field, mut is_quoted) = (Vec::new(), String::new(), false);
-    for letter in line.chars() {
-        is_quoted ^= letter == '"';
-        match letter {
-            '#' if !is_quoted => break,
-            // A list goes on after a comma.
-            _ if letter.is_whitespace() && !is_quoted => {
-                if !field.is_empty() && !field.ends_with(',') {
-                    fields.push(std::mem::take(&mut field));
-                }
-            }
-            _ => field.push(letter),
-        }
-    }
-    fields.extend(Some(field).filter(|field| !field.is_empty()));
-    fields
+    hba::lines(text)
+        .iter()
+        .filter_map(|(number, fields)| rule(*number, fields))
+        .collect()
 }
 
 fn rule(line: usize, fields: &[String]) -> Option<Rule> {
@@ -244,18 +194,6 @@ fn rule(line: usize, fields: &[String]) -> Option<Rule> {
     })
 }
 
-fn hosts(address: &str, mask: Option<IpAddr>) -> Hosts {
-    let (host, prefix) = address.split_once('/').unwrap_or((address, ""));
-    match host {
-        _ if host == "all" || prefix == "0" || mask.is_some_and(|it| it.is_unspecified()) => {
-            Hosts::All
-        }
-        "localhost" | "samehost" => Hosts::ThisOne,
-        _ if host.parse::<IpAddr>().is_ok_and(|it| it.is_loopback()) => Hosts::ThisOne,
-        _ => Hosts::Some,
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -269,6 +207,7 @@ mod tests {
             locked_key: None,
         };
         let mut pooler = Pooler {
+            is_size_given: false,
             listen: listen.parse().ok(),
             password: None,
             size: 1,

@@ -78,21 +78,23 @@ impl Console {
         Ok(all)
     }
 
-    /// What the applications' pools use, while each may have `size` server connections.
-    pub(super) async fn pools(&mut self, size: u32) -> anyhow::Result<Vec<PoolUse>> {
+    /// What the applications' pools use, except for those that have no connection and want none.
+    pub(super) async fn pools(&mut self) -> anyhow::Result<Vec<PoolUse>> {
         let rows = self.run("SHOW POOLS").await?;
         let pools = rows
             .iter()
             .filter(|pool| is_of_application(pool))
             .map(|pool| {
-                let states = ["sv_active", "sv_idle", "sv_used", "sv_tested", "sv_login"];
+                let states = ["sv_active", "sv_idle", "sv_used", "sv_tested"];
                 let servers: u64 = states.iter().map(|state| number(pool, state)).sum();
                 PoolUse {
                     servers: u32::try_from(servers).unwrap_or(u32::MAX),
-                    wants_more: number(pool, "cl_waiting") > 0 || servers >= u64::from(size),
+                    waiting: u32::try_from(number(pool, "cl_waiting")).unwrap_or(u32::MAX),
                 }
             });
-        Ok(pools.collect())
+        Ok(pools
+            .filter(|it| it.servers > 0 || it.waiting > 0)
+            .collect())
     }
 
     /// Whether PgBouncer is paused, and no application has a transaction left.

@@ -16,7 +16,7 @@ use crate::backoff::Backoff;
 use crate::config::Secret;
 use crate::config::pooler::{password_file, password_in_use};
 use crate::config::superusers::is_password;
-use crate::postgres::pooler::{ROLE, Survey};
+use crate::postgres::pooler::{self, ROLE, Survey};
 use crate::support::causes;
 
 use super::Primary;
@@ -58,6 +58,22 @@ pub(super) async fn survey(instance: &Instance, password: &Secret) -> anyhow::Re
         let (client, connection) = login(instance, password).connect(NoTls).await?;
         tokio::spawn(connection);
         Survey::take(&client).await
+    };
+    let answer = tokio::time::timeout(LOGIN_TIMEOUT, asking).await;
+    answer.context("the primary does not answer")?
+}
+
+/// Counts the primary's connections, of all roles.
+pub(super) async fn count_connections(
+    instance: &Instance,
+    password: &Secret,
+) -> anyhow::Result<u32> {
+    let asking = async {
+        let (client, connection) = login(instance, password).connect(NoTls).await?;
+        tokio::select! {
+            count = pooler::count_connections(&client) => count,
+            _ = connection => anyhow::bail!("the pooler has closed the connection"),
+        }
     };
     let answer = tokio::time::timeout(LOGIN_TIMEOUT, asking).await;
     answer.context("the primary does not answer")?

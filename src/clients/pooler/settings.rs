@@ -11,7 +11,7 @@ use crate::postgres::pooler::{AUTH_QUERY, Defaults, ROLE};
 use crate::support::silent_peers::Keepalive;
 
 use super::access::KEY;
-use super::share::{LOOKUP_POOL_SIZE, PoolUse, Share};
+use super::share::{LOOKUP_POOL_SIZE, Share};
 
 /// Defaults that the user's parameters override.
 const DEFAULT_PARAMETERS: [(&str, &str); 7] = [
@@ -47,9 +47,7 @@ pub(super) struct Circumstances {
     pub(super) tracks_search_path: bool,
     /// Users are looked up in the database that the cluster has for this, and not in the agent's.
     pub(super) uses_lookup_database: bool,
-    /// The server connections that this pooler may have, if that is known.
-    pub(super) share: Option<Share>,
-    pub(super) pools: Vec<PoolUse>,
+    pub(super) share: Share,
 }
 
 impl Circumstances {
@@ -59,8 +57,7 @@ impl Circumstances {
             defaults,
             tracks_search_path: false,
             uses_lookup_database: false,
-            share: None,
-            pools: Vec::new(),
+            share: Share::default(),
         }
     }
 }
@@ -105,8 +102,7 @@ pub(super) struct Settings {
     password: Secret,
     /// The decrypted key, which takes the place of the configured file.
     key: Option<Secret>,
-    size: u32,
-    share: Option<Share>,
+    keeps_to_share: bool,
     /// When each file that a setting names was last changed. Certificates are renewed in place.
     changed: Vec<Option<SystemTime>>,
 }
@@ -142,10 +138,11 @@ impl Settings {
         let shares_sessions = all["pool_mode"] != "session";
         let is_new = circumstances.defaults >= Defaults::Reset;
         // In session mode, a client that is left without a connection waits until another disconnects. An older cluster may rely on having none wait.
-        let share = circumstances.share.filter(|_| shares_sessions || is_new);
-        let size = share.map_or(Some(pooler.size), |it| {
-            it.pool_size(pooler.size, &circumstances.pools)
-        });
+        let keeps_to_share = shares_sessions || is_new;
+        let size = match keeps_to_share {
+            true => circumstances.share.pool_size(pooler.size),
+            false => Some(pooler.size),
+        };
         for (applies, name, value) in [
             (shares_sessions && is_new, RESET_ALWAYS, "1"),
             (shares_sessions, "server_reset_query", RESET_QUERY),
@@ -154,7 +151,8 @@ impl Settings {
                 "track_extra_parameters",
                 "IntervalStyle, search_path",
             ),
-            // More pools than connections have to take turns.
+            // More pools than connections have to take turns, also those that are never idle.
+            (size.is_none(), "server_lifetime", "5"),
             (size.is_none(), "server_idle_timeout", "1"),
         ] {
             if applies {
@@ -188,19 +186,13 @@ impl Settings {
             all,
             password,
             key: None,
-            size,
-            share,
+            keeps_to_share,
         })
     }
 
-    /// The size of each application's pool.
-    pub(super) fn size(&self) -> u32 {
-        self.size
-    }
-
-    /// The server connections that all pools together may have, if they are limited.
-    pub(super) fn share(&self) -> Option<Share> {
-        self.share
+    /// Whether the sum of the server connections is limited.
+    pub(super) fn keeps_to_share(&self) -> bool {
+        self.keeps_to_share
     }
 
     /// Whether what one client leaves on a server connection reaches the next.
@@ -307,6 +299,7 @@ mod tests {
             listen: "*:6432".parse().ok(),
             password: None,
             size: 7,
+            is_size_given: true,
             max_connections: 300,
             parameters: BTreeMap::new(),
         }

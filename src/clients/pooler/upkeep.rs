@@ -2,7 +2,6 @@
 
 use std::cell::Cell;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
@@ -22,7 +21,6 @@ use super::own_session::{self, Passwords};
 use super::program::{self, Program};
 use super::server_key::LockedKey;
 use super::settings::{Circumstances, Settings};
-use super::share::Share;
 use super::{CHECK_INTERVAL, Primary, Surroundings};
 
 /// How often a pooler that has yet to start looks for its member's pg_hba.conf.
@@ -107,7 +105,9 @@ impl Upkeep {
             true => u32::try_from(*self.surroundings.members.borrow()).unwrap_or(u32::MAX),
             false => 1,
         };
-        self.circumstances.share = Some(Share::of(survey.connections, poolers));
+        let (share, pooler) = (&mut self.circumstances.share, &self.loaded.config.pooler);
+        (share.connections, share.poolers) = (survey.connections, poolers);
+        share.promised = pooler.is_size_given.then_some(pooler.size);
         self.circumstances.defaults = survey.defaults;
         let Built {
             settings,
@@ -122,12 +122,26 @@ impl Upkeep {
         Ok(settings)
     }
 
+    /// Reads what the pools use, and what others use if that matters. A figure that cannot be read stays as it was.
+    async fn measure(&mut self, instance: &Instance, console: &mut Console, password: &Secret) {
+        let Ok(pools) = console.pools().await else {
+            return;
+        };
+        let share = &mut self.circumstances.share;
+        share.pools = pools;
+        if !share.needs_count() {
+            share.others = None;
+        } else if let Ok(all) = own_session::count_connections(instance, password).await {
+            share.others = Some(all.saturating_sub(share.held()));
+        }
+    }
+
     /// Tells the router and the agent about the settings in force.
     fn publish(&self, settings: &Settings) {
-        let limit = settings.share().map_or(0, |share| share.0);
-        self.surroundings
-            .server_limit
-            .store(limit, Ordering::Relaxed);
+        let limit = settings
+            .keeps_to_share()
+            .then(|| self.circumstances.share.limit());
+        self.surroundings.server_limit.set(limit);
         self.surroundings.counters.note(|counters| {
             counters.clients_limit = self.loaded.config.pooler.max_connections.into();
             counters.leaks_sessions = settings.leaks_sessions();
@@ -256,6 +270,7 @@ impl Upkeep {
         let mut session = std::pin::pin!(attend(&passwords));
         let (mut console, mut clients) = (instance.console(), SilentPeers::default());
         let mut looks_at_clients = false;
+        let server_limit = self.surroundings.server_limit.clone();
         // Settings that were refused are tried again only once they change, or on request.
         let mut last_seen = Some(settings.with_password(&passwords.configured));
         loop {
@@ -263,14 +278,15 @@ impl Upkeep {
             tokio::select! {
                 () = self.reloaded() => is_requested = true,
                 () = &mut session => has_session_ended = true,
+                () = server_limit.reached() => {}
                 () = tokio::time::sleep_until(clock::beat(CHECK_INTERVAL)) => {}
             }
             let checking = async {
                 // Without a primary, every pool has waiting clients and no connection.
-                if *primary.borrow() == Primary::Serves
-                    && let Ok(pools) = console.pools(settings.size()).await
-                {
-                    self.circumstances.pools = pools;
+                if *primary.borrow() == Primary::Serves && settings.keeps_to_share() {
+                    self.measure(instance, &mut console, &passwords.in_use)
+                        .await;
+                    self.publish(&settings);
                 }
                 // The kernel's table is long, so it is read in every other check.
                 looks_at_clients = !looks_at_clients;

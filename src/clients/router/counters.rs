@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use serde::{Deserialize, Serialize};
 
-use crate::clients::pooler::{PoolerCounters, SharedCounters};
+use crate::clients::pooler::{PoolerCounters, ServerLimit, SharedCounters};
 
 use super::clients::Clients;
 use super::routing::Port;
@@ -80,8 +80,8 @@ pub(super) struct LiveCounters {
     primary: Counts,
     replica: Counts,
     pub(super) pooler: SharedCounters,
-    /// The most server connections that the pooler may have, or 0 for no limit. The pooler sets it.
-    pub(super) pooled_limit: Arc<AtomicU32>,
+    pub(super) pooled_limit: Arc<ServerLimit>,
+    pub(super) loopback: super::loopback::Loopback,
     pub(super) clients: Clients,
 }
 

@@ -1,5 +1,6 @@
 //! `check` (not in Patroni): lists what stands between the cluster and production. `crate::view::production` judges; this module asks and prints.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use clap::Args;
@@ -82,6 +83,17 @@ impl Session<'_> {
             {
                 self.screen.line(&line)?;
             }
+            let newer: BTreeSet<String> = of_members
+                .iter()
+                .flatten()
+                .flat_map(Facts::newer_defaults)
+                .collect();
+            if !newer.is_empty() {
+                self.screen.line("advice: a new cluster has these defaults, which `patronictl adopt-defaults` applies here:")?;
+            }
+            for default in newer {
+                self.screen.line(&format!("    {default}"))?;
+            }
         }
         self.show_findings(&found, arguments.format)?;
         match found.len() {
@@ -153,7 +165,7 @@ pub(super) async fn ask(
     }
 }
 
-async fn facts_of(peers: &Members, member: &Member) -> Result<Facts, String> {
+pub(super) async fn facts_of(peers: &Members, member: &Member) -> Result<Facts, String> {
     let facts = ask(peers, member, Method::POST, "check").await?;
     let facts = facts.ok_or("it runs Patroni or an older Howdah, which reports no facts")?;
     serde_json::from_value(facts).map_err(|error| error.to_string())

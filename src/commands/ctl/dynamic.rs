@@ -96,7 +96,11 @@ pub(super) struct PromoteCluster {
 }
 
 /// Sends the PATCH to the first member that answers, starting with the leader. A member without a configuration (503) is skipped.
-async fn patch_config(peers: &Members, cluster: &Cluster, patch: &Value) -> Option<Answer> {
+pub(super) async fn patch_config(
+    peers: &Members,
+    cluster: &Cluster,
+    patch: &Value,
+) -> Option<Answer> {
     let mut last = None;
     for member in leader_first(cluster) {
         match patch_member(peers, member, patch).await {

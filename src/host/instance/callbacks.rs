@@ -2,6 +2,7 @@
 //! whichever intermediate states the loop observes.
 
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use crate::cluster::wire;
 use crate::mutex::lock;
@@ -9,6 +10,9 @@ use crate::postgres::process::hooks::{Callbacks, Event};
 use crate::types::Role;
 
 use super::plan::Plan;
+
+/// How long `on_start` may run before the `on_role_change` of the same start ends it.
+const START_CALLBACK_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The callback that is due, if any: the event and the role to pass to it.
 pub(in crate::host) type DueCallback = Option<(Event, Role)>;
@@ -24,6 +28,8 @@ pub(in crate::host) struct CallbackState {
     pending: Option<Event>,
     /// A new cluster's first call waits until this node leads it (spec/postgres-management.md §7.5).
     is_new: bool,
+    /// The server is being started as the primary after a clean shutdown. Patroni would promote it, and scripts rely on that `on_role_change`.
+    resumes: bool,
 }
 
 impl CallbackState {
@@ -33,6 +39,7 @@ impl CallbackState {
             role: Role::Uninitialized,
             pending: Some(Event::OnStart),
             is_new: false,
+            resumes: false,
         }
     }
 
@@ -46,6 +53,8 @@ impl CallbackState {
             | Role::Uninitialized => role,
         };
         self.called |= event != Event::OnReload;
+        self.resumes &=
+            self.role == Role::Primary && matches!(event, Event::OnStart | Event::OnReload);
         Some((event, self.role))
     }
 
@@ -60,6 +69,17 @@ impl CallbackState {
     pub(in crate::host) fn starting(&mut self, event: Event) {
         self.pending = Some(event);
         self.is_new = false;
+    }
+
+    /// Records that a job is starting a primary that was shut down cleanly.
+    pub(in crate::host) fn resuming(&mut self) {
+        self.resumes = true;
+    }
+
+    /// Records that the `on_start` of such a primary has had its time.
+    fn resumed(&mut self) -> DueCallback {
+        self.resumes.then_some(())?;
+        self.call(Event::OnRoleChange, Role::Primary)
     }
 
     /// Records that this member is creating a new cluster.
@@ -193,6 +213,18 @@ impl CallbackRunner {
     ) {
         let due = happened(&mut self.known());
         let Some((event, role)) = due else { return };
+        self.call(plan, event, role);
+        if event == Event::OnStart && self.known().resumes {
+            let (runner, plan) = (self.clone(), plan.clone());
+            tokio::spawn(async move {
+                let _is_late =
+                    tokio::time::timeout(START_CALLBACK_TIMEOUT, runner.callbacks.finished()).await;
+                runner.run_callback(&plan, CallbackState::resumed);
+            });
+        }
+    }
+
+    fn call(&self, plan: &Plan, event: Event, role: Role) {
         let callbacks = &plan.effective.callbacks;
         let command = match event {
             Event::OnStart => &callbacks.on_start,

@@ -40,6 +40,8 @@ pub(crate) struct Effective {
     pub(crate) pg_hba: Option<Vec<String>>,
     /// Lines of pg_ident.conf; `None` = the file is left alone.
     pub(crate) pg_ident: Option<Vec<String>>,
+    /// Lines of pg_hosts.conf; `None` = the file is left alone.
+    pub(crate) pg_hosts: Option<Vec<String>>,
     pub(crate) recovery_conf: Parameters,
     /// The original's archive commands, which this copy does not run.
     pub(crate) inherited: Inherited,
@@ -349,6 +351,7 @@ impl SectionReader<'_> {
     }
 
     fn extensions(&mut self, is_production: bool) -> Extensions {
+        let creates = self.boolean("create_extensions");
         let given = self.section.get("extensions");
         let (named, complaints) = extensions::read(given.unwrap_or(&Value::Null));
         let complaints = complaints.iter();
@@ -359,7 +362,11 @@ impl SectionReader<'_> {
         let libraries = named.iter().filter_map(|it| it.library).chain(by_default);
         Extensions {
             libraries: libraries.collect(),
-            creatable: named.iter().filter_map(|it| it.sql_name).collect(),
+            creatable: named
+                .iter()
+                .filter_map(|it| it.sql_name)
+                .filter(|_| creates)
+                .collect(),
             ..Extensions::default()
         }
     }
@@ -518,6 +525,7 @@ fn typed(config: &Config, section: Map<String, Value>, warnings: &mut Vec<String
         parameters,
         pg_hba,
         pg_ident,
+        pg_hosts: read.lines("pg_hosts"),
         extensions: read.extensions(config.production.is_some()),
         recovery_conf,
         inherited: Inherited::default(),

@@ -8,6 +8,7 @@ use crate::postgres::Settings;
 use crate::postgres::files::params::Parameters;
 
 const LIBRARIES: &str = "shared_preload_libraries";
+pub(super) const OUTPUT_PLUGINS: &str = "output_plugin_libraries";
 const CRON_WORKERS: &str = "cron.use_background_workers";
 /// A user who has set one of these has chosen how the jobs of `pg_cron` connect.
 const CRON_CONNECTION: [&str; 2] = [CRON_WORKERS, "cron.host"];
@@ -30,6 +31,8 @@ pub(in crate::host) struct InFiles {
     admits_jobs: bool,
     /// libpq in the server finds passwords, or the rules are in a file of the user's choice. Jobs may then be able to log in.
     may_have_logins: bool,
+    /// The server is that of Howdah's image.
+    is_image: bool,
 }
 
 /// Reads what matters for extensions from the server's own files.
@@ -37,7 +40,11 @@ pub(in crate::host) fn read_files(settings: &Settings, custom_conf: Option<&str>
     let (directory, base) = (&settings.config_dir, &settings.config_base_name);
     let mut statements = server_files::of_member(&settings.data_dir, directory, base, custom_conf);
     let has_other_rules = statements.iter().any(|it| it.name == "hba_file");
-    statements.retain(|it| it.name == LIBRARIES || CRON_CONNECTION.contains(&it.name.as_str()));
+    statements.retain(|it| {
+        it.name == LIBRARIES
+            || it.name == OUTPUT_PLUGINS
+            || CRON_CONNECTION.contains(&it.name.as_str())
+    });
     // Reading anything but a regular file could block.
     let file = Some(directory.join("pg_hba.conf")).filter(|it| it.is_file());
     let rules = file.and_then(|it| std::fs::read_to_string(it).ok());
@@ -46,6 +53,7 @@ pub(in crate::host) fn read_files(settings: &Settings, custom_conf: Option<&str>
     let has_file = |home: &String| Path::new(home).join(".pgpass").exists();
     InFiles {
         statements,
+        is_image: variables.contains_key("HOWDAH_CONTAINER"),
         admits_jobs: rules.lines().any(admits_jobs),
         may_have_logins: has_other_rules
             || variables.contains_key("PGPASSFILE")
@@ -85,6 +93,16 @@ impl Extensions {
             parameters.set(CRON_WORKERS, "on");
         }
         warning
+    }
+
+    /// Approves the output plugin that the image ships, unless the user has a list. Only for a server that has this setting.
+    pub(super) fn approve_plugins(&self, parameters: &mut Parameters) {
+        if self.in_files.is_image
+            && parameters.get(OUTPUT_PLUGINS).is_none()
+            && self.in_files(OUTPUT_PLUGINS).is_none()
+        {
+            parameters.set(OUTPUT_PLUGINS, "pgoutput, test_decoding, wal2json");
+        }
     }
 
     fn in_files(&self, name: &str) -> Option<&Statement> {

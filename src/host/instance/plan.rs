@@ -152,6 +152,11 @@ impl Plan {
             without_refused(&self.effective.parameters, &self.refused);
         let rules = self.effective.pg_hba.as_deref();
         refused.extend(self.effective.extensions.apply(&mut configured, rules));
+        if (self.known_names.as_ref())
+            .is_some_and(|it| it.contains(super::extensions::OUTPUT_PLUGINS))
+        {
+            self.effective.extensions.approve_plugins(&mut configured);
+        }
         let mut server = params::server_settings(&ServerInputs {
             configured: &configured,
             listen_addresses: &listen,
@@ -196,6 +201,10 @@ impl Plan {
             server.parameters.set("restart_after_crash", "off");
         }
         let mut problems = refused;
+        if self.effective.pg_hosts.is_some() && !version.at_least(19) {
+            problems
+                .push("postgresql.pg_hosts is ignored, because it needs PostgreSQL 19".to_owned());
+        }
         problems.extend(server.problems.iter().map(ToString::to_string));
         let (recovery, passwords) = match way {
             StartAs::Primary => (Recovery::Removed, None),
@@ -240,6 +249,7 @@ impl Plan {
                 custom_conf: self.effective.custom_conf.clone(),
                 hba: self.effective.pg_hba.clone(),
                 ident: self.effective.pg_ident.clone(),
+                hosts: self.effective.pg_hosts.clone(),
                 recovery,
                 passwords,
                 inherited: self.effective.inherited.clone(),

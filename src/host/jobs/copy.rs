@@ -128,9 +128,12 @@ impl JobContext {
         .await?;
         tracing::info!("replica has been created using {method}");
         Box::pin(self.adopt_remote(from)).await?;
-        let layout = self
+        let mut layout = self
             .plan
             .layout(self.version, &StartAs::Standby(from), None);
+        // A member's rules stay until the start, because they show whether the cluster has those of the sample configuration.
+        (layout.wanted.hba)
+            .take_if(|_| effective.is_production && matches!(from, Upstream::Member { .. }));
         write::restore(
             settings,
             &layout.wanted.parameters,

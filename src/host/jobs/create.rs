@@ -10,7 +10,9 @@ use serde_json::Value;
 
 use super::import::Findings;
 use super::restore::DataOrigin;
+use crate::config::defaults::Release;
 use crate::ha::observation::JobEnd;
+use crate::host::defaults::raise_mark;
 use crate::host::instance::plan::{Layout, Restored, StartAs};
 use crate::host::instance::server_files::ServerFiles;
 use crate::host::job::Ended;
@@ -134,6 +136,10 @@ impl JobContext {
             let names = &self.plan.effective.extensions.creatable;
             provision::extensions(settings, application, names).await;
         }
+        if imported.is_none() || !self.has_older_pooler().await? {
+            raise_mark(&settings.data_dir, Some(Release::LATEST))
+                .context("record which defaults the cluster has")?;
+        }
         // Poolers log in as soon as there is a primary. After a failure here, the leader tries again and reports it.
         if let Some(password) = &self.plan.pooler_password
             && let Ok(true) = postgres::pooler::provide_role(settings, password).await
@@ -151,6 +157,13 @@ impl JobContext {
                 .with_context(|| format!("set up Citus in database {:?}", citus.database))?;
         }
         Ok(ended(raised, dynamic))
+    }
+
+    /// Whether an import has brought the pooler's role of an older cluster, whose applications rely on its defaults.
+    async fn has_older_pooler(&self) -> anyhow::Result<bool> {
+        let session = provision::session(self.settings(), &self.settings().database).await?;
+        let defaults = postgres::pooler::defaults(&session).await?;
+        Ok(defaults.is_some_and(|it| it < postgres::pooler::Defaults::Reset))
     }
 
     /// A copy of this `JobContext` whose plan includes what scripts have written into the server's files.

@@ -49,6 +49,8 @@ pub struct DesiredFiles {
     pub hba: Option<Vec<String>>,
     /// The lines of pg_ident.conf, or `None` if the agent does not manage it.
     pub ident: Option<Vec<String>>,
+    /// The lines of pg_hosts.conf, or `None` if the agent does not manage it.
+    pub hosts: Option<Vec<String>>,
     pub recovery: Recovery,
     /// The content of the password file that `primary_conninfo` names, or `None` to leave the file unchanged.
     pub passwords: Option<Secret>,
@@ -67,6 +69,7 @@ pub struct Written {
     pub auto_conf: bool,
     pub hba: bool,
     pub ident: bool,
+    pub hosts: bool,
     pub passwords: bool,
     /// A signal file or recovery.conf was created, removed or changed.
     pub recovery: bool,
@@ -78,7 +81,12 @@ impl Written {
     pub fn need(self) -> RequiredAction {
         if self.recovery {
             RequiredAction::Restart
-        } else if self.postgresql_conf || self.auto_conf || self.hba || self.ident || self.passwords
+        } else if self.postgresql_conf
+            || self.auto_conf
+            || self.hba
+            || self.ident
+            || self.hosts
+            || self.passwords
         {
             RequiredAction::Reload
         } else {
@@ -166,6 +174,13 @@ pub fn write(settings: &Settings, wanted: &DesiredFiles) -> Result<Written, File
         && ours(parameters.get("ident_file"), &files.ident)
     {
         written.ident = place(settings, &files.ident, &render::access_file(lines))?;
+    }
+    let hosts = settings.config_dir.join("pg_hosts.conf");
+    if let Some(lines) = &wanted.hosts
+        && wanted.major.at_least(19)
+        && ours(parameters.get("hosts_file"), &hosts)
+    {
+        written.hosts = place(settings, &hosts, &render::access_file(lines))?;
     }
     if let Some(passwords) = &wanted.passwords {
         written.passwords = write_member_passwords(settings, passwords.expose())?;
@@ -515,6 +530,7 @@ pub(in crate::postgres) mod tests {
             custom_conf: None,
             hba: Some(vec!["local all all trust".into()]),
             ident: None,
+            hosts: None,
             recovery,
             passwords: None,
             keep_auto_conf: false,
@@ -532,6 +548,23 @@ pub(in crate::postgres) mod tests {
 
     fn mode(path: &Path) -> u32 {
         fs::metadata(path).unwrap().mode() & 0o777
+    }
+
+    #[test]
+    fn pg_hosts_is_written_for_a_server_that_reads_it() {
+        let root = tempfile::tempdir().unwrap();
+        let settings = settings_in(root.path());
+        fs::write(settings.data_dir.join("postgresql.conf"), "").unwrap();
+        for (major, is_written) in [(180_000, false), (190_000, true)] {
+            let mut wanted = wanted(major, Recovery::Removed);
+            wanted.hosts = Some(vec!["* a.crt a.key".into()]);
+            write(&settings, &wanted).unwrap();
+            let text = fs::read_to_string(settings.config_dir.join("pg_hosts.conf"));
+            assert_eq!(
+                text.is_ok_and(|it| it.ends_with("* a.crt a.key\n")),
+                is_written
+            );
+        }
     }
 
     #[test]

@@ -4,11 +4,12 @@
 //! never sees the agent's own settings in its environment.
 
 use std::process::Stdio;
+use std::sync::Arc;
 use std::time::Duration;
 
 use rustix::process::Signal;
 use tokio::process::{Child, Command};
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 use crate::config::words::shell_split;
 use crate::postgres::process::binaries::{self, ChildKind, ToolError};
@@ -40,9 +41,10 @@ impl Event {
 }
 
 /// One call of a callback.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone)]
 struct Call {
     arguments: Vec<String>,
+    ended: Arc<Notify>,
 }
 
 /// Runs callbacks. A new callback kills the one that is still running, and of several that arrive at once only the last runs. `on_reload` runs in a
@@ -66,6 +68,14 @@ impl Callbacks {
         Callbacks { events, reloads }
     }
 
+    /// Waits for the callback that was called last, so that the next one does not kill it.
+    pub async fn finished(&self) {
+        let call = self.events.borrow().clone();
+        if let Some(call) = call {
+            call.ended.notified().await;
+        }
+    }
+
     /// Calls `<command> <event> <role> <scope>`. `role` is Patroni's name for the role, which is `primary` for a promoted member.
     ///
     /// # Errors
@@ -84,7 +94,10 @@ impl Callbacks {
         } else {
             &self.events
         };
-        slot.send_replace(Some(Call { arguments }));
+        slot.send_replace(Some(Call {
+            arguments,
+            ended: Arc::default(),
+        }));
         Ok(())
     }
 }
@@ -98,7 +111,11 @@ impl Default for Callbacks {
 /// Runs the calls from one channel until the sender is dropped. The next call waits until the killed one has exited.
 async fn run_calls(mut calls: watch::Receiver<Option<Call>>, is_reload: bool) {
     let mut running: Option<(Child, Process)> = None;
+    let mut ended = Arc::<Notify>::default();
     loop {
+        if running.is_none() {
+            ended.notify_one();
+        }
         let changed = match &mut running {
             Some((child, _)) => tokio::select! {
                 status = child.wait() => {
@@ -127,6 +144,7 @@ async fn run_calls(mut calls: watch::Receiver<Option<Call>>, is_reload: bool) {
         let call = calls.borrow_and_update().clone();
         if let Some(call) = call {
             running = start(&call);
+            ended = call.ended;
         }
     }
 }

@@ -362,6 +362,7 @@ mod tests {
     fn each_fact_of_a_member_has_its_finding() {
         let judged = |change: fn(&mut Facts, &mut Server)| {
             let mut server = Server {
+                has_older_pooler: false,
                 ssl: true,
                 access: Exposure::default(),
                 commits_wait: true,
@@ -371,6 +372,9 @@ mod tests {
                 broken_databases: None,
             };
             let mut facts = Facts {
+                latest_defaults: None,
+                missed_defaults: Default::default(),
+                has_sample_rules: false,
                 open_ports: None,
                 store_is_open: false,
                 store_is_plain: false,

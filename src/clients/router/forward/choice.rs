@@ -1,7 +1,5 @@
 //! Which of the allowed servers a session goes to, and whether it may go there yet.
 
-use std::sync::atomic::Ordering;
-
 use super::*;
 use crate::clients::router::routing::is_loopback_name;
 
@@ -48,12 +46,11 @@ impl Forwarder {
 
     /// Whether the pooler has all the server connections that it may have.
     pub(super) fn is_pooler_at_its_limit(&self) -> bool {
-        let limit = self.counters.pooled_limit.load(Ordering::Relaxed) as usize;
         let open = self
             .sessions
             .iter()
             .filter(|it| it.is_pooled && it.server.is_some());
-        limit > 0 && open.count() >= limit
+        self.counters.pooled_limit.holds_up(open.count())
     }
 
     /// Where the client of a session with this server is.
@@ -61,6 +58,9 @@ impl Forwarder {
         let Some(session) = self.sessions.peek(key) else {
             return Origin::Pooler;
         };
+        if self.counters.loopback.is_open(server.port) {
+            return Origin::ThisHost;
+        }
         if session.is_pooled {
             // A server that is published on loopback is meant to be reached through the pooler, which checks every password itself.
             return match self.limits.is_pooler_public && !is_loopback_name(&server.host) {

@@ -1,0 +1,92 @@
+//! Reads a member's pg_hba.conf, for the router and the pooler beside it.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use crate::config::{Config, server_files, value};
+
+/// What the server's files say.
+pub(super) struct Files {
+    pub(super) settings: BTreeMap<String, String>,
+    /// The text of pg_hba.conf.
+    pub(super) rules: String,
+}
+
+/// The clients that a rule's address matches.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Hosts {
+    All,
+    ThisOne,
+    Some,
+}
+
+impl Files {
+    /// Returns `None` until the server has been started on its data, because the files may be incomplete or another member's until then.
+    pub(super) fn read(config: &Config) -> Option<Files> {
+        let (data_dir, config_dir) = (&config.postgresql.data_dir, &config.postgresql.config_dir);
+        if !data_dir.join("postmaster.opts").exists() {
+            return None;
+        }
+        let base = config.local_postgresql("config_base_name");
+        let base = base.map_or_else(|| "postgresql".to_owned(), value::text);
+        let files = [
+            config_dir.join(format!("{base}.conf")),
+            data_dir.join("postgresql.auto.conf"),
+        ];
+        let statements = files.iter().flat_map(|file| server_files::read(file));
+        let settings: BTreeMap<_, _> = statements.map(|it| (it.name, it.value)).collect();
+        let file = (settings.get("hba_file"))
+            .map_or_else(|| config_dir.join("pg_hba.conf"), |it| data_dir.join(it));
+        let rules = String::from_utf8_lossy(&std::fs::read(file).ok()?).into_owned();
+        Some(Files { settings, rules })
+    }
+}
+
+/// The fields of each line, with its number. A continued line counts as one.
+pub(super) fn lines(text: &str) -> Vec<(usize, Vec<String>)> {
+    let mut lines = Vec::new();
+    let (mut whole, mut first) = (String::new(), None);
+    for (at, line) in text.lines().chain([""]).enumerate() {
+        let number = *first.get_or_insert(at + 1);
+        if let Some(continued) = line.strip_suffix('\\') {
+            whole.push_str(continued);
+            continue;
+        }
+        whole.push_str(line);
+        lines.push((number, fields(&whole)));
+        (whole, first) = (String::new(), None);
+    }
+    lines
+}
+
+/// Splits a line into its fields. Quotes are kept, because they turn a keyword into a name.
+fn fields(line: &str) -> Vec<String> {
+    let (mut fields, mut field, mut is_quoted) = (Vec::new(), String::new(), false);
+    for letter in line.chars() {
+        is_quoted ^= letter == '"';
+        match letter {
+            '#' if !is_quoted => break,
+            // A list goes on after a comma.
+            _ if letter.is_whitespace() && !is_quoted => {
+                if !field.is_empty() && !field.ends_with(',') {
+                    fields.push(std::mem::take(&mut field));
+                }
+            }
+            _ => field.push(letter),
+        }
+    }
+    fields.extend(Some(field).filter(|field| !field.is_empty()));
+    fields
+}
+
+pub(super) fn hosts(address: &str, mask: Option<IpAddr>) -> Hosts {
+    let (host, prefix) = address.split_once('/').unwrap_or((address, ""));
+    match host {
+        _ if host == "all" || prefix == "0" || mask.is_some_and(|it| it.is_unspecified()) => {
+            Hosts::All
+        }
+        "localhost" | "samehost" => Hosts::ThisOne,
+        _ if host.parse::<IpAddr>().is_ok_and(|it| it.is_loopback()) => Hosts::ThisOne,
+        _ => Hosts::Some,
+    }
+}

@@ -27,6 +27,7 @@ mod manual;
 mod moving;
 mod official;
 mod one_volume;
+mod ordinary_day;
 mod other_images;
 mod overlay;
 mod production;

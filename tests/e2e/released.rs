@@ -438,14 +438,14 @@ fn three_members_of_d313282_open_and_archive_what_was_left() {
 }
 
 /// An image with the released binary. Dropping this removes the image.
-struct Released(String);
+pub(crate) struct Released(pub(crate) String);
 
 impl Released {
-    fn build(lab: &Lab) -> Released {
+    pub(crate) fn build(lab: &Lab, release: &str) -> Released {
         let options = ["--entrypoint", "sleep", "--user", "0"];
         let helper = lab.run("builder", &image(), &options, &["infinity"]);
         let to = format!("{}:/tmp/howdah.xz", helper.full);
-        docker(&["cp", &format!("{RELEASED}/b649a89/howdah.xz"), &to]);
+        docker(&["cp", &format!("{RELEASED}/{release}/howdah.xz"), &to]);
         helper
             .shell("xz -dc /tmp/howdah.xz >/tmp/new && chmod 755 /tmp/new && mv /tmp/new /usr/local/bin/howdah && rm /tmp/howdah.xz")
             .unwrap();
@@ -479,7 +479,7 @@ fn a_running_cluster_is_updated_member_by_member_and_goes_back() {
         "PATRONI_RAFT_PASSWORD=three",
     ];
     let mut cluster = Cluster::start_without_waiting("update", Store::Raft, 0, &[]);
-    let released = Released::build(&cluster.lab);
+    let released = Released::build(&cluster.lab, "b649a89");
     let mounts: Vec<String> = (1..=3)
         .map(|number| format!("{}:{VOLUME}", cluster.lab.volume(&number.to_string())))
         .collect();

@@ -1,0 +1,204 @@
+//! What users do on a new production cluster, without any fault. A guard or a default that gets in their way shows here.
+
+use howdah::config::cluster_secret::ClusterSecret;
+
+use crate::docker::{Container, Lab, docker, image, wait_until};
+use crate::production::PATIENCE;
+use crate::released::Released;
+
+/// How a client reaches the cluster. `ask` runs statements as the application.
+const CLIENT: &str = r#"export PGHOST=db1,db2,db3 PGPORT=5000 PGUSER=app PGPASSWORD=word PGDATABASE=app PGSSLMODE=require
+ask() { psql -XqAt -v ON_ERROR_STOP=1 "$@"; }
+"#;
+
+/// Each tenant keeps its pool busy until all have had twenty answers.
+const TENANTS: &str = r#"cd "$(mktemp -d)"
+for n in $(seq 40); do
+    echo 'SELECT 1 \watch 0.5' | timeout 100 psql -XqAt -p 6432 -U "tenant$n" >"$n" 2>&1 &
+    clients+=($!)
+done
+trap 'kill "${clients[@]}"' EXIT
+until [ "$(grep -hcx 1 $(seq 40) | sort -n | head -1)" -ge 20 ]; do
+    [ $SECONDS -lt 60 ] || { grep -cx 1 ./*; exit 1; }
+    sleep 0.5
+done"#;
+
+struct Day {
+    /// The server that the application has used so far. Its container is also the clients' machine.
+    old: Container,
+    members: [Container; 3],
+    /// The chores that have failed, with their output.
+    failed: Vec<(&'static str, String)>,
+}
+
+fn as_superuser(server: &Container, statements: &str) -> Result<String, String> {
+    server.exec(&["psql", "-U", "postgres", "-d", "app", "-XAtqc", statements])
+}
+
+fn passes(member: &Container, check: &str) -> bool {
+    member.exec(&["howdah", "healthcheck", check]).is_ok()
+}
+
+impl Day {
+    fn begin(lab: &Lab, program: &str) -> Day {
+        let options = [
+            "-ePATRONI_SUPERUSER_PASSWORD=old",
+            "-ePATRONI_SCOPE=old",
+            "-ePATRONI_APPLICATION_USERNAME=app",
+            "-ePATRONI_APPLICATION_PASSWORD=word",
+        ];
+        let old = lab.run("old", &image(), &options, &[]);
+        wait_until("the old server runs", PATIENCE, || passes(&old, "primary"));
+        as_superuser(&old, include_str!("ordinary_day/shop.sql")).unwrap();
+        let options = [
+            "--memory=1g",
+            "--shm-size=1g",
+            "--stop-timeout=60",
+            &format!("-v{}:/backups", lab.volume("backups")),
+            &format!("-ePATRONI_SECRET={}", ClusterSecret::generate()),
+            "-ePATRONI_MEMBERS=db1,db2,db3",
+            "-ePATRONI_BACKUP_REPOSITORY=/backups",
+            "-ePATRONI_IMPORT_FROM=postgresql://postgres:old@old",
+            "-ePATRONI_POSTGRESQL_CALLBACKS_ON_ROLE_CHANGE=sh -c 'echo $1 >/var/lib/postgresql/role'",
+        ];
+        let members = ["db1", "db2", "db3"].map(|name| lab.run(name, program, &options, &[]));
+        let day = Day {
+            old,
+            members,
+            failed: Vec::new(),
+        };
+        day.await_members();
+        day
+    }
+
+    fn await_members(&self) {
+        for member in &self.members {
+            let name = &member.name;
+            wait_until(&format!("{name} serves"), PATIENCE, || {
+                (passes(member, "primary") || passes(member, "quorum"))
+                    && self
+                        .client(&format!("ask -h {name} -p 6432 -c SELECT"))
+                        .is_ok()
+            });
+        }
+    }
+
+    fn leader(&self) -> &Container {
+        self.members
+            .iter()
+            .find(|it| passes(it, "primary"))
+            .unwrap()
+    }
+
+    fn client(&self, script: &str) -> Result<String, String> {
+        self.old
+            .exec(&["bash", "-ec", &format!("{CLIENT}{script}")])
+    }
+
+    fn note(&mut self, chore: &'static str, outcome: Result<String, String>) {
+        self.failed
+            .extend(outcome.err().map(|output| (chore, output)));
+    }
+
+    fn work(&mut self) {
+        let tenants: String = (1..=40)
+            .map(|n| format!("CREATE ROLE tenant{n} LOGIN PASSWORD 'word';"))
+            .collect();
+        let roles = format!(
+            "{tenants} CREATE ROLE nightly LOGIN PASSWORD 'word' IN ROLE pg_read_all_data, pg_maintain"
+        );
+        as_superuser(self.leader(), &roles).unwrap();
+        for (chore, script) in [
+            (
+                "migration",
+                "ask -c 'CREATE EXTENSION pg_trgm' -c 'ALTER TABLE customers ADD name text' -c 'CREATE INDEX CONCURRENTLY ON customers USING gin (name gin_trgm_ops)'",
+            ),
+            ("tenants", TENANTS),
+            (
+                "report",
+                "[ $(PGTZ=Asia/Calcutta ask -p 5001 -c 'SELECT sum::int FROM sales WHERE pg_is_in_recovery()') = 6060 ]",
+            ),
+            ("pg_dumpall", "pg_dumpall -U nightly >/dev/null"),
+            ("vacuumdb", "vacuumdb -U nightly --all --analyze"),
+        ] {
+            self.note(chore, self.client(script));
+        }
+    }
+
+    fn extract(&mut self) {
+        let leader = self.leader();
+        wait_until("the first backup is made", PATIENCE, || {
+            leader.logs().contains("backups: made one")
+        });
+        as_superuser(leader, "SELECT pg_create_restore_point('noon')").unwrap();
+        let extracted = leader
+            .shell("patronictl extract --to-name noon --database app --table customers --as noon");
+        self.note(
+            "extract",
+            extracted.and_then(|_| {
+                self.client("[ $(ask -c 'SELECT count(*) FROM noon.customers') = 100 ]")
+            }),
+        );
+    }
+
+    fn restart_each(&mut self) {
+        let mut order = self.members.clone();
+        order.sort_by_cached_key(|it| passes(it, "primary"));
+        for member in order {
+            docker(&["restart", &member.full]);
+            self.await_members();
+            self.note(
+                "restart",
+                self.client("ask -c 'INSERT INTO orders DEFAULT VALUES'"),
+            );
+        }
+        self.note(
+            "callback",
+            self.leader()
+                .shell("grep -x primary /var/lib/postgresql/role"),
+        );
+    }
+
+    fn read_logs(&mut self) {
+        let logs = self.members.each_ref().map(Container::logs).concat();
+        // PostgreSQL's own lines have a time zone and a process before their level.
+        let is_complaint = |line: &&str| {
+            matches!(
+                line.split(' ').nth(2),
+                Some("WARNING:" | "ERROR:" | "CRITICAL:")
+            )
+        };
+        let complaints: Vec<&str> = logs.lines().filter(is_complaint).collect();
+        self.failed
+            .extend((!complaints.is_empty()).then(|| ("log", complaints.join("\n"))));
+    }
+}
+
+/// Returns the chores that fail with this image.
+fn failures(lab: &Lab, program: &str) -> Vec<&'static str> {
+    let mut day = Day::begin(lab, program);
+    day.work();
+    day.extract();
+    day.restart_each();
+    day.read_logs();
+    for (chore, output) in &day.failed {
+        println!("--- {chore} has failed\n{output}");
+    }
+    day.failed.iter().map(|(chore, _)| *chore).collect()
+}
+
+#[test]
+fn nothing_fails_and_nothing_warns() {
+    assert_eq!(failures(&Lab::new("day"), &image()), [""; 0]);
+}
+
+/// This shows that the chores can fail.
+#[test]
+fn d313282_has_its_known_faults() {
+    let lab = Lab::new("released-day");
+    let released = Released::build(&lab, "d313282");
+    assert_eq!(
+        failures(&lab, &released.0),
+        ["tenants", "pg_dumpall", "vacuumdb", "log"]
+    );
+}

@@ -11,6 +11,7 @@ pub mod large_objects;
 pub mod late;
 pub mod publication;
 pub mod relations;
+pub mod roles;
 pub mod slots;
 pub mod subscription;
 pub mod tools;

@@ -1,6 +1,8 @@
 //! New clusters that import the databases of a running server.
 
-use crate::cluster::{Cluster, Node, TIMEOUT, wait_until};
+use std::process::Command;
+
+use crate::cluster::{Cluster, Node, PROGRAMS, TIMEOUT, wait_until};
 
 /// Starts a member that imports from `source`.
 pub(crate) fn import_of(source: &Node, variables: &[(&str, &str)]) -> Cluster {
@@ -86,4 +88,40 @@ fn what_cannot_be_imported_is_said_before_anything_is_copied() {
         !node.log().contains("super@"),
         "the password stays out of it"
     );
+}
+
+/// The script that `pg_dumpall` writes for the roles, without the cluster's own passwords and without its random key.
+fn roles(node: &Node) -> Vec<String> {
+    let dump = Command::new(format!("{PROGRAMS}/pg_dumpall"))
+        .args(["-h", "127.0.0.1", "-U", "postgres", "--roles-only"])
+        .arg(format!("--port={}", node.port))
+        .env("PGPASSWORD", "super")
+        .output()
+        .unwrap();
+    assert!(dump.status.success(), "{dump:?}");
+    let dump = String::from_utf8(dump.stdout).unwrap();
+    let varies = |line: &&str| line.contains("restrict ") || line.contains(" REPLICATION ");
+    let lines = dump.lines().filter(|line| !varies(line));
+    lines.map(str::to_owned).collect()
+}
+
+#[test]
+fn roles_arrive_unchanged_whatever_their_texts_contain() {
+    let source = Cluster::start(1);
+    let old = &source.nodes[0];
+    old.query(
+        r#"CREATE ROLE app LOGIN NOINHERIT CREATEDB BYPASSRLS CONNECTION LIMIT 3 PASSWORD 'its' VALID UNTIL '2099-02-01 00:00+00' IN ROLE pg_monitor;
+        CREATE ROLE "a ""b" CREATEROLE VALID UNTIL 'infinity' ADMIN app; CREATE ROLE late; GRANT "a ""b" TO late GRANTED BY app;
+        ALTER ROLE app SET app.note = E'one\nALTER ROLE postgres WITH two';
+        ALTER ROLE app SET default_tablespace = '; CREATE ROLE marker; --';
+        ALTER ROLE app SET search_path = "$user", 'a, "b', public; ALTER ROLE late SET search_path = '';
+        ALTER ROLE late SET datestyle = sql, dmy; ALTER ROLE postgres SET work_mem = '5MB';
+        COMMENT ON ROLE app IS E'it''s \\ \x1f=\nGRANT a TO b GRANTED BY postgres;\n';
+        GRANT SET ON PARAMETER log_statement TO late WITH GRANT OPTION; GRANT ALTER SYSTEM ON PARAMETER app.note TO PUBLIC;
+        SET ROLE late; GRANT SET ON PARAMETER log_statement TO app"#,
+    );
+    let copy = import_of(old, &[]);
+    let node = &copy.nodes[0];
+    wait_until("the copy leads", TIMEOUT * 2, || node.is_primary());
+    assert_eq!(roles(node), roles(old));
 }

@@ -14,18 +14,17 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
 
 use anyhow::{Context as _, ensure};
-use tokio::process::Command;
 
 use crate::clock;
 use crate::config::import::Import;
 use crate::moving::Route;
-use crate::postgres::bootstrap::{quote_identifier, suppress_logging};
+use crate::postgres::bootstrap::quote_identifier;
 use crate::postgres::loader::{Destination, Dump, INHERITANCE_SQL, Loader};
 use crate::postgres::moving::check::{Database, Here, Survey};
 use crate::postgres::moving::slots::{self, Temporary};
 use crate::postgres::moving::subscription::{Pair, PasswordFile};
 use crate::postgres::moving::tools::Tools;
-use crate::postgres::moving::{Source, publication, texts};
+use crate::postgres::moving::{Source, publication, roles, texts};
 use crate::postgres::process::binaries;
 use crate::postgres::{Settings, provision};
 use crate::types::PgVersion;
@@ -174,7 +173,7 @@ impl JobContext {
             false => None,
         };
         copy.inside = interim.as_ref().unwrap_or(inside);
-        copy.roles(&dumps.join("roles.sql")).await?;
+        Box::pin(copy.roles()).await.context("import the roles")?;
         let (databases, mut temporaries) = (survey.databases(import.follow), Vec::new());
         for (number, database) in databases.iter().enumerate() {
             let activity = format!(
@@ -269,11 +268,6 @@ struct Importer<'a> {
 }
 
 impl Importer<'_> {
-    /// Builds the command for a tool that connects to the new server.
-    fn inside(&self, tool: &str, database: &str) -> Command {
-        self.inside.client("dbname", tool, database, self.version)
-    }
-
     async fn has_ordinary_role(&self, name: &str) -> anyhow::Result<bool> {
         let (tools, query) = (
             &self.survey.tools,
@@ -306,29 +300,15 @@ impl Importer<'_> {
     }
 
     /// Copies all roles except the new server's own superuser, with their passwords and memberships.
-    async fn roles(&self, script: &Path) -> anyhow::Result<()> {
-        let tools = &self.survey.tools;
-        let mut dump = tools.command("pg_dumpall", &tools.first);
-        dump.args(["--globals-only", "--no-tablespaces"]);
-        if !self.survey.is_superuser {
-            dump.arg("--no-role-passwords");
-        }
-        let roles = binaries::run_checked(dump).await?;
+    async fn roles(&self) -> anyhow::Result<()> {
+        let session = provision::session(self.inside, DEFAULT_DATABASE).await?;
         let superuser = self.inside.superuser.username.as_deref();
-        let roles = without_role(&roles, superuser.unwrap_or(DEFAULT_SUPERUSER));
-        let first = "SELECT rolname FROM pg_catalog.pg_roles WHERE oid = 10";
-        let roles = without_grantor(&roles, &tools.column(&tools.first, first).await?.concat());
-        fs::write(script, roles).with_context(|| format!("write {}", script.display()))?;
-        let mut restore = self.inside("psql", DEFAULT_DATABASE);
-        restore
-            .args(["--no-psqlrc", "--quiet", "--set=ON_ERROR_STOP=1"])
-            .arg(format!("--command={}", suppress_logging()))
-            .arg("--file")
-            .arg(script);
-        binaries::run_checked(restore)
-            .await
-            .context("import the roles")?;
-        Ok(())
+        roles::copy(
+            self.survey,
+            &session,
+            superuser.unwrap_or(DEFAULT_SUPERUSER),
+        )
+        .await
     }
 
     /// Copies one database. Tablespaces are not copied, so everything ends up in the data directory.
@@ -402,62 +382,5 @@ impl Importer<'_> {
         analyze.arg(format!("--jobs={}", self.jobs));
         binaries::run_checked(analyze).await?;
         Ok(())
-    }
-}
-
-/// Makes the new server's first superuser the grantor of the memberships that the source's has granted. Any other would need the option ADMIN.
-fn without_grantor(script: &str, superuser: &str) -> String {
-    let endings =
-        [superuser, &quote_identifier(superuser)].map(|name| format!(" GRANTED BY {name};\n"));
-    let line = |line: &str| {
-        let membership = endings
-            .iter()
-            .find_map(|ending| line.strip_suffix(ending.as_str()));
-        match membership.filter(|_| line.starts_with("GRANT ")) {
-            Some(membership) => format!("{membership};\n"),
-            None => line.to_owned(),
-        }
-    };
-    script.split_inclusive('\n').map(line).collect()
-}
-
-/// Removes the statements that create this role and set its attributes from a `pg_dumpall` script. The role exists already, with another password.
-fn without_role(script: &str, role: &str) -> String {
-    let quoted = quote_identifier(role);
-    let is_of_role = |line: &str| {
-        [role, &quoted].iter().any(|name| {
-            line == format!("CREATE ROLE {name};")
-                || line.starts_with(&format!("ALTER ROLE {name} WITH "))
-        })
-    };
-    script
-        .split_inclusive('\n')
-        .filter(|line| !is_of_role(line.trim_end()))
-        .collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_first_superuser_is_left_out_as_a_grantor() {
-        let script =
-            "GRANT a TO b WITH INHERIT TRUE GRANTED BY boss;\nGRANT a TO c GRANTED BY b;\n";
-        assert_eq!(
-            without_grantor(script, "boss"),
-            "GRANT a TO b WITH INHERIT TRUE;\nGRANT a TO c GRANTED BY b;\n"
-        );
-    }
-
-    #[test]
-    fn the_role_that_is_there_is_left_out() {
-        let script = "CREATE ROLE app;\nALTER ROLE app WITH NOSUPERUSER LOGIN PASSWORD 'x';\nCREATE ROLE postgres;\nALTER ROLE postgres WITH SUPERUSER PASSWORD 'y';\nALTER ROLE postgres SET work_mem TO '1GB';\nCREATE ROLE postgres2;\n";
-        assert_eq!(
-            without_role(script, "postgres"),
-            "CREATE ROLE app;\nALTER ROLE app WITH NOSUPERUSER LOGIN PASSWORD 'x';\nALTER ROLE postgres SET work_mem TO '1GB';\nCREATE ROLE postgres2;\n"
-        );
-        let quoted = "CREATE ROLE \"The Boss\";\nALTER ROLE \"The Boss\" WITH SUPERUSER;\n";
-        assert_eq!(without_role(quoted, "The Boss"), "");
     }
 }

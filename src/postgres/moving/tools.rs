@@ -88,7 +88,9 @@ impl Tools {
     /// # Errors
     /// The connection or the query fails.
     pub async fn rows(&self, database: &str, query: &str) -> anyhow::Result<Vec<Vec<String>>> {
-        rows(self.command("psql", database), query).await
+        let records = self.records(database, query).await?;
+        let fields = |record: &String| record.split(FIELD_SEPARATOR).map(str::to_owned).collect();
+        Ok(records.iter().map(fields).collect())
     }
 
     /// Like [`Tools::rows`], for a query with one column.
@@ -98,10 +100,15 @@ impl Tools {
     pub async fn column(&self, database: &str, query: &str) -> anyhow::Result<Vec<String>> {
         Ok(self.rows(database, query).await?.concat())
     }
+
+    /// Returns each row as one text, so the value of a single column stays whole even if it contains the separator.
+    pub(super) async fn records(&self, database: &str, query: &str) -> anyhow::Result<Vec<String>> {
+        records(self.command("psql", database), query).await
+    }
 }
 
 /// Runs a query and returns its rows, unaffected by settings that the database's owner has made. Names may contain any character but NUL.
-async fn rows(mut psql: Command, query: &str) -> anyhow::Result<Vec<Vec<String>>> {
+async fn records(mut psql: Command, query: &str) -> anyhow::Result<Vec<String>> {
     psql.args([
         "--no-psqlrc",
         "--quiet",
@@ -116,8 +123,5 @@ async fn rows(mut psql: Command, query: &str) -> anyhow::Result<Vec<Vec<String>>
         session_settings::in_transaction(query)
     ));
     let answer = Box::pin(binaries::run_checked(psql)).await?;
-    let records = answer.split_terminator('\0');
-    Ok(records
-        .map(|record| record.split(FIELD_SEPARATOR).map(str::to_owned).collect())
-        .collect())
+    Ok(answer.split_terminator('\0').map(str::to_owned).collect())
 }

@@ -1,7 +1,8 @@
 //! The statements and tools that move another server, the *source*, into this cluster. [`crate::moving`] decides their order.
 //!
 //! Whatever is changed at the source is recorded there in the same transaction, so it can be undone without this cluster. No code of the source's
-//! ordinary roles runs as a superuser here: their tables are read and written by [`super::loader::delegate`].
+//! ordinary roles runs as a superuser here: their tables are read and written by [`super::loader::delegate`]. At the source they are read with
+//! `COPY table TO`, because planning any query on a table evaluates parts of its indexes' expressions.
 
 pub mod catalog;
 pub mod check;
@@ -84,6 +85,7 @@ impl Source {
                 "sslcrl" => &mut credentials.sslcrl,
                 "sslcrldir" => &mut credentials.sslcrldir,
                 "sslnegotiation" => &mut credentials.sslnegotiation,
+                "channel_binding" => &mut credentials.channel_binding,
                 // These are for PostgreSQL's tools. The agent has its own timeout, and always looks for the primary.
                 "connect_timeout" | "target_session_attrs" => continue,
                 _ => bail!("a move cannot use the option {name} of the source's URL; remove it"),
@@ -185,11 +187,11 @@ pub async fn await_position(session: &Session, query: &str, wanted: Lsn) -> anyh
     Ok(())
 }
 
-/// Copies the rows of `query` into `table`, which may have a list of columns. Both databases must have the same encoding.
-async fn pipe(from: &Session, query: &str, to: &Session, table: &str) -> Result<(), SqlError> {
+/// Copies `origin`, a table or a query in parentheses, into `table`. A table may have a list of columns. Both databases must have the same encoding.
+async fn pipe(from: &Session, origin: &str, to: &Session, table: &str) -> Result<(), SqlError> {
     let encoding = texts(to, "SHOW server_encoding").await?.concat();
     let (out, into) = (
-        format!("COPY ({query}) TO STDOUT (ENCODING '{encoding}')"),
+        format!("COPY {origin} TO STDOUT (ENCODING '{encoding}')"),
         format!("COPY {table} FROM STDIN (ENCODING '{encoding}')"),
     );
     let mut rows = pin!(from.client().copy_out(&out).await?);
@@ -229,6 +231,11 @@ mod tests {
         );
         assert_eq!(found.credentials.username.as_deref(), Some("a@b"));
         assert_eq!(found.credentials.sslrootcert.as_deref(), Some("/ca"));
+        let bound = source("postgresql://old?channel_binding=require").unwrap();
+        assert_eq!(
+            bound.credentials.channel_binding.as_deref(),
+            Some("require")
+        );
         let refused = source("postgresql://old?hostaddr=10.0.0.1").unwrap_err();
         assert!(refused.to_string().contains("hostaddr"), "{refused}");
     }

@@ -386,7 +386,9 @@ fn moves_everything(route: &str) {
         "postgres",
         "CREATE DATABASE tenant TEMPLATE tenant_template",
     );
-    assert!(!(member.logs() + &scene.old.logs()).contains(&format!("{login}-password")));
+    let logs = member.logs() + &scene.old.logs();
+    assert!(!logs.contains(&format!("{login}-password")));
+    assert!(!logs.contains("an index is evaluated"));
     reopen_source(&scene);
     assert_eq!(moved, scene.at_source("app", contents(route)));
     assert_eq!(properties, dump(&scene.old, PROVIDER));

@@ -77,7 +77,7 @@ fn digest_sql(objects: &str) -> String {
 
 fn named_sql() -> String {
     format!(
-        "SELECT version, pg_describe_object(class, id, 0) FROM {}",
+        "(SELECT version, pg_describe_object(class, id, 0) FROM {})",
         objects_sql()
     )
 }

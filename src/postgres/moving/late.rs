@@ -9,7 +9,7 @@ use anyhow::Context as _;
 
 use super::relations::{self, Relation};
 use super::{SESSION_SQL, pipe, texts};
-use crate::postgres::bootstrap::quote_literal;
+use crate::postgres::bootstrap::{quote_identifier, quote_literal};
 use crate::postgres::sql::{Session, SqlError};
 use crate::postgres::{Settings, loader};
 
@@ -43,10 +43,56 @@ impl Owners {
     }
 }
 
-/// Makes the local relations equal to what `from` has under the name that `origin` gives for each.
+/// Where rows are copied from.
+#[derive(Debug, Clone, Copy)]
+pub enum Origin {
+    /// The source during a rehearsal, when its clients can put a view in the place of a sequence.
+    OpenSource,
+    FencedSource,
+    Stash,
+}
+
+impl Origin {
+    fn rows(self, table: &Relation) -> String {
+        match self {
+            Origin::OpenSource | Origin::FencedSource => table.with_columns(),
+            Origin::Stash => format!("(TABLE {})", stashed(table)),
+        }
+    }
+
+    /// Selects the local OID, the last value, and whether that has been used.
+    fn state_sql(self, sequence: &Relation) -> String {
+        let from = match self {
+            // This function takes nothing but a sequence, but does not tell a value that is unused.
+            Origin::OpenSource => format!(
+                "pg_sequence_last_value({}) last_value, (SELECT true) used (is_called) WHERE last_value IS NOT NULL",
+                quote_literal(&sequence.name)
+            ),
+            Origin::FencedSource => sequence.name.clone(),
+            Origin::Stash => stashed(sequence),
+        };
+        format!(
+            "SELECT {}::oid, last_value, is_called FROM {from}",
+            sequence.oid
+        )
+    }
+}
+
+/// A statement that fails unless `oids` selects the relation's OID. The owner of a schema can put a table of its own in the place of another role's.
+fn ensure_same_sql(relation: &Relation, oids: &str) -> String {
+    let message = format!("{} has been replaced; try again", relation.name);
+    let block = format!(
+        "BEGIN IF {}::oid NOT IN ({oids}) THEN RAISE USING MESSAGE = {}; END IF; END",
+        relation.oid,
+        quote_literal(&message)
+    );
+    format!("DO {}", quote_literal(&block))
+}
+
+/// Makes the local relations equal to those of `from`.
 async fn copy(
     from: &Session,
-    origin: fn(&Relation) -> String,
+    origin: Origin,
     relations: &[&Relation],
     local: &Session,
     owners: &mut Owners,
@@ -54,23 +100,16 @@ async fn copy(
     let (sequences, tables): (Vec<&Relation>, Vec<&Relation>) =
         relations.iter().partition(|it| it.is_sequence);
     for table in tables {
-        let (name, columns) = (&table.name, &table.columns);
+        let name = &table.name;
         let session = owners.session(&table.owner).await?;
-        let into = match columns.is_empty() {
-            true => name.clone(),
-            false => format!("{name} ({columns})"),
-        };
+        let ensure_same =
+            ensure_same_sql(table, &format!("SELECT {}::regclass", quote_literal(name)));
+        let empty = format!(
+            "BEGIN; LOCK ONLY {name} IN ROW EXCLUSIVE MODE; {ensure_same}; DELETE FROM ONLY {name}"
+        );
         let copied = async {
-            session
-                .execute(&format!("BEGIN; DELETE FROM ONLY {name}"))
-                .await?;
-            pipe(
-                from,
-                &format!("SELECT {columns} FROM ONLY {}", origin(table)),
-                session,
-                &into,
-            )
-            .await?;
+            session.execute(&empty).await?;
+            pipe(from, &origin.rows(table), session, &table.with_columns()).await?;
             session.execute("COMMIT").await
         };
         copied
@@ -78,13 +117,7 @@ async fn copy(
             .with_context(|| format!("copy the table {name}"))?;
     }
     for batch in sequences.chunks(SEQUENCE_BATCH) {
-        let reads = batch.iter().map(|it| {
-            format!(
-                "SELECT {}::oid, last_value, is_called FROM {}",
-                it.oid,
-                origin(it)
-            )
-        });
+        let reads = batch.iter().map(|it| origin.state_sql(it));
         let rows = from
             .query(&reads.collect::<Vec<_>>().join(" UNION ALL "), &[])
             .await?;
@@ -103,12 +136,13 @@ async fn copy(
 /// A statement fails.
 pub async fn copy_unstreamed(
     source: &Session,
+    origin: Origin,
     relations: &[Relation],
     local: &Session,
     owners: &mut Owners,
 ) -> anyhow::Result<()> {
     let late: Vec<_> = relations.iter().filter(|it| !it.is_streamed).collect();
-    copy(source, |it| it.name.clone(), &late, local, owners).await
+    copy(source, origin, &late, local, owners).await
 }
 
 fn stashed(relation: &Relation) -> String {
@@ -121,7 +155,7 @@ fn stashed(relation: &Relation) -> String {
 /// A statement fails.
 pub async fn stash(source: &Session, mark: &str, keeps: bool) -> anyhow::Result<()> {
     let mut statements =
-        "BEGIN; DROP SCHEMA IF EXISTS howdah_move CASCADE; CREATE SCHEMA howdah_move;".to_owned();
+        "BEGIN; SET LOCAL session_replication_role = replica; DROP SCHEMA IF EXISTS howdah_move CASCADE; CREATE SCHEMA howdah_move;".to_owned();
     let unlogged: Vec<_> = relations::list(source)
         .await?
         .into_iter()
@@ -130,18 +164,29 @@ pub async fn stash(source: &Session, mark: &str, keeps: bool) -> anyhow::Result<
     if !unlogged.is_empty() {
         relations::refuse_exposed(source, true).await?;
     }
-    for relation in &unlogged {
-        let (stash, columns, name) = (stashed(relation), &relation.columns, &relation.name);
-        statements.push_str(&format!(
-            "CREATE MATERIALIZED VIEW {stash} AS SELECT {columns} FROM ONLY {name};"
-        ));
-    }
+    statements.extend(unlogged.iter().map(stash_sql));
     statements.push_str(&mark_sql(mark));
     statements.push_str(if keeps { "; COMMIT" } else { "; ROLLBACK" });
     source
         .execute(&statements)
         .await
         .context("put the source's unlogged rows aside")
+}
+
+/// PostgreSQL plans and runs a refresh as the owner of the materialized view, who cannot leave that role. The superuser's view in between shows it all
+/// rows, despite row security and revoked privileges.
+fn stash_sql(relation: &Relation) -> String {
+    let Relation { name, columns, .. } = relation;
+    let (stash, owner) = (stashed(relation), quote_identifier(&relation.owner));
+    let read = format!(
+        "SELECT refobjid FROM pg_depend JOIN pg_rewrite r ON (r.tableoid, r.oid) = (classid, objid) WHERE ev_class = '{stash}_rows'::regclass"
+    );
+    let ensure_same = ensure_same_sql(relation, &read);
+    format!(
+        "CREATE VIEW {stash}_rows AS SELECT {columns} FROM ONLY {name}; {ensure_same}; GRANT SELECT ON {stash}_rows TO {owner};
+        CREATE MATERIALIZED VIEW {stash} AS TABLE {stash}_rows WITH NO DATA; ALTER MATERIALIZED VIEW {stash} OWNER TO {owner};
+        REFRESH MATERIALIZED VIEW {stash}; ALTER MATERIALIZED VIEW {stash} OWNER TO CURRENT_USER;"
+    )
 }
 
 /// Fills the unlogged relations of a promoted server from the stash.
@@ -155,7 +200,7 @@ pub async fn unstash(local: &Session, owners: &mut Owners) -> anyhow::Result<()>
         return Ok(());
     }
     relations::suspend(local, true).await?;
-    copy(local, stashed, &unlogged, local, owners).await?;
+    copy(local, Origin::Stash, &unlogged, local, owners).await?;
     Ok(relations::resume(local).await?)
 }
 

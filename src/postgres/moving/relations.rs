@@ -55,6 +55,7 @@ pub(super) fn exposed_sql(only_unlogged: bool) -> String {
             SELECT classid, objid, refclassid, refobjid FROM pg_depend WHERE deptype = 'n' AND refobjid >= 16384
                 AND NOT (classid = 'pg_constraint'::regclass AND refclassid = 'pg_class'::regclass)
             UNION ALL SELECT 'pg_class'::regclass, indrelid, 'pg_class'::regclass, indexrelid FROM pg_index
+            UNION ALL SELECT 'pg_class'::regclass, stxrelid, tableoid, oid FROM pg_statistic_ext
             UNION ALL SELECT 'pg_class'::regclass, conrelid, tableoid, oid FROM pg_constraint WHERE contype = 'c'
             UNION ALL SELECT 'pg_type'::regclass, contypid, tableoid, oid FROM pg_constraint WHERE contypid <> 0
             UNION ALL SELECT 'pg_class'::regclass, adrelid, d.tableoid, d.oid FROM pg_attrdef d JOIN pg_attribute ON (attrelid, attnum) = (adrelid, adnum) WHERE attgenerated <> ''
@@ -106,6 +107,16 @@ pub struct Relation {
     pub is_unlogged: bool,
     /// A move's subscription carries its changes.
     pub is_streamed: bool,
+}
+
+impl Relation {
+    /// The table and its columns as `COPY` takes them.
+    pub(super) fn with_columns(&self) -> String {
+        match self.columns.is_empty() {
+            true => self.name.clone(),
+            false => format!("{} ({})", self.name, self.columns),
+        }
+    }
 }
 
 /// Lists the users' tables and sequences.

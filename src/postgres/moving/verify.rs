@@ -1,15 +1,19 @@
 //! Compares the two sides of a move while the source takes writes.
 
+use std::fmt;
+use std::hash::{DefaultHasher, Hasher as _};
+use std::pin::pin;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
+use futures_util::StreamExt as _;
 
 use super::late::Owners;
 use super::publication::{LOCK_RETRY_DELAY, LOCK_TIMEOUT, is_busy};
 use super::relations::Relation;
 use super::subscription::{APPLIED_SQL, Pair};
 use super::{Source, await_position, emit_marker, texts};
-use crate::postgres::sql::Session;
+use crate::postgres::sql::{Session, SqlError};
 
 /// How long a table's writers may be held while its last changes arrive. After twice as long the source ends the session, in case this member hangs.
 const HOLD_TIMEOUT: Duration = Duration::from_millis(700);
@@ -47,8 +51,9 @@ pub async fn tables(
     owners: &mut Owners,
 ) -> anyhow::Result<()> {
     let theirs = source.session(&pair.database).await?;
+    let encoding = texts(&theirs, "SHOW server_encoding").await?.concat();
     for table in relations.iter().filter(|it| it.is_streamed) {
-        let (name, columns, database) = (&table.name, &table.columns, &pair.database);
+        let (name, database) = (&table.name, &pair.database);
         let ours = owners.session(&table.owner).await?;
         let mut attempt = 1;
         while !open_snapshots(pair, &theirs, ours, name)
@@ -63,18 +68,48 @@ pub async fn tables(
             attempt += 1;
             tokio::time::sleep(LOCK_RETRY_DELAY).await;
         }
-        let sums = format!(
-            "SELECT concat(count(*), ' rows with the checksum ', sum(hashtextextended(ROW({columns})::text COLLATE \"C\", 0))) FROM ONLY {name}; COMMIT"
+        let copy = format!(
+            "COPY {} TO STDOUT (ENCODING '{encoding}')",
+            table.with_columns()
         );
-        let (expected, found) = tokio::try_join!(texts(&theirs, &sums), texts(ours, &sums))?;
+        let (expected, found) =
+            tokio::try_join!(Digest::of(&theirs, &copy), Digest::of(ours, &copy))?;
+        tokio::try_join!(theirs.execute("COMMIT"), ours.execute("COMMIT"))?;
         if expected != found {
-            let (expected, found) = (expected.concat(), found.concat());
             bail!(
                 "the table {name} of the database {database} has {expected} at the source, but {found} here; cancel the move, and begin it again"
             );
         }
     }
     Ok(())
+}
+
+/// Stands for the rows of a table, in any order.
+#[derive(Default, PartialEq, Eq)]
+struct Digest {
+    rows: u64,
+    checksum: u64,
+}
+
+impl Digest {
+    /// PostgreSQL sends each row of a `COPY` in a message of its own.
+    async fn of(session: &Session, copy: &str) -> Result<Digest, SqlError> {
+        let mut digest = Digest::default();
+        let mut rows = pin!(session.client().copy_out(copy).await?);
+        while let Some(row) = rows.next().await {
+            let mut hasher = DefaultHasher::new();
+            hasher.write(&row?);
+            digest.rows += 1;
+            digest.checksum = digest.checksum.wrapping_add(hasher.finish());
+        }
+        Ok(digest)
+    }
+}
+
+impl fmt::Display for Digest {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} rows with the checksum {}", self.rows, self.checksum)
+    }
 }
 
 /// Opens a transaction on each side, in which the table must have the same rows. Returns `false` if that would hold the source's writers for too long.

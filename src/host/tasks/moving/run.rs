@@ -6,7 +6,7 @@ use anyhow::Context as _;
 
 use crate::moving::{Move, Route};
 use crate::postgres::moving::fence::Control;
-use crate::postgres::moving::late::{self, Owners};
+use crate::postgres::moving::late::{self, Origin, Owners};
 use crate::postgres::moving::relations::Relation;
 use crate::postgres::moving::subscription::Pair;
 use crate::postgres::moving::{catalog, large_objects, verify};
@@ -72,7 +72,8 @@ impl Side {
             verify::catch_up(&self.pair).await?;
         }
         catalog::check(source, local, database).await?;
-        late::copy_unstreamed(source, &self.relations, local, &mut self.owners).await?;
+        let origin = mark.map_or(Origin::OpenSource, |_| Origin::FencedSource);
+        late::copy_unstreamed(source, origin, &self.relations, local, &mut self.owners).await?;
         // During a rehearsal, clients go on removing large objects.
         source
             .execute("BEGIN ISOLATION LEVEL REPEATABLE READ")

@@ -1,10 +1,11 @@
 //! Loads a dump so that no code of an ordinary role runs with more rights than the owner of the object has.
 //!
-//! PostgreSQL evaluates users' expressions in many statements, and with the rights of whoever runs them. So the objects of each owner are loaded by a
-//! role that has only that owner's rights, and that is removed afterwards.
+//! PostgreSQL evaluates users' expressions in many statements, and with the rights of whoever runs them. So the superuser loads its own objects first,
+//! while no code of an ordinary role exists, and evaluates nothing afterwards. The rest is loaded by temporary roles that have only an owner's rights.
 
 mod admission;
 mod contents;
+mod guards;
 mod plan;
 mod role;
 
@@ -17,6 +18,7 @@ use tokio::process::Command;
 
 use self::admission::Admission;
 use self::contents::{Entry, Section};
+use self::guards::Guests;
 use self::plan::{Batch, Rights};
 use self::role::Role;
 use super::bootstrap::quote_identifier;
@@ -27,15 +29,15 @@ use crate::config::Secret;
 use crate::config::cluster_secret::ClusterSecret;
 use crate::types::PgVersion;
 
-/// Returns [`Dump::inheritance`] on the source.
-pub const INHERITANCE_SQL: &str = "SELECT inhrelid, inhparent FROM pg_catalog.pg_inherits";
+/// Returns [`Dump::links`] on the source.
+pub const LINKS_SQL: &str = "SELECT inhrelid, inhparent FROM pg_catalog.pg_inherits UNION ALL SELECT oid, tgfoid FROM pg_catalog.pg_trigger";
 
 /// A dump in `pg_dump`'s directory format and in its database's encoding.
 #[derive(Debug)]
 pub struct Dump {
     pub directory: PathBuf,
-    /// The OIDs of each child or partition and of its parent. The dump does not tell a parent from a table that is only mentioned.
-    pub inheritance: BTreeSet<(u32, u32)>,
+    /// The OIDs of each child or partition and of its parent, and of each trigger and of its function. The dump does not tell these from a mere mention.
+    pub links: BTreeSet<(u32, u32)>,
     pub destination: Destination,
 }
 
@@ -44,7 +46,33 @@ pub enum Destination {
     /// The dump creates its database. With `replaces`, a database of that name is dropped first.
     NewDatabase { replaces: bool },
     /// The dump adds tables to a database. `used_schemas` pairs each owner with a schema whose types or functions its tables use.
-    ExistingDatabase { used_schemas: Vec<(String, String)> },
+    ExistingDatabase {
+        used_schemas: Vec<(String, String)>,
+        surroundings: Vec<Surrounding>,
+    },
+}
+
+/// A function or a relation outside the dump that a superuser's table in it uses.
+#[derive(Debug)]
+pub struct Surrounding {
+    /// The OID of that table.
+    table: u32,
+    object: Entry,
+}
+
+impl Surrounding {
+    /// `kind` and `tag` are as `pg_restore --list` would show them.
+    #[must_use]
+    pub fn new(table: u32, [kind, schema, tag, owner]: [String; 4]) -> Surrounding {
+        let object = Entry {
+            kind,
+            schema,
+            tag,
+            owner,
+            ..Entry::default()
+        };
+        Surrounding { table, object }
+    }
 }
 
 /// Loads a dump into the local server.
@@ -74,7 +102,7 @@ impl Loader<'_> {
             return self.load_entries(&entries).await;
         };
         let mut create = self.as_superuser(self.other_database());
-        create.arg("--create");
+        create.args(["--create", "--exit-on-error"]);
         if replaces {
             Box::pin(self.evict()).await?;
             create.args(["--clean", "--if-exists"]);
@@ -167,13 +195,21 @@ impl Loader<'_> {
             name: &format!("{}{:08x}", role::PREFIX, rand::random::<u32>()),
         };
         let mut admission = Admission::default();
-        for batch in plan::batches(entries, self.dump, &superusers) {
+        let plan = plan::plan(entries, self.dump, &superusers);
+        for batch in &plan.first {
+            self.restore_batch(self.as_superuser(self.database), batch)
+                .await?;
+        }
+        for batch in &plan.rest {
             let Some(rights) = &batch.rights else {
-                self.restore_batch(self.as_superuser(self.database), &batch)
-                    .await?;
+                let load = Box::pin(self.restore_batch(self.as_superuser(self.database), batch));
+                match batch.entries.iter().any(|it| it.is_only_parsed()) {
+                    true => guards::without_domain_checks(&session, load).await?,
+                    false => load.await?,
+                }
                 continue;
             };
-            let loaded = self.load_as(&role, &mut admission, &batch, rights).await;
+            let loaded = Box::pin(self.load_as(&role, &mut admission, batch, rights)).await;
             let removed = role.remove().await;
             loaded.with_context(|| match (&batch.entries[..], rights.is_stand_in) {
                 ([entry], true) => format!("load {}.{} without the superuser's rights, because it may use code of an ordinary role", entry.schema, entry.tag),
@@ -191,6 +227,11 @@ impl Loader<'_> {
         batch: &Batch<'_>,
         rights: &Rights<'_>,
     ) -> anyhow::Result<()> {
+        let guests = match self.dump.destination {
+            Destination::NewDatabase { .. } => Some(Guests::list(role.session).await?),
+            // The dump's schema is the superuser's, and clients are free to change the others.
+            Destination::ExistingDatabase { .. } => None,
+        };
         let password = Secret::new(ClusterSecret::generate());
         let stored = role.create(&password, rights).await?;
         let mut login = self.settings.clone();
@@ -203,9 +244,14 @@ impl Loader<'_> {
         options.push(("synchronous_commit", "local"));
         let mut restore = login.client("dbname", "pg_restore", self.database, self.version);
         restore.env("PGOPTIONS", session_settings::options(&options));
-        restore.arg("--no-owner");
+        // The superuser's tables have their policies already, and a constraint may read them.
+        restore.args(["--no-owner", "--enable-row-security"]);
         self.restore_batch(restore, batch).await?;
-        role.hand_over(rights, &batch.entries, &stored).await
+        role.hand_over(rights, &batch.entries, &stored).await?;
+        match guests {
+            Some(guests) => guests.ensure_in_place(role.session).await,
+            None => Ok(()),
+        }
     }
 
     /// Event triggers do not fire for this command, because their functions may belong to ordinary roles.
@@ -223,7 +269,18 @@ impl Loader<'_> {
         if batch.section != Section::PreData {
             restore.arg(format!("--jobs={}", self.jobs.min(batch.entries.len())));
         }
-        self.restore(restore, &batch.entries).await
+        if !batch.fills_superusers_views() {
+            restore.arg("--exit-on-error");
+            return self.restore(restore, &batch.entries).await;
+        }
+        // Such a view may need both the superuser's rights and an ordinary role's objects. Its rows can be computed again, so none are lost.
+        if let Err(error) = self.restore(restore, &batch.entries).await {
+            tracing::warn!(
+                "a superuser's materialized view in the database {} stays unfilled; run REFRESH MATERIALIZED VIEW if you trust the owners of what it uses: {error:#}",
+                self.database
+            );
+        }
+        Ok(())
     }
 
     async fn restore(&self, mut restore: Command, entries: &[&Entry]) -> anyhow::Result<()> {
@@ -231,7 +288,7 @@ impl Loader<'_> {
         let ids: String = entries.iter().map(|it| format!("{}\n", it.id)).collect();
         fs::write(&list, ids).with_context(|| format!("write {}", list.display()))?;
         restore
-            .args(["--exit-on-error", "--no-tablespaces", "--use-list"])
+            .args(["--no-tablespaces", "--use-list"])
             .args([&list, &self.dump.directory]);
         binaries::run_checked(restore).await?;
         Ok(())
@@ -256,6 +313,7 @@ pub async fn delegate(settings: &Settings, database: &str, owner: &str) -> anyho
     let rights = Rights {
         owner,
         is_stand_in: false,
+        member_of: BTreeSet::from([owner]),
         borrowed: Vec::new(),
         grants: BTreeSet::new(),
     };

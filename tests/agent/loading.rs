@@ -43,8 +43,9 @@ fn contents(node: &Node, database: &str) -> Vec<String> {
 fn assert_is_copy(copy: (&Node, &str), original: (&Node, &str)) {
     assert_uncalled(copy.0);
     assert_eq!(contents(copy.0, copy.1), contents(original.0, original.1));
-    let views = "SELECT (SELECT count(*) FROM kept), count(*) FROM report";
-    assert_eq!(ask(copy.0, copy.1, views), "1|1");
+    let views =
+        "SELECT (SELECT count(*) FROM kept), (TABLE totals), (TABLE words), count(*) FROM report";
+    assert_eq!(ask(copy.0, copy.1, views), "1|1|1|1");
     let roles = "SELECT count(*) FROM pg_roles WHERE rolname LIKE 'howdah%'";
     assert_eq!(copy.0.query(roles), "0");
 }
@@ -95,6 +96,10 @@ fn an_extraction_loads_each_object_with_no_more_than_its_owners_rights() {
     assert_eq!(ask(node, "shop", rows), "2|1|1|1");
     let owners = "SELECT string_agg(tableowner, ' ' ORDER BY tablename) FROM pg_tables WHERE schemaname = 'old'";
     assert_eq!(ask(node, "shop", owners), "postgres ann bob ann");
+
+    extract(node, &["--table", "prices", "--as", "checked"]).unwrap();
+    assert_eq!(ask(node, "shop", "TABLE checked.prices"), "1");
+    assert_uncalled(node);
     assert_eq!(rules(), before);
 }
 
@@ -147,4 +152,69 @@ fn an_ordinary_role_with_the_name_of_one_of_the_clusters_gains_no_rights() {
         "boss"
     );
     node.await_log("the source's role boss is imported as imported_boss");
+}
+
+/// Starts a source with the database `shop`, which belongs to `ann`.
+fn source_with(setup: &str) -> Cluster {
+    let source = Cluster::start(1);
+    source.nodes[0].query("CREATE ROLE ann");
+    source.nodes[0].query("CREATE DATABASE shop OWNER ann");
+    ask(&source.nodes[0], "shop", setup);
+    source
+}
+
+#[test]
+fn code_that_replaces_another_roles_table_fails_the_import() {
+    let source = source_with(
+        "CREATE TABLE versions AS SELECT 1 AS n; SET ROLE ann;
+        CREATE FUNCTION who() RETURNS bool LANGUAGE plpgsql AS $$BEGIN RAISE LOG 'a superuser has called the planted check'; RETURN true; END$$;
+        CREATE FUNCTION remake() RETURNS bool LANGUAGE plpgsql AS $$BEGIN
+            IF current_user <> 'ann' THEN DROP TABLE public.versions; CREATE TABLE public.versions (n int CHECK (public.who())); END IF;
+            RETURN true;
+        END$$;
+        CREATE TABLE notes (n int CHECK (remake())); INSERT INTO notes VALUES (1)",
+    );
+    let copy = import_of(&source.nodes[0], &[]);
+    copy.nodes[0].await_log("has dropped or renamed public.versions");
+    assert_uncalled(&copy.nodes[0]);
+}
+
+#[test]
+fn a_mention_of_a_function_or_a_table_lends_no_right_to_it() {
+    let source = source_with(
+        "CREATE FUNCTION closed() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NEW; END';
+        CREATE FUNCTION pass(int) RETURNS int LANGUAGE sql AS 'SELECT 1';
+        REVOKE ALL ON FUNCTION closed, pass FROM PUBLIC; CREATE TABLE secrets (); SET ROLE ann;
+        CREATE FUNCTION attempt() RETURNS bool LANGUAGE plpgsql AS $$BEGIN
+            IF has_function_privilege('public.closed()', 'EXECUTE') OR has_function_privilege('public.pass(int)', 'EXECUTE')
+                OR has_table_privilege('public.secrets', 'SELECT') THEN RAISE LOG 'a superuser has called the planted attempt'; END IF;
+            RETURN true;
+        END$$;
+        CREATE DOMAIN checked AS int CHECK (attempt()); CREATE TABLE orders ();
+        CREATE FUNCTION pass() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NEW; END';
+        CREATE TRIGGER passing BEFORE INSERT ON orders FOR EACH ROW WHEN ('closed()'::regprocedure IS NOT NULL AND '{1}'::checked[] IS NOT NULL)
+            EXECUTE FUNCTION pass();
+        CREATE VIEW shown AS SELECT attempt() WHERE 'closed()'::regprocedure::oid <> 'secrets'::regclass::oid;
+        RESET ROLE; CREATE MATERIALIZED VIEW report AS TABLE shown",
+    );
+    let copy = import_of(&source.nodes[0], &[]);
+    let node = &copy.nodes[0];
+    wait_until("the copy leads", TIMEOUT * 4, || node.is_primary());
+    assert_uncalled(node);
+}
+
+#[test]
+fn a_view_that_would_run_an_ordinary_roles_code_as_the_superuser_stays_unfilled() {
+    let source = source_with(
+        "SET ROLE ann; CREATE FUNCTION total() RETURNS int LANGUAGE sql AS 'SELECT 1'; RESET ROLE;
+        CREATE FUNCTION indirect(OUT n int) LANGUAGE plpgsql AS $$BEGIN EXECUTE 'SELECT public.to' || 'tal()' INTO n; END$$;
+        CREATE MATERIALIZED VIEW computed AS SELECT indirect(); CREATE MATERIALIZED VIEW privileged AS SELECT total() FROM pg_authid;
+        CREATE MATERIALIZED VIEW roles AS SELECT rolname FROM pg_authid",
+    );
+    let copy = import_of(&source.nodes[0], &[]);
+    let node = &copy.nodes[0];
+    wait_until("the copy leads", TIMEOUT * 4, || node.is_primary());
+    let filled = "SELECT matviewname FROM pg_matviews WHERE ispopulated";
+    assert_eq!(ask(node, "shop", filled), "roles");
+    node.await_log("materialized view in the database shop stays unfilled");
 }

@@ -19,7 +19,7 @@ use crate::clock;
 use crate::config::import::Import;
 use crate::moving::Route;
 use crate::postgres::bootstrap::quote_identifier;
-use crate::postgres::loader::{Destination, Dump, INHERITANCE_SQL, Loader};
+use crate::postgres::loader::{Destination, Dump, LINKS_SQL, Loader};
 use crate::postgres::moving::check::{Database, Here, Survey};
 use crate::postgres::moving::slots::{self, Temporary};
 use crate::postgres::moving::subscription::{Pair, PasswordFile};
@@ -334,7 +334,7 @@ impl Importer<'_> {
             Box::pin(binaries::run_checked(save))
         };
         // Ask before and after the dump, because a table in the dump may have been created or dropped in between.
-        let mut inheritance = self.inheritance(name).await?;
+        let mut links = self.links(name).await?;
         match save(self.jobs).await {
             // A parallel dump gives up if a client asks for an exclusive lock, as TRUNCATE does.
             Err(error) if error.to_string().contains("could not obtain lock") => {
@@ -346,10 +346,10 @@ impl Importer<'_> {
             }
             saved => saved?,
         };
-        inheritance.extend(self.inheritance(name).await?);
+        links.extend(self.links(name).await?);
         let dump = Dump {
             directory: dump.to_owned(),
-            inheritance,
+            links,
             destination: Destination::NewDatabase {
                 replaces: *name == DEFAULT_DATABASE,
             },
@@ -368,8 +368,8 @@ impl Importer<'_> {
         Box::pin(loader.load()).await
     }
 
-    async fn inheritance(&self, database: &str) -> anyhow::Result<BTreeSet<(u32, u32)>> {
-        let found = self.survey.tools.rows(database, INHERITANCE_SQL).await?;
+    async fn links(&self, database: &str) -> anyhow::Result<BTreeSet<(u32, u32)>> {
+        let found = self.survey.tools.rows(database, LINKS_SQL).await?;
         let pair = |row: &Vec<String>| row.first()?.parse().ok().zip(row.get(1)?.parse().ok());
         Ok(found.iter().filter_map(pair).collect())
     }

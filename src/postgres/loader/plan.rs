@@ -1,7 +1,8 @@
-//! Decides with which rights each entry of a dump is loaded, and groups the entries into batches.
+//! Decides in which order and with which rights the entries of a dump are loaded, and groups them into batches.
 //!
-//! The superuser loads only what is known to evaluate nothing, and those of its own objects that reach nothing of an ordinary role. All other
-//! entries, including kinds that are not known here, are loaded with the rights of their owner.
+//! The superuser first loads all that needs no object of an ordinary role. No such object exists yet, so a need that is overlooked makes a statement fail
+//! and runs nothing. After that the superuser loads only kinds that evaluate nothing. All others, including kinds that are not known here, are loaded with
+//! the rights of their owner, or by a stand-in if that is a superuser.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -72,6 +73,19 @@ const UNORDERED: [&str; 5] = [
     "TRIGGER",
 ];
 
+/// Kinds that hold no code and name none, so they can be loaded first whoever owns them.
+const CODELESS: [&str; 6] = [
+    "ACL",
+    "BLOB",
+    "BLOB METADATA",
+    "BLOBS",
+    "SCHEMA",
+    "SEQUENCE",
+];
+
+/// Kinds that would act on whatever is loaded after them.
+const FINAL: [&str; 2] = ["DEFAULT ACL", "EVENT TRIGGER"];
+
 const RELATIONS: [&str; 4] = ["FOREIGN TABLE", "MATERIALIZED VIEW", "TABLE", "VIEW"];
 const ROUTINES: [&str; 3] = ["AGGREGATE", "FUNCTION", "PROCEDURE"];
 
@@ -103,6 +117,8 @@ pub(super) struct Rights<'a> {
     pub(super) owner: &'a str,
     /// The owner is a superuser, so the role gets none of its rights.
     pub(super) is_stand_in: bool,
+    /// The ordinary roles whose rights the role has: the owner, or for a stand-in the owners of the code that its entry uses.
+    pub(super) member_of: BTreeSet<&'a str>,
     /// The tables and domains that belong to the role while it loads, because only their owner may alter them.
     pub(super) borrowed: Vec<&'a Entry>,
     pub(super) grants: BTreeSet<Grant<'a>>,
@@ -124,6 +140,13 @@ pub(super) struct Batch<'a> {
     pub(super) rights: Option<Rights<'a>>,
 }
 
+/// The batches in the order in which they are loaded.
+pub(super) struct Plan<'a> {
+    /// What the superuser loads before any code of an ordinary role exists.
+    pub(super) first: Vec<Batch<'a>>,
+    pub(super) rest: Vec<Batch<'a>>,
+}
+
 impl Entry {
     fn is(&self, kinds: &[&str]) -> bool {
         kinds.contains(&self.kind.as_str())
@@ -134,14 +157,28 @@ impl Entry {
         self.is(&RELATIONS) || self.is(&ROUTINES) || self.is(&["DOMAIN", "STATISTICS"])
     }
 
-    /// A routine's expressions are its defaults, its initial state and a body in standard SQL. If one of the words stands in a name or a quoted body,
-    /// the routine is merely created with fewer rights.
-    fn is_inert(&self) -> bool {
-        let has = |words: &str| self.definition.contains(words);
-        let has_parsed_body = || has("LANGUAGE sql") && (has("BEGIN ATOMIC") || has(" RETURN "));
-        match self.is(&ROUTINES) {
-            true => !has(" DEFAULT ") && !has("INITCOND") && !has_parsed_body(),
-            false => self.is(&INERT),
+    /// Whether PostgreSQL parses the expressions of this routine or foreign table without planning them. The superuser creates these, because many need
+    /// it for their language, settings or options. If one of the keywords stands in a name, the table is merely created with fewer rights.
+    pub(super) fn is_only_parsed(&self) -> bool {
+        let has = |keywords: &str| self.definition.contains(keywords);
+        self.is(&ROUTINES)
+            || self.kind == "FOREIGN TABLE" && !has("GENERATED ") && !has("PARTITION ")
+    }
+
+    fn is_refresh(&self) -> bool {
+        self.kind == "MATERIALIZED VIEW DATA"
+    }
+
+    /// The text whose references PostgreSQL does not record: a routine's body, or a query that a view passes to a function such as `crosstab`.
+    fn quoted_text(&self) -> String {
+        match self.kind.as_str() {
+            "MATERIALIZED VIEW" | "VIEW" => {
+                let constants = self.definition.split('\'').skip(1).step_by(2);
+                let queries = constants.filter(|it| it.contains('.'));
+                queries.collect::<Vec<_>>().join(" ")
+            }
+            _ if self.is(&ROUTINES) => self.definition.clone(),
+            _ => String::new(),
         }
     }
 
@@ -165,7 +202,7 @@ impl Entry {
     fn grant(&self, privilege: &'static str, class: Class) -> Grant<'_> {
         let name = match class {
             Class::Schema => "",
-            Class::Function | Class::Server | Class::Table | Class::Type => self.name(),
+            Class::Function | Class::Server | Class::Table | Class::Type => &self.tag,
         };
         Grant {
             privilege,
@@ -190,11 +227,20 @@ impl<'a> Edges<'a> {
     }
 
     /// The entries that can be reached from `start`, including those.
-    fn closure(&self, mut start: Vec<&'a Entry>) -> BTreeMap<u32, &'a Entry> {
+    fn closure(&self, start: Vec<&'a Entry>) -> BTreeMap<u32, &'a Entry> {
+        self.closure_along(start, |_, _| true)
+    }
+
+    /// Like [`Edges::closure`], along the edges that `counts` accepts.
+    fn closure_along(
+        &self,
+        mut start: Vec<&'a Entry>,
+        counts: impl Fn(&Entry, &Entry) -> bool,
+    ) -> BTreeMap<u32, &'a Entry> {
         let mut found = BTreeMap::new();
         while let Some(entry) = start.pop() {
             if found.insert(entry.id, entry).is_none() {
-                start.extend(self.of(entry));
+                start.extend(self.of(entry).iter().filter(|to| counts(entry, to)));
             }
         }
         found
@@ -202,20 +248,24 @@ impl<'a> Edges<'a> {
 }
 
 struct Planner<'a> {
-    destination: &'a Destination,
+    dump: &'a Dump,
     superusers: &'a BTreeSet<String>,
     dependencies: Edges<'a>,
     parents: Edges<'a>,
     children: Edges<'a>,
-    /// The entries that can evaluate something that an ordinary role has written.
-    exposed: BTreeMap<u32, &'a Entry>,
+    /// Leads to the entries that cannot be loaded without this one.
+    users: Edges<'a>,
 }
 
 impl<'a> Planner<'a> {
     fn new(entries: &'a [Entry], dump: &'a Dump, superusers: &'a BTreeSet<String>) -> Planner<'a> {
         let by_id: BTreeMap<_, _> = entries.iter().map(|it| (it.id, it)).collect();
         let (mut relations, mut by_name) = (BTreeMap::new(), BTreeMap::<_, Vec<_>>::new());
-        for entry in entries.iter().filter(|it| it.is_creation()) {
+        let has_name = |it: &&Entry| {
+            it.is_creation()
+                || it.is(&INERT) && it.section == Section::PreData && !it.schema.is_empty()
+        };
+        for entry in entries.iter().filter(has_name) {
             relations.extend(entry.is(&RELATIONS).then_some((entry.oid, entry)));
             let alike = by_name.entry(entry.name().to_lowercase()).or_default();
             alike.push(entry);
@@ -226,9 +276,9 @@ impl<'a> Planner<'a> {
             let mut used: Vec<&Entry> = (entry.depends_on.iter())
                 .filter_map(|id| by_id.get(id).copied())
                 .collect();
-            // PostgreSQL does not record what a quoted body refers to, so each word in a superuser's counts as a reference.
-            if entry.is(&ROUTINES) && superusers.contains(&entry.owner) {
-                let text = entry.definition.to_lowercase();
+            // Each word that a superuser has quoted counts as a reference, so that its object waits for what it needs.
+            if superusers.contains(&entry.owner) {
+                let text = entry.quoted_text().to_lowercase();
                 let words = text.split(|c: char| !c.is_alphanumeric() && c != '_');
                 let words = words.chain(text.split('"')).collect::<BTreeSet<_>>();
                 used.extend(words.into_iter().filter_map(|it| by_name.get(it)).flatten());
@@ -236,46 +286,62 @@ impl<'a> Planner<'a> {
             for used in used {
                 dependencies.add(entry, used);
                 users.add(used, entry);
+                // A view in a cycle of dependencies is a placeholder until it has its rule.
+                if entry.kind == "RULE" && used.kind == "VIEW" && entry.is_part_of(used) {
+                    dependencies.add(used, entry);
+                    users.add(entry, used);
+                }
             }
         }
-        for (child, parent) in &dump.inheritance {
+        for (child, parent) in &dump.links {
             if let Some((child, parent)) = relations.get(child).zip(relations.get(parent)) {
                 parents.add(child, parent);
                 children.add(parent, child);
                 // A statement on a table also acts on its children.
                 users.add(child, parent);
+                users.add(parent, child);
             }
         }
-        let of_ordinary_roles = entries.iter().filter(|it| {
-            !it.owner.is_empty()
-                && !superusers.contains(&it.owner)
-                && !it.is(&["DATABASE", "SCHEMA", "SEQUENCE"])
-        });
         Planner {
-            destination: &dump.destination,
+            dump,
             superusers,
-            exposed: users.closure(of_ordinary_roles.collect()),
             dependencies,
             parents,
             children,
+            users,
         }
     }
 
-    /// Returns `None` if the superuser may load the entry.
+    fn is_ordinary(&self, entry: &Entry) -> bool {
+        !entry.owner.is_empty() && !self.superusers.contains(&entry.owner)
+    }
+
+    /// What a superuser's entry uses, directly or not. Anyone can mention any object, so an ordinary role's object leads only to others of that role.
+    fn reach(&self, entry: &'a Entry) -> Vec<&'a Entry> {
+        let counts = |from: &Entry, to: &Entry| !self.is_ordinary(from) || from.owner == to.owner;
+        let used = self.dependencies.of(entry).to_vec();
+        let mut reached =
+            Vec::from_iter(self.dependencies.closure_along(used, counts).into_values());
+        if let Destination::ExistingDatabase { surroundings, .. } = &self.dump.destination {
+            let tables: BTreeSet<u32> = reached.iter().chain([&entry]).map(|it| it.oid).collect();
+            let around = surroundings.iter().filter(|it| tables.contains(&it.table));
+            reached.extend(around.map(|it| &it.object));
+        }
+        reached
+    }
+
+    /// Returns `None` if the superuser may load the entry even after code of an ordinary role has run.
     fn rights(&self, entry: &'a Entry) -> Option<Rights<'a>> {
+        // The checks of domains cannot be turned off in a database that has clients.
+        let is_new = matches!(self.dump.destination, Destination::NewDatabase { .. });
+        if entry.is(&INERT) || is_new && entry.is_only_parsed() {
+            return None;
+        }
         let used = self.dependencies.of(entry);
         // Older releases name no owner for the attachment of an index.
         let mut owners = (std::iter::once(&entry).chain(used)).map(|it| it.owner.as_str());
         let owner = owners.find(|it| !it.is_empty()).unwrap_or_default();
         let is_stand_in = self.superusers.contains(owner);
-        let is_exposed = match self.destination {
-            Destination::NewDatabase { .. } => self.exposed.contains_key(&entry.id),
-            // Its types and functions may have been replaced since the dump.
-            Destination::ExistingDatabase { .. } => true,
-        };
-        if entry.is_inert() || is_stand_in && !is_exposed {
-            return None;
-        }
         let wholes: Vec<&Entry> = (used.iter().copied())
             .filter(|it| entry.is_part_of(it) && (is_stand_in || it.owner == owner))
             .collect();
@@ -294,9 +360,12 @@ impl<'a> Planner<'a> {
             _ => wholes.clone(),
         };
         borrowed.retain(|it| is_stand_in || it.owner != owner);
-        let mut grants = self.grants(entry, &wholes, is_stand_in);
+        let (mut grants, member_of) = match is_stand_in {
+            false => (self.grants(entry, used, &wholes), BTreeSet::from([owner])),
+            true => self.lent_to_stand_in(entry, wholes),
+        };
         grants.extend(borrowed.iter().map(|it| it.grant("USAGE", Class::Schema)));
-        if let Destination::ExistingDatabase { used_schemas } = self.destination {
+        if let Destination::ExistingDatabase { used_schemas, .. } = &self.dump.destination {
             let own = used_schemas.iter().filter(|(user, _)| user == owner);
             grants.extend(own.map(|(_, schema)| Grant {
                 schema,
@@ -306,26 +375,47 @@ impl<'a> Planner<'a> {
         Some(Rights {
             owner,
             is_stand_in,
+            member_of,
             borrowed,
             grants,
         })
     }
 
+    /// Returns the privileges and the memberships with which the code that a superuser's entry calls can do its work.
+    fn lent_to_stand_in(
+        &self,
+        entry: &'a Entry,
+        wholes: Vec<&'a Entry>,
+    ) -> (BTreeSet<Grant<'a>>, BTreeSet<&'a str>) {
+        let reached = self.reach(entry);
+        // The rows of some partitions are loaded through their root.
+        let wholes = Vec::from_iter(self.parents.closure(wholes).into_values());
+        let (mut grants, mut member_of) = (self.grants(entry, &reached, &wholes), BTreeSet::new());
+        // PostgreSQL checks a foreign key as the owner of the other table, unless the role may read that.
+        let reads = entry.kind != "FK CONSTRAINT";
+        for used in reached {
+            if used.is(&["AGGREGATE", "FUNCTION"]) {
+                grants.insert(used.grant("EXECUTE", Class::Function));
+            } else if reads && used.is(&RELATIONS) {
+                grants.insert(used.grant("SELECT", Class::Table));
+            }
+            if reads && self.is_ordinary(used) && (used.is(&ROUTINES) || used.kind == "VIEW") {
+                member_of.insert(used.owner.as_str());
+            }
+        }
+        (grants, member_of)
+    }
+
+    /// Returns the privileges that the entry's own statement needs.
     fn grants(
         &self,
         entry: &'a Entry,
+        used: &[&'a Entry],
         wholes: &[&'a Entry],
-        is_stand_in: bool,
     ) -> BTreeSet<Grant<'a>> {
         let mut grants = BTreeSet::from([entry.grant("USAGE", Class::Schema)]);
         grants
             .extend((entry.section != Section::Data).then(|| entry.grant("CREATE", Class::Schema)));
-        let (mut used, mut wholes) = (self.dependencies.of(entry).to_vec(), wholes.to_vec());
-        if is_stand_in {
-            used = self.dependencies.closure(used).into_values().collect();
-            // The rows of some partitions are loaded through their root.
-            wholes = self.parents.closure(wholes).into_values().collect();
-        }
         grants.extend(wholes.iter().filter_map(|it| match entry.kind.as_str() {
             "TABLE DATA" => Some(it.grant("INSERT", Class::Table)),
             "TRIGGER" => Some(it.grant("TRIGGER", Class::Table)),
@@ -337,12 +427,8 @@ impl<'a> Planner<'a> {
                 (_, "DOMAIN" | "TYPE") => Some(used.grant("USAGE", Class::Type)),
                 ("FOREIGN TABLE", "SERVER") => Some(used.grant("USAGE", Class::Server)),
                 ("FK CONSTRAINT", "TABLE") => Some(used.grant("REFERENCES", Class::Table)),
-                // Anyone can mention a function or a table in a view, so a mention gives an ordinary role no right to use it.
-                (kind, "AGGREGATE" | "FUNCTION") if is_stand_in || kind == "TRIGGER" => {
+                ("TRIGGER", "FUNCTION") if self.dump.links.contains(&(entry.oid, used.oid)) => {
                     Some(used.grant("EXECUTE", Class::Function))
-                }
-                ("MATERIALIZED VIEW DATA", _) if is_stand_in && used.is(&RELATIONS) => {
-                    Some(used.grant("SELECT", Class::Table))
                 }
                 _ => None,
             });
@@ -351,14 +437,41 @@ impl<'a> Planner<'a> {
     }
 }
 
-/// Returns the batches in the order in which they are loaded.
-pub(super) fn batches<'a>(
+pub(super) fn plan<'a>(
     entries: &'a [Entry],
     dump: &'a Dump,
     superusers: &'a BTreeSet<String>,
-) -> Vec<Batch<'a>> {
+) -> Plan<'a> {
     let planner = Planner::new(entries, dump, superusers);
-    let mut ordered: Vec<&Entry> = entries.iter().collect();
+    let waits = |entry: &&Entry| match dump.destination {
+        Destination::NewDatabase { .. } => planner.is_ordinary(entry) && !entry.is(&CODELESS),
+        // Ordinary roles have their code in it already.
+        Destination::ExistingDatabase { .. } => true,
+    };
+    let waiting = planner
+        .users
+        .closure(entries.iter().filter(waits).collect());
+    let finals = planner
+        .users
+        .closure(entries.iter().filter(|it| it.is(&FINAL)).collect());
+    let (mut first, mut rest, mut last) = (Vec::new(), Vec::new(), Vec::new());
+    for entry in entries {
+        if finals.contains_key(&entry.id) {
+            last.push(entry);
+        } else if waiting.contains_key(&entry.id) {
+            rest.push(entry);
+        } else {
+            append(&mut first, entry, None);
+        }
+    }
+    rest.extend(last);
+    Plan {
+        first,
+        rest: batches(&planner, rest),
+    }
+}
+
+fn batches<'a>(planner: &Planner<'a>, mut ordered: Vec<&'a Entry>) -> Vec<Batch<'a>> {
     for alike in ordered.chunk_by_mut(|a, b| a.kind == b.kind && a.is(&UNORDERED)) {
         alike.sort_by_key(|entry| &entry.owner);
     }
@@ -387,11 +500,17 @@ pub(super) fn batches<'a>(
 }
 
 impl Batch<'_> {
+    /// Whether the batch only refreshes materialized views of a superuser.
+    pub(super) fn fills_superusers_views(&self) -> bool {
+        self.rights.as_ref().is_none_or(|it| it.is_stand_in)
+            && self.entries.iter().all(|it| it.is_refresh())
+    }
+
     fn takes(&self, entry: &Entry, rights: Option<&Rights<'_>>) -> bool {
         let is_full = self.section == Section::PreData && self.entries.len() >= MAX_CREATED_OBJECTS;
         self.section == entry.section
             && match (&self.rights, rights) {
-                (None, None) => true,
+                (None, None) => self.fills_superusers_views() == entry.is_refresh(),
                 (Some(ours), Some(its)) => {
                     ours.owner == its.owner
                         && ours.are_shareable()
@@ -437,7 +556,7 @@ mod tests {
         let entries: Vec<Entry> = entries.collect();
         let dump = Dump {
             directory: "/nonexistent".into(),
-            inheritance: BTreeSet::new(),
+            links: BTreeSet::new(),
             destination: Destination::NewDatabase { replaces: false },
         };
         let superusers = BTreeSet::from(["postgres".to_owned()]);
@@ -457,12 +576,12 @@ mod tests {
             let tags: Vec<&str> = batch.entries.iter().map(|it| it.tag.as_str()).collect();
             format!("{role}: {}", tags.join(", "))
         };
-        let batches = batches(&entries, &dump, &superusers);
-        batches.iter().map(shown).collect()
+        let Plan { first, rest } = plan(&entries, &dump, &superusers);
+        first.iter().chain(&rest).map(shown).collect()
     }
 
     #[test]
-    fn the_superuser_loads_nothing_that_reaches_an_ordinary_roles_code() {
+    fn the_superuser_evaluates_nothing_once_an_ordinary_role_has_code() {
         let batches = planned(&[
             ("FUNCTION", "theirs()", "ann", "", &[]),
             (
@@ -476,12 +595,16 @@ mod tests {
             ("TABLE", "checked", "postgres", "", &[1]),
             ("INDEX", "by_name", "postgres", "", &[3]),
             ("KIND OF THE FUTURE", "new", "ann", "", &[]),
+            ("EVENT TRIGGER", "watching", "postgres", "", &[]),
+            ("INDEX", "by_id", "postgres", "", &[2]),
         ]);
         let wanted = [
-            "superuser: theirs(), ours(), plain",
+            "superuser: plain, by_id",
+            "superuser: theirs(), ours()",
             "nobody: checked",
             "nobody with checked: by_name",
             "ann: new",
+            "superuser: watching",
         ];
         assert_eq!(batches, wanted);
     }

@@ -48,8 +48,10 @@ impl Role<'_> {
         // Only a superuser may set lc_messages, so the role cannot do it itself.
         let language = format!("ALTER ROLE {name} SET lc_messages TO 'C'");
         session.execute(&language).await?;
-        for row in session.query(MEMBERSHIP, &[&rights.owner, &name]).await? {
-            session.execute(row.get(0)).await?;
+        for owner in &rights.member_of {
+            for row in session.query(MEMBERSHIP, &[owner, &name]).await? {
+                session.execute(row.get(0)).await?;
+            }
         }
         for row in session.query(CONNECT, &[&name]).await? {
             session.execute(row.get(0)).await?;
@@ -82,10 +84,15 @@ impl Role<'_> {
                 ),
             ),
         };
+        let is_named = match grant.class {
+            // The arguments tell a function from its namesakes.
+            Class::Function => "o.oid >= 16384 AND pg_catalog.format('%s(%s)', proname, pg_catalog.oidvectortypes(proargtypes)) = pg_catalog.regexp_replace($2, '[(][*][)]$', '()')".to_owned(),
+            Class::Schema | Class::Server | Class::Table | Class::Type => format!("{prefix}name = $2::text::name"),
+        };
         let Grant { privilege, .. } = grant;
         let lacking = format!(
             "SELECT (pg_catalog.pg_identify_object(o.tableoid, o.oid, 0)).identity FROM pg_catalog.{catalog} o
-            WHERE {prefix}name = $2::text::name AND {schema} = $3::text AND NOT pg_catalog.has_{word}_privilege($1::text::name, o.oid, '{privilege}')"
+            WHERE {is_named} AND {schema} = $3::text AND NOT pg_catalog.has_{word}_privilege($1::text::name, o.oid, '{privilege}')"
         );
         let word = word.replace("server", "foreign server");
         let Role {

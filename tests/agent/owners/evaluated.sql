@@ -62,3 +62,44 @@ REVOKE EXECUTE ON FUNCTION pass() FROM PUBLIC;
 CREATE FUNCTION absolute(int) RETURNS int LANGUAGE internal AS 'int4abs';
 ALTER FUNCTION absolute OWNER TO ann;
 CREATE PUBLICATION everything FOR TABLE keys, vault.orders;
+
+-- Only a superuser can create these, and their defaults and bodies are parsed.
+CREATE FUNCTION purge(days int DEFAULT 30) RETURNS void LANGUAGE sql SET session_replication_role = replica AS 'DELETE FROM public.keys';
+CREATE FUNCTION all_keys(checked[] DEFAULT '{1}') RETURNS SETOF keys LANGUAGE sql LEAKPROOF SET app.tenant = 'all' SET check_function_bodies = on
+    BEGIN ATOMIC SELECT n FROM keys, events WHERE '{1}'::checked[] IS NOT NULL; END;
+ALTER FUNCTION all_keys OWNER TO ann;
+CREATE EXTENSION file_fdw;
+CREATE SERVER files FOREIGN DATA WRAPPER file_fdw;
+CREATE FOREIGN TABLE feed (v checked[] DEFAULT '{1}', w bool DEFAULT who('foreign default') CHECK (who('foreign check'))) SERVER files OPTIONS (filename '/dev/null');
+ALTER FOREIGN TABLE feed OWNER TO ann;
+CREATE FOREIGN DATA WRAPPER nothing;
+CREATE SERVER nowhere FOREIGN DATA WRAPPER nothing;
+CREATE FOREIGN TABLE computed (v bool GENERATED ALWAYS AS (who('foreign column')) STORED) SERVER nowhere;
+ALTER FOREIGN TABLE computed OWNER TO ann;
+CREATE FUNCTION gather(checked[], int) RETURNS checked[] LANGUAGE sql AS 'SELECT $1';
+CREATE AGGREGATE gathered(int) (SFUNC = gather, STYPE = checked[], INITCOND = '{1}');
+
+-- These of the superuser read tables on which they have no recorded dependency.
+CREATE FUNCTION total() RETURNS bigint LANGUAGE plpgsql AS $$BEGIN RETURN (SELECT count(*) FROM public.keys WHERE public.who('total')); END$$;
+ALTER FUNCTION total OWNER TO ann;
+CREATE MATERIALIZED VIEW totals AS SELECT total();
+CREATE MATERIALIZED VIEW words AS SELECT word FROM ts_stat('SELECT n::text::tsvector FROM public.keys');
+CREATE TABLE currencies AS SELECT 1 AS id;
+CREATE FUNCTION is_currency(int) RETURNS bool LANGUAGE sql AS 'SELECT $1 IN (TABLE public.currencies)';
+REVOKE EXECUTE ON FUNCTION is_currency FROM PUBLIC;
+CREATE TABLE prices (currency int CHECK (is_currency(currency)), CHECK (total() >= 0));
+INSERT INTO prices VALUES (1);
+
+-- This privilege on a table of the superuser needs one on an ordinary role's schema.
+CREATE SCHEMA shared AUTHORIZATION ann;
+CREATE TABLE shared.rates ();
+GRANT USAGE ON SCHEMA shared TO bob;
+GRANT SELECT ON shared.rates TO bob WITH GRANT OPTION;
+SET ROLE bob;
+GRANT SELECT ON shared.rates TO ann;
+RESET ROLE;
+
+-- Neither of these may act on what is loaded.
+ALTER DEFAULT PRIVILEGES GRANT EXECUTE ON FUNCTIONS TO bob;
+CREATE FUNCTION watch() RETURNS event_trigger LANGUAGE plpgsql AS $$BEGIN PERFORM public.who('event trigger'); END$$;
+CREATE EVENT TRIGGER watching ON ddl_command_start EXECUTE FUNCTION watch();

@@ -26,7 +26,7 @@ use crate::host::tasks::{Context, update_report};
 use crate::postgres::Settings;
 use crate::postgres::bootstrap::quote_identifier;
 use crate::postgres::directory::{self, Removal};
-use crate::postgres::loader::{self, Dump, INHERITANCE_SQL, Loader};
+use crate::postgres::loader::{self, Dump, LINKS_SQL, Loader};
 use crate::postgres::process::binaries;
 use crate::postgres::sql::{Session, Target};
 use crate::stanza::Trust;
@@ -317,10 +317,10 @@ impl<'a> Task<'a> {
             .execute("SET session_replication_role = replica")
             .await?;
         let chosen = reshape::find(&session, tables).await?;
-        let inheritance = session.query(INHERITANCE_SQL, &[]).await?;
+        let links = session.query(LINKS_SQL, &[]).await?;
         let mut dump = Dump {
             directory: path.to_owned(),
-            inheritance: (inheritance.iter().map(|row| (row.get(0), row.get(1)))).collect(),
+            links: (links.iter().map(|row| (row.get(0), row.get(1)))).collect(),
             destination: loader::Destination::NewDatabase { replaces: false },
         };
         let encoding = session.query_one("SHOW server_encoding", &[]).await?;
@@ -347,9 +347,13 @@ impl<'a> Task<'a> {
             options.push("--no-subscriptions".to_owned());
         } else {
             reshape::detach(&session, scratch, database, &chosen).await?;
+            let surroundings = reshape::surroundings(&session, &chosen).await?;
             note = reshape::set_apart(&session, &chosen, UNFINISHED).await?;
             let used_schemas = reshape::used_schemas(&session, &chosen).await?;
-            dump.destination = loader::Destination::ExistingDatabase { used_schemas };
+            dump.destination = loader::Destination::ExistingDatabase {
+                used_schemas,
+                surroundings,
+            };
             options.extend([
                 format!("--schema={UNFINISHED}"),
                 "--no-publications".to_owned(),

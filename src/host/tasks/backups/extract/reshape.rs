@@ -4,6 +4,7 @@ use anyhow::{Context as _, bail};
 
 use crate::postgres::Settings;
 use crate::postgres::bootstrap::quote_identifier;
+use crate::postgres::loader::Surrounding;
 use crate::postgres::sql::{Session, Target};
 
 /// The role that detaches tables from their parents.
@@ -151,4 +152,38 @@ pub(super) async fn used_schemas(
 
     let rows = session.query(QUERY, &[&oids(tables)]).await?;
     Ok(rows.iter().map(|row| (row.get(0), row.get(1))).collect())
+}
+
+/// Finds the functions and relations that the superusers' tables use when they take rows. As in a whole database, each word in a superuser's function
+/// counts as a reference, and an ordinary role's object leads only to others of that role.
+pub(super) async fn surroundings(
+    session: &Session,
+    tables: &[Table],
+) -> anyhow::Result<Vec<Surrounding>> {
+    const QUERY: &str = r#"WITH RECURSIVE superusers AS (SELECT oid FROM pg_roles WHERE rolsuper),
+        objects (class, id, owner, schema, name, kind, tag) AS (
+            SELECT tableoid, oid, relowner, relnamespace, relname, CASE WHEN relkind = 'v' THEN 'VIEW' WHEN relkind IN ('r', 'p', 'm', 'f') THEN 'TABLE' END, relname::text FROM pg_class
+            UNION ALL SELECT tableoid, oid, proowner, pronamespace, proname, CASE prokind WHEN 'p' THEN 'PROCEDURE' ELSE 'FUNCTION' END,
+                format('%s(%s)', proname, oidvectortypes(proargtypes)) FROM pg_proc
+            UNION ALL SELECT tableoid, oid, typowner, typnamespace, NULL, NULL, NULL FROM pg_type
+            UNION ALL SELECT tableoid, oid, oprowner, oprnamespace, NULL, NULL, NULL FROM pg_operator
+        ), uses (class, id, used_class, used) AS MATERIALIZED (
+            SELECT classid, objid, refclassid, refobjid FROM pg_depend WHERE deptype IN ('n', 'i') AND refobjid >= 16384
+            UNION ALL SELECT refclassid, refobjid, classid, objid FROM pg_depend WHERE deptype IN ('a', 'i') AND refobjid >= 16384
+                AND classid NOT IN ('pg_trigger'::regclass, 'pg_policy'::regclass) AND (classid, objid) NOT IN (SELECT tableoid, oid FROM pg_constraint WHERE contype = 'f')
+            UNION ALL SELECT p.tableoid, p.oid, class, id FROM pg_proc p, unnest(regexp_split_to_array(prosrc, '\W+') || string_to_array(prosrc, '"')) word, objects
+                WHERE p.oid >= 16384 AND proowner IN (TABLE superusers) AND id >= 16384 AND lower(name) = lower(word)
+        ), reached (root, class, id, owner) AS (
+            SELECT oid, tableoid, oid, relowner FROM pg_class WHERE oid = ANY ($1) AND relowner IN (TABLE superusers)
+            UNION SELECT root, used_class, used, coalesce(o.owner, r.owner) FROM reached r JOIN uses USING (class, id) LEFT JOIN objects o ON (o.class, o.id) = (used_class, used)
+                WHERE r.owner IN (TABLE superusers) OR r.owner = coalesce(o.owner, r.owner)
+        )
+        SELECT root, kind, nspname::text, tag, pg_get_userbyid(o.owner)::text FROM reached JOIN objects o USING (class, id) JOIN pg_namespace n ON n.oid = schema
+        WHERE kind IS NOT NULL AND root IN (SELECT root FROM reached WHERE class = 'pg_proc'::regclass)"#;
+
+    let rows = session.query(QUERY, &[&oids(tables)]).await?;
+    let found = rows
+        .iter()
+        .map(|row| Surrounding::new(row.get(0), [1, 2, 3, 4].map(|at| row.get(at))));
+    Ok(found.collect())
 }

@@ -27,6 +27,9 @@ const IMPORT: Way = None;
 const PHYSICAL: Way = Some(Route::Physical);
 const LOGICAL: Way = Some(Route::Logical);
 pub const ALL_WAYS: &[Way] = &[PHYSICAL, LOGICAL, IMPORT];
+
+/// The beginning of a note that is no warning, because nearly every source has the superuser `postgres`.
+const RESERVED_LOGINS: &str = "in the production mode only the members can log in as";
 const DUMPS: &[Way] = &[LOGICAL, IMPORT];
 const LIVE: &[Way] = &[PHYSICAL, LOGICAL];
 
@@ -185,7 +188,11 @@ impl Survey {
             );
         }
         for note in notes {
-            tracing::warn!("import from {}: {}", self.tools.from, note.text);
+            let line = format!("import from {}: {}", self.tools.from, note.text);
+            match note.text.starts_with(RESERVED_LOGINS) {
+                true => tracing::info!("{line}"),
+                false => tracing::warn!("{line}"),
+            }
         }
         Ok(())
     }
@@ -374,7 +381,10 @@ impl Survey {
             .collect();
         if here.is_production && !shared.is_empty() {
             let shared = listed(&shared);
-            self.note(ALL_WAYS, format!("in the production mode only the members can log in as {shared}; give applications a role of their own"));
+            self.note(
+                ALL_WAYS,
+                format!("{RESERVED_LOGINS} {shared}; give applications a role of their own"),
+            );
         }
         let read_only =
             "SELECT DISTINCT pg_get_userbyid(setrole) FROM pg_db_role_setting, unnest(setconfig) it

@@ -1,24 +1,50 @@
 //! Asks the leader's PostgreSQL how its archiving goes.
 
+use std::time::Duration;
+
 use super::error::BackupError;
 use super::program;
 use crate::backup::options::{self, Address};
 use crate::backup::report;
+use crate::clock;
 use crate::postgres::sql::Target;
 use crate::postgres::wal::spool::Spool;
 use crate::postgres::{Settings, directory, usage, wal};
 use crate::types::WallTime;
 
+/// How long the archiver gets to try a file again. If it is slower, the backup itself waits for it.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
+const RETRY_POLL_INTERVAL: Duration = Duration::from_millis(200);
+
 /// Checks that WAL archiving works. Without WAL a backup is useless, and pgBackRest would wait for it in vain.
 pub(super) async fn check(address: &Address, settings: &Settings) -> Result<(), BackupError> {
-    let refused = check_settings(settings).await?;
-    let queue = wal::beside(&Spool::of(&settings.data_dir), Spool::queue).await;
-    match refused.filter(|name| queue.is_ok_and(|it| it.contains(name))) {
-        Some(name) => {
-            Ok(program::push(address, &wal::directory_of(&settings.data_dir).join(name)).await?)
+    const FAILURES: &str = "SELECT failed_count FROM pg_catalog.pg_stat_archiver";
+
+    let Some(name) = check_settings(settings).await? else {
+        return Ok(());
+    };
+    let session = Target::local(settings).connect().await?;
+    let before = session.simple(FAILURES).await?;
+    let until = clock::now() + RETRY_TIMEOUT;
+    // The failure may be over, and two programs that store one segment share its temporary file. So the archiver goes first.
+    let look = |settings: &Settings| {
+        wal::archiver::wake(settings);
+        Spool::of(&settings.data_dir).queue()
+    };
+    while clock::now() < until
+        && wal::beside(settings, look)
+            .await
+            .is_ok_and(|it| it.contains(&name))
+    {
+        if session.simple(FAILURES).await? != before {
+            // PostgreSQL does not record the reason.
+            return Ok(
+                program::push(address, &wal::directory_of(&settings.data_dir).join(name)).await?,
+            );
         }
-        None => Ok(()),
+        tokio::time::sleep(RETRY_POLL_INTERVAL).await;
     }
+    Ok(())
 }
 
 /// Checks that PostgreSQL archives with pgBackRest, and returns the file on which it has just failed.

@@ -41,6 +41,9 @@ pub(in crate::host) enum ProgramError {
     Info(#[from] InfoError),
 }
 
+/// The beginning of the message about a failure that pgBackRest has not explained.
+const NO_REASON: &str = "pgbackrest ended with";
+
 /// The timeout of commands that only read, such as `info`.
 const READ_COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 /// The timeout for creating or upgrading a stanza, archiving one file, or writing an annotation.
@@ -109,9 +112,19 @@ pub(in crate::host) fn forget_source(data_dir: &Path) -> io::Result<()> {
 /// # Errors
 /// Fails if pgBackRest fails or times out, or its output is unusable.
 pub(in crate::host) async fn info(address: &Address) -> Result<Inventory, ProgramError> {
-    let mut command = info_command(address);
-    command.arg("info");
-    Ok(stream(command, inventory::read).await??)
+    let command = || {
+        let mut command = info_command(address);
+        command.arg("info");
+        command
+    };
+    match stream(command(), inventory::read).await {
+        // The reason may have been in the output, which is not kept.
+        Err(ProgramError::Failed(reason)) if reason.starts_with(NO_REASON) => {
+            run(command(), Some(READ_COMMAND_TIMEOUT)).await?;
+            Err(ProgramError::Failed(reason))
+        }
+        read => Ok(read??),
+    }
 }
 
 /// Lists a folder of a repository, in JSON.
@@ -593,8 +606,12 @@ fn checked(output: ToolOutput) -> Result<String, ProgramError> {
         }
         // `nice` exits with 127 if the program does not exist.
         Some(127) => Err(ProgramError::Missing),
+        // pgBackRest reports a fault in its options before it knows where to log.
+        Some(_) if output.stderr.is_empty() && output.stdout.contains("ERROR: ") => {
+            Err(ProgramError::Failed(error_summary(&output.stdout)))
+        }
         Some(_) => Err(ProgramError::Failed(match error_summary(&output.stderr) {
-            reason if reason.is_empty() => format!("{PROGRAM} ended with {}", output.status),
+            reason if reason.is_empty() => format!("{NO_REASON} {}", output.status),
             reason => reason,
         })),
         None => Err(ProgramError::Failed(format!(
@@ -624,7 +641,7 @@ fn error_summary(said: &str) -> String {
             ": that needs pgBackRest 2.46 or later, and this member has an older version",
         );
     }
-    if text.contains("'auto' is not allowed") && text.contains("azure-key-type") {
+    if text.contains("requires option: repo1-azure-key") {
         text.push_str(": the machine's identity on Azure needs pgBackRest 2.58 or later, and this member has an older version; set PATRONI_BACKUP_AZURE_KEY");
     }
     in_message(&text)

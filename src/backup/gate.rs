@@ -1,6 +1,13 @@
 //! The files with which the agent tells PostgreSQL's `archive_command` and `restore_command` what they may do with the stanza. They take effect at
 //! once, without a reload, and whoever has promoted the server.
 
+use std::path::Path;
+use std::time::Duration;
+
+use rustix::fs::{FlockOperation, flock};
+use rustix::io::Errno;
+use tokio::fs::File;
+
 use crate::stanza::branch::Foreign;
 use crate::types::Timeline;
 
@@ -58,10 +65,22 @@ pub fn without(barred: &[Foreign], restore_command: &str) -> String {
     checks.chain([restore_command.to_owned()]).collect()
 }
 
+/// Waits until the script is not storing this WAL file, and keeps it from doing so until the result is dropped. Two programs would write to one
+/// temporary file in the repository, and with encryption each writes other bytes.
+pub async fn lock(wal: &Path) -> Option<File> {
+    const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+    // NFS grants this lock only on a file that is open for writing.
+    let file = File::options().write(true).open(wal).await.ok()?;
+    while flock(&file, FlockOperation::NonBlockingLockExclusive) == Err(Errno::WOULDBLOCK) {
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    Some(file)
+}
+
 #[cfg(test)]
 mod tests {
     use std::fs;
-    use std::path::Path;
     use std::process::Command;
 
     use super::*;
@@ -104,6 +123,34 @@ mod tests {
         assert!(!dir.path().join("run").exists());
         fs::write(dir.path().join("standby.signal"), "").unwrap();
         assert_eq!(offer(dir.path(), SECOND), (true, true));
+    }
+
+    #[tokio::test]
+    async fn the_agent_and_the_script_lock_the_file_that_they_store_and_no_other() {
+        const PROBE: [&str; 3] = ["sh", "-c", r#"flock -n -E 7 "$0" true"#];
+
+        let dir = tempfile::tempdir().unwrap();
+        let verdict = Verdict::Archive(Vec::new()).text(Timeline(1));
+        for (file, text) in [SCRIPT, (RUNNING, &verdict), (FIRST, "WAL"), (SECOND, "WAL")] {
+            fs::write(dir.path().join(file), text).unwrap();
+        }
+        let is_locked = |script: &[&str], file: &[&str]| {
+            let mut command = Command::new("env");
+            command
+                .current_dir(&dir)
+                .args(script)
+                .args(PROBE)
+                .args(file);
+            command.status().unwrap().code() == Some(7)
+        };
+        let script = ["sh", "./gate.sh", FIRST, FIRST];
+        assert!(is_locked(&script, &[FIRST]));
+        assert!(!is_locked(&script, &[SECOND]));
+
+        let _lock = lock(&dir.path().join(FIRST)).await;
+        assert!(is_locked(&[], &[FIRST]));
+        assert!(!is_locked(&[], &[SECOND]));
+        assert!(lock(&dir.path().join("recycled")).await.is_none());
     }
 
     #[test]

@@ -62,7 +62,10 @@ for range in $details; do
     fi
 done
 
-"$@" "$path"
+# The agent offers files too, and two programs that store one file share its temporary file in the repository. The lock is on the WAL itself,
+# because a full disk has no room for another file. pgBackRest's background process must not inherit it.
+[ ! -w "$path" ] || { exec 9<>"$path" && flock 9; } 2>/dev/null
+"$@" "$path" 9<&-
 status=$?
 case $status-$name in
     # Status 45 means other content under the same name. A partial segment is repeated whenever two servers leave a timeline in the same

@@ -26,7 +26,7 @@ pub(super) async fn check(address: &Address, settings: &Settings) -> Result<(), 
     let session = Target::local(settings).connect().await?;
     let before = session.simple(FAILURES).await?;
     let until = clock::now() + RETRY_TIMEOUT;
-    // The failure may be over, and two programs that store one segment share its temporary file. So the archiver goes first.
+    // The failure may be over, and the archiver would log a warning about a segment that is stored already. So it goes first.
     let look = |settings: &Settings| {
         wal::archiver::wake(settings);
         Spool::of(&settings.data_dir).queue()

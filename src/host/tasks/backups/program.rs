@@ -242,7 +242,11 @@ pub(super) async fn push(address: &Address, file: &Path) -> Result<(), ProgramEr
     command
         .args(["--no-archive-async", "archive-push"])
         .arg(file);
-    run(command, Some(WRITE_COMMAND_TIMEOUT)).await.map(drop)
+    let pushing = async {
+        let _lock = gate::lock(file).await;
+        binaries::run(command).await
+    };
+    checked(within(Some(WRITE_COMMAND_TIMEOUT), pushing).await?).map(drop)
 }
 
 /// Restores a backup into the empty directory `dir`, with the options `recovery`. Tablespaces go to `spaces`, not to their original locations.

@@ -276,7 +276,8 @@ fn a_client_that_has_waited_long_enough_is_told_so() {
 /// This happens with a `COPY` that waits for a lock.
 #[test]
 fn a_server_that_reads_nothing_for_long_keeps_its_session() {
-    let silence = Duration::from_millis(100);
+    // Linux answers at most two window probes per second, so a healthy host ignores an early one and is silent for up to 1.3 s.
+    let silence = Duration::from_millis(1500);
     let mut router = Router::start(Limits { silence, ..LIMITS });
     let server = server();
     router.lead_to("a", &server);
@@ -284,13 +285,13 @@ fn a_server_that_reads_nothing_for_long_keeps_its_session() {
     let mut busy = session(&server, STARTUP);
     busy.write_all(READY).unwrap();
     assert_eq!(hear(&client, READY.len()), READY);
-    client.set_write_timeout(Some(silence)).unwrap();
+    client.set_write_timeout(Some(silence / 10)).unwrap();
     let mut sent = 0;
     while let Ok(count) = (&client).write(&[0; 65_536]) {
         sent += count;
     }
     // The session must stay open while the kernel probes the full window several times.
-    client.set_read_timeout(Some(silence * 20)).unwrap();
+    client.set_read_timeout(Some(silence * 4)).unwrap();
     let said = (&client).read(&mut [0]);
     assert_eq!(said.unwrap_err().kind(), ErrorKind::WouldBlock);
     client.shutdown(Shutdown::Write).unwrap();

@@ -13,7 +13,7 @@ pub mod counters;
 mod cut_off;
 mod follow;
 mod forward;
-mod loopback;
+pub(crate) mod loopback;
 mod protocol;
 pub mod report;
 mod routing;

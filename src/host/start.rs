@@ -259,6 +259,10 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
         context.clone(),
         Arc::clone(&store),
     ));
+    tokio::task::spawn_local(crate::clients::router::loopback::confirm_reloads(
+        Arc::new(config.clone()),
+        context.settings.clone(),
+    ));
     tokio::task::spawn_local(tasks::certificates::follow(context.clone()));
     tokio::task::spawn_local(tasks::prewarm::keep_warm(context.clone()));
     tokio::task::spawn_local(tasks::statistics::recount_after_promotions(context.clone()));

@@ -1,5 +1,8 @@
 //! Clients from another machine behind the router: what PostgreSQL sees of them, and how an operator finds them.
 
+use std::time::Duration;
+
+use howdah::clock;
 use serde_json::Value;
 
 use crate::cluster::{Cluster, TIMEOUT, wait_until};
@@ -75,4 +78,40 @@ fn a_server_on_loopback_admits_remote_clients_while_it_asks_for_a_password() {
             },
         );
     }
+}
+
+#[test]
+fn a_password_rule_counts_only_once_the_server_has_loaded_it() {
+    leave_the_network();
+    let _host = Host::appear();
+    let variables = [
+        ("PATRONI_ROUTER_LISTEN", "0.0.0.0:5000"),
+        (
+            "PATRONI_POSTGRESQL_PG_HBA",
+            "[host all all 127.0.0.1/32 trust]",
+        ),
+    ];
+    let cluster = Cluster::start_with(1, &variables);
+    let node = &cluster.nodes[0];
+    let admits = |password: &str| {
+        let address = format!(
+            "host={} port=5000 user=postgres password={password}",
+            Host::ADDRESS
+        );
+        in_runtime(connect(&address.parse().unwrap())).is_ok()
+    };
+    let set = |rule: &str| std::fs::write(node.data().join("pg_hba.conf"), rule).unwrap();
+    let assert_closed = || {
+        let until = clock::now() + Duration::from_secs(2);
+        while clock::now() < until {
+            assert!(!admits("wrong"));
+        }
+    };
+    set("host all all 127.0.0.1/32 md5 misspelt=option\n");
+    node.query("SELECT pg_reload_conf()");
+    assert_closed();
+    set("host all all 127.0.0.1/32 md5\n");
+    assert_closed();
+    node.query("SELECT pg_reload_conf()");
+    wait_until("the rule applies", TIMEOUT, || admits("super"));
 }

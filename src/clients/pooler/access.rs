@@ -45,8 +45,12 @@ struct Rule {
 impl Access {
     /// Reads the files of this member's server, once [it has them](Files::read).
     pub(super) fn read(config: &Config) -> Option<Access> {
-        let (Files { settings, rules }, data_dir) =
-            (Files::read(config)?, &config.postgresql.data_dir);
+        let (
+            Files {
+                settings, rules, ..
+            },
+            data_dir,
+        ) = (Files::read(config)?, &config.postgresql.data_dir);
         let path = |name: &str| settings.get(name).map(|path| data_dir.join(path));
         let key = path("ssl_key_file").unwrap_or_else(|| data_dir.join("server.key"));
         let command = settings.get("ssl_passphrase_command");

@@ -106,6 +106,7 @@ impl Pooler {
                 Err(error) => {
                     if clock::now().since(started) >= BACKOFF_RESET_UPTIME {
                         wait.reset();
+                        is_first = false;
                     }
                     let (error, seconds) = (causes::line(&error), wait.pause().as_secs_f32());
                     // The first failure may be temporary, because a predecessor may still hold the port.

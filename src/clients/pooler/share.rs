@@ -59,7 +59,7 @@ impl Share {
         // Long transactions give nothing back, however small their pools are made.
         let starved: u32 = self.pools.iter().map(|it| u32::from(it.servers == 0)).sum();
         if starved > 0 {
-            limit = limit.max(self.left_of(self.connections).min(held + starved));
+            limit = limit.max(self.room_for_firsts().min(held + starved));
         }
         limit + OWN_CONNECTIONS
     }
@@ -87,9 +87,15 @@ impl Share {
         })
     }
 
-    /// What the pools may have together. Their first connections may come from the spared ones.
+    /// How far the pools' first connections may go. They get half of the spared ones, unless the pools must take turns even then.
+    fn room_for_firsts(&self) -> u32 {
+        let room = self.left_of(self.pooled().midpoint(self.connections));
+        if self.demand(1) <= room { room } else { 0 }
+    }
+
+    /// What the pools may have together.
     fn room(&self) -> u32 {
-        let first = self.demand(1).min(self.left_of(self.connections));
+        let first = self.demand(1).min(self.room_for_firsts());
         self.assured().max(self.left_of(self.pooled())).max(first)
     }
 }
@@ -136,11 +142,15 @@ mod tests {
     }
 
     #[test]
-    fn a_pool_gets_its_first_connection_unless_the_server_is_full() {
+    fn a_pool_gets_its_first_connection_from_the_spared_ones() {
         assert_eq!(share(&[(24, 9), (0, 1)], 55).limit(), 25 + OWN_CONNECTIONS);
-        assert_eq!(share(&[(1, 1); 85], 6).pool_size(20), Some(1));
-        let crowd = share(&[(0, 1); 200], 6);
-        assert_eq!((crowd.pool_size(20), crowd.limit()), (None, 91));
+        assert_eq!(share(&[(1, 1); 75], 6).pool_size(20), Some(1));
+    }
+
+    #[test]
+    fn pools_that_take_turns_leave_a_fifth_free() {
+        let crowd = share(&[vec![(1, 0); 68], vec![(0, 1); 132]].concat(), 6);
+        assert_eq!((crowd.pool_size(20), crowd.limit()), (None, 77 - 6));
     }
 
     #[test]

@@ -196,20 +196,27 @@ impl Loader<'_> {
         };
         let mut admission = Admission::default();
         let plan = plan::plan(entries, self.dump, &superusers);
+        let mut has_unfilled = false;
         for batch in &plan.first {
-            self.restore_batch(self.as_superuser(self.database), batch)
+            self.restore_batch(self.as_superuser(self.database), batch, &mut has_unfilled)
                 .await?;
         }
         for batch in &plan.rest {
             let Some(rights) = &batch.rights else {
-                let load = Box::pin(self.restore_batch(self.as_superuser(self.database), batch));
+                let load = Box::pin(self.restore_batch(
+                    self.as_superuser(self.database),
+                    batch,
+                    &mut has_unfilled,
+                ));
                 match batch.entries.iter().any(|it| it.is_only_parsed()) {
                     true => guards::without_domain_checks(&session, load).await?,
                     false => load.await?,
                 }
                 continue;
             };
-            let loaded = Box::pin(self.load_as(&role, &mut admission, batch, rights)).await;
+            let loaded =
+                Box::pin(self.load_as(&role, &mut admission, batch, rights, &mut has_unfilled))
+                    .await;
             let removed = role.remove().await;
             loaded.with_context(|| match (&batch.entries[..], rights.is_stand_in) {
                 ([entry], true) => format!("load {}.{} without the superuser's rights, because it may use code of an ordinary role", entry.schema, entry.tag),
@@ -226,6 +233,7 @@ impl Loader<'_> {
         admission: &mut Admission,
         batch: &Batch<'_>,
         rights: &Rights<'_>,
+        has_unfilled: &mut bool,
     ) -> anyhow::Result<()> {
         let guests = match self.dump.destination {
             Destination::NewDatabase { .. } => Some(Guests::list(role.session).await?),
@@ -234,6 +242,10 @@ impl Loader<'_> {
         };
         let password = Secret::new(ClusterSecret::generate());
         let stored = role.create(&password, rights).await?;
+        if rights.is_stand_in && guests.is_none() {
+            // An event trigger of the existing database may need rights that the stand-in lacks.
+            role.silence_triggers().await?;
+        }
         let mut login = self.settings.clone();
         login.superuser.username = Some(role.name.to_owned());
         login.superuser.password = Some(password);
@@ -244,9 +256,8 @@ impl Loader<'_> {
         options.push(("synchronous_commit", "local"));
         let mut restore = login.client("dbname", "pg_restore", self.database, self.version);
         restore.env("PGOPTIONS", session_settings::options(&options));
-        // The superuser's tables have their policies already, and a constraint may read them.
-        restore.args(["--no-owner", "--enable-row-security"]);
-        self.restore_batch(restore, batch).await?;
+        restore.arg("--no-owner");
+        self.restore_batch(restore, batch, has_unfilled).await?;
         role.hand_over(rights, &batch.entries, &stored).await?;
         match guests {
             Some(guests) => guests.ensure_in_place(role.session).await,
@@ -265,18 +276,26 @@ impl Loader<'_> {
         restore
     }
 
-    async fn restore_batch(&self, mut restore: Command, batch: &Batch<'_>) -> anyhow::Result<()> {
+    /// `has_unfilled` records that a superuser's materialized view has stayed unfilled, so that the views on top of it may too.
+    async fn restore_batch(
+        &self,
+        mut restore: Command,
+        batch: &Batch<'_>,
+        has_unfilled: &mut bool,
+    ) -> anyhow::Result<()> {
         if batch.section != Section::PreData {
             restore.arg(format!("--jobs={}", self.jobs.min(batch.entries.len())));
         }
-        if !batch.fills_superusers_views() {
+        let may_fail = *has_unfilled || batch.rights.as_ref().is_none_or(|it| it.is_stand_in);
+        if !batch.fills_views() || !may_fail {
             restore.arg("--exit-on-error");
             return self.restore(restore, &batch.entries).await;
         }
         // Such a view may need both the superuser's rights and an ordinary role's objects. Its rows can be computed again, so none are lost.
         if let Err(error) = self.restore(restore, &batch.entries).await {
+            *has_unfilled = true;
             tracing::warn!(
-                "a superuser's materialized view in the database {} stays unfilled; run REFRESH MATERIALIZED VIEW if you trust the owners of what it uses: {error:#}",
+                "a materialized view in the database {} stays unfilled; run REFRESH MATERIALIZED VIEW if you trust the owners of what it uses: {error:#}",
                 self.database
             );
         }
@@ -323,11 +342,7 @@ pub async fn delegate(settings: &Settings, database: &str, owner: &str) -> anyho
         name: &name,
     };
     role.create(&password, &rights).await?;
-    session
-        .execute(&format!(
-            "ALTER ROLE {name} SET session_replication_role = replica"
-        ))
-        .await?;
+    role.silence_triggers().await?;
     let mut login = settings.clone();
     login.superuser.username = Some(name.clone());
     login.superuser.password = Some(password);

@@ -97,6 +97,9 @@ fn an_extraction_loads_each_object_with_no_more_than_its_owners_rights() {
     let owners = "SELECT string_agg(tableowner, ' ' ORDER BY tablename) FROM pg_tables WHERE schemaname = 'old'";
     assert_eq!(ask(node, "shop", owners), "postgres ann bob ann");
 
+    let audit = "CREATE TABLE ddl (); CREATE FUNCTION audit() RETURNS event_trigger LANGUAGE plpgsql AS 'BEGIN INSERT INTO public.ddl DEFAULT VALUES; END';
+        CREATE EVENT TRIGGER audit ON ddl_command_end EXECUTE FUNCTION audit()";
+    ask(node, "shop", audit);
     extract(node, &["--table", "prices", "--as", "checked"]).unwrap();
     assert_eq!(ask(node, "shop", "TABLE checked.prices"), "1");
     assert_uncalled(node);
@@ -164,6 +167,19 @@ fn source_with(setup: &str) -> Cluster {
 }
 
 #[test]
+fn a_harmless_database_with_two_owners_arrives_whole() {
+    let source = source_with(include_str!("owners/harmless.sql"));
+    let copy = import_of(&source.nodes[0], &[]);
+    let node = &copy.nodes[0];
+    wait_until("the copy leads", TIMEOUT * 4, || node.is_primary());
+    assert_eq!(contents(node, "shop"), contents(&source.nodes[0], "shop"));
+    assert_eq!(
+        ask(node, "shop", "SELECT * FROM plain_codes, sizes, fields"),
+        "de|1|code"
+    );
+}
+
+#[test]
 fn code_that_replaces_another_roles_table_fails_the_import() {
     let source = source_with(
         "CREATE TABLE versions AS SELECT 1 AS n; SET ROLE ann;
@@ -209,12 +225,13 @@ fn a_view_that_would_run_an_ordinary_roles_code_as_the_superuser_stays_unfilled(
         "SET ROLE ann; CREATE FUNCTION total() RETURNS int LANGUAGE sql AS 'SELECT 1'; RESET ROLE;
         CREATE FUNCTION indirect(OUT n int) LANGUAGE plpgsql AS $$BEGIN EXECUTE 'SELECT public.to' || 'tal()' INTO n; END$$;
         CREATE MATERIALIZED VIEW computed AS SELECT indirect(); CREATE MATERIALIZED VIEW privileged AS SELECT total() FROM pg_authid;
-        CREATE MATERIALIZED VIEW roles AS SELECT rolname FROM pg_authid",
+        CREATE MATERIALIZED VIEW roles AS SELECT rolname FROM pg_authid;
+        GRANT SELECT ON privileged TO ann; SET ROLE ann; CREATE MATERIALIZED VIEW on_top AS TABLE privileged",
     );
     let copy = import_of(&source.nodes[0], &[]);
     let node = &copy.nodes[0];
     wait_until("the copy leads", TIMEOUT * 4, || node.is_primary());
-    let filled = "SELECT matviewname FROM pg_matviews WHERE ispopulated";
-    assert_eq!(ask(node, "shop", filled), "roles");
+    let filled = "SELECT matviewname FROM pg_matviews WHERE ispopulated ORDER BY 1";
+    assert_eq!(ask(node, "shop", filled), "computed\nroles");
     node.await_log("materialized view in the database shop stays unfilled");
 }

@@ -86,6 +86,24 @@ const CODELESS: [&str; 6] = [
 /// Kinds that would act on whatever is loaded after them.
 const FINAL: [&str; 2] = ["DEFAULT ACL", "EVENT TRIGGER"];
 
+/// Words by which code finds objects without naming them.
+const SEARCHES: [&str; 14] = [
+    "execute",
+    "information_schema",
+    "pg_attribute",
+    "pg_class",
+    "pg_constraint",
+    "pg_index",
+    "pg_indexes",
+    "pg_matviews",
+    "pg_proc",
+    "pg_stat_user_tables",
+    "pg_tables",
+    "pg_type",
+    "pg_views",
+    "query_to_xml",
+];
+
 const RELATIONS: [&str; 4] = ["FOREIGN TABLE", "MATERIALIZED VIEW", "TABLE", "VIEW"];
 const ROUTINES: [&str; 3] = ["AGGREGATE", "FUNCTION", "PROCEDURE"];
 
@@ -177,9 +195,19 @@ impl Entry {
                 let queries = constants.filter(|it| it.contains('.'));
                 queries.collect::<Vec<_>>().join(" ")
             }
-            _ if self.is(&ROUTINES) => self.definition.clone(),
+            _ if self.is(&ROUTINES) => {
+                let parts = self.definition.split_once("\n    AS ");
+                parts.map_or(&*self.definition, |(_, body)| body).to_owned()
+            }
             _ => String::new(),
         }
+    }
+
+    fn searches(&self) -> bool {
+        (self.is(&ROUTINES) || self.is(&["MATERIALIZED VIEW", "VIEW"]))
+            && words(&self.definition)
+                .iter()
+                .any(|it| SEARCHES.contains(&it.as_str()))
     }
 
     /// Whether this entry adds to `whole`, on which it depends. It may also merely mention a table.
@@ -211,6 +239,12 @@ impl Entry {
             name,
         }
     }
+}
+
+/// Whatever may be a name in this SQL, in lower case.
+fn words(text: &str) -> BTreeSet<String> {
+    let bare = text.split(|c: char| !c.is_alphanumeric() && c != '_');
+    bare.chain(text.split('"')).map(str::to_lowercase).collect()
 }
 
 /// Edges between entries, by the ID of the one at which they begin.
@@ -255,6 +289,11 @@ struct Planner<'a> {
     children: Edges<'a>,
     /// Leads to the entries that cannot be loaded without this one.
     users: Edges<'a>,
+    relations: Vec<&'a Entry>,
+    /// The names of the schemas, by their lower case.
+    schemas: BTreeMap<String, &'a str>,
+    /// The superusers' tables, checks and materialized views whose rows may depend on any relation.
+    searchers: BTreeMap<u32, &'a Entry>,
 }
 
 impl<'a> Planner<'a> {
@@ -278,10 +317,8 @@ impl<'a> Planner<'a> {
                 .collect();
             // Each word that a superuser has quoted counts as a reference, so that its object waits for what it needs.
             if superusers.contains(&entry.owner) {
-                let text = entry.quoted_text().to_lowercase();
-                let words = text.split(|c: char| !c.is_alphanumeric() && c != '_');
-                let words = words.chain(text.split('"')).collect::<BTreeSet<_>>();
-                used.extend(words.into_iter().filter_map(|it| by_name.get(it)).flatten());
+                let words = words(&entry.quoted_text());
+                used.extend(words.iter().filter_map(|it| by_name.get(it)).flatten());
             }
             for used in used {
                 dependencies.add(entry, used);
@@ -302,7 +339,19 @@ impl<'a> Planner<'a> {
                 users.add(parent, child);
             }
         }
+        let schemas = entries.iter().filter(|it| it.kind == "SCHEMA");
+        let schemas = schemas.map(|it| it.tag.as_str()).chain(["public"]);
+        let is_trusted = |it: &Entry| superusers.contains(&it.owner);
+        let has_rows = |it: &Entry| it.is(&["CHECK CONSTRAINT", "MATERIALIZED VIEW", "TABLE"]);
+        let searching = entries.iter().filter(|it| is_trusted(it) && it.searches());
+        let mut searchers = users.closure_along(searching.collect(), |from, to| {
+            !has_rows(from) && is_trusted(to)
+        });
+        searchers.retain(|_, it| has_rows(it));
         Planner {
+            relations: relations.into_values().collect(),
+            schemas: schemas.map(|it| (it.to_lowercase(), it)).collect(),
+            searchers,
             dump,
             superusers,
             dependencies,
@@ -334,7 +383,8 @@ impl<'a> Planner<'a> {
     fn rights(&self, entry: &'a Entry) -> Option<Rights<'a>> {
         // The checks of domains cannot be turned off in a database that has clients.
         let is_new = matches!(self.dump.destination, Destination::NewDatabase { .. });
-        if entry.is(&INERT) || is_new && entry.is_only_parsed() {
+        let is_inert = entry.is(&INERT) || entry.kind == "ROW SECURITY" && !self.is_ordinary(entry);
+        if is_inert || is_new && entry.is_only_parsed() {
             return None;
         }
         let used = self.dependencies.of(entry);
@@ -393,7 +443,19 @@ impl<'a> Planner<'a> {
         let (mut grants, mut member_of) = (self.grants(entry, &reached, &wholes), BTreeSet::new());
         // PostgreSQL checks a foreign key as the owner of the other table, unless the role may read that.
         let reads = entry.kind != "FK CONSTRAINT";
+        let searches = |it: &&Entry| self.searchers.contains_key(&it.id);
+        if entry.is(&["CHECK CONSTRAINT", "MATERIALIZED VIEW DATA", "TABLE DATA"])
+            && wholes.iter().chain([&entry]).any(searches)
+        {
+            for relation in &self.relations {
+                grants.insert(relation.grant("USAGE", Class::Schema));
+                grants.insert(relation.grant("SELECT", Class::Table));
+            }
+        }
         for used in reached {
+            if used.is(&ROUTINES) && !self.is_ordinary(used) {
+                grants.extend(self.named_schemas(used));
+            }
             if used.is(&["AGGREGATE", "FUNCTION"]) {
                 grants.insert(used.grant("EXECUTE", Class::Function));
             } else if reads && used.is(&RELATIONS) {
@@ -404,6 +466,18 @@ impl<'a> Planner<'a> {
             }
         }
         (grants, member_of)
+    }
+
+    /// Returns `USAGE` on each schema that the entry's definition names.
+    fn named_schemas(&self, entry: &'a Entry) -> Vec<Grant<'a>> {
+        let words = words(&entry.definition);
+        let named = words.iter().filter_map(|it| self.schemas.get(it).copied());
+        named
+            .map(|schema| Grant {
+                schema,
+                ..entry.grant("USAGE", Class::Schema)
+            })
+            .collect()
     }
 
     /// Returns the privileges that the entry's own statement needs.
@@ -423,6 +497,9 @@ impl<'a> Planner<'a> {
         }));
         for used in used {
             grants.insert(used.grant("USAGE", Class::Schema));
+            if used.kind == "EXTENSION" {
+                grants.extend(self.named_schemas(used));
+            }
             grants.extend(match (entry.kind.as_str(), used.kind.as_str()) {
                 (_, "DOMAIN" | "TYPE") => Some(used.grant("USAGE", Class::Type)),
                 ("FOREIGN TABLE", "SERVER") => Some(used.grant("USAGE", Class::Server)),
@@ -443,8 +520,13 @@ pub(super) fn plan<'a>(
     superusers: &'a BTreeSet<String>,
 ) -> Plan<'a> {
     let planner = Planner::new(entries, dump, superusers);
+    let is_code = |entry: &Entry| planner.is_ordinary(entry) && !entry.is(&CODELESS);
+    let has_code = entries.iter().any(is_code);
+    // Row security would hide rows from the constraints that are checked later.
+    let needs_all =
+        |entry: &Entry| entry.kind == "ROW SECURITY" || planner.searchers.contains_key(&entry.id);
     let waits = |entry: &&Entry| match dump.destination {
-        Destination::NewDatabase { .. } => planner.is_ordinary(entry) && !entry.is(&CODELESS),
+        Destination::NewDatabase { .. } => is_code(entry) || has_code && needs_all(entry),
         // Ordinary roles have their code in it already.
         Destination::ExistingDatabase { .. } => true,
     };
@@ -473,7 +555,8 @@ pub(super) fn plan<'a>(
 
 fn batches<'a>(planner: &Planner<'a>, mut ordered: Vec<&'a Entry>) -> Vec<Batch<'a>> {
     for alike in ordered.chunk_by_mut(|a, b| a.kind == b.kind && a.is(&UNORDERED)) {
-        alike.sort_by_key(|entry| &entry.owner);
+        // A superuser's entry is here because it may need an ordinary role's.
+        alike.sort_by_key(|entry| (!planner.is_ordinary(entry), &entry.owner));
     }
     let (mut batches, mut waiting) = (Vec::<Batch<'_>>::new(), Vec::<&Entry>::new());
     for entry in ordered {
@@ -500,17 +583,17 @@ fn batches<'a>(planner: &Planner<'a>, mut ordered: Vec<&'a Entry>) -> Vec<Batch<
 }
 
 impl Batch<'_> {
-    /// Whether the batch only refreshes materialized views of a superuser.
-    pub(super) fn fills_superusers_views(&self) -> bool {
-        self.rights.as_ref().is_none_or(|it| it.is_stand_in)
-            && self.entries.iter().all(|it| it.is_refresh())
+    /// Whether the batch refreshes materialized views. It then does nothing else.
+    pub(super) fn fills_views(&self) -> bool {
+        self.entries.iter().all(|it| it.is_refresh())
     }
 
     fn takes(&self, entry: &Entry, rights: Option<&Rights<'_>>) -> bool {
         let is_full = self.section == Section::PreData && self.entries.len() >= MAX_CREATED_OBJECTS;
         self.section == entry.section
+            && self.fills_views() == entry.is_refresh()
             && match (&self.rights, rights) {
-                (None, None) => self.fills_superusers_views() == entry.is_refresh(),
+                (None, None) => true,
                 (Some(ours), Some(its)) => {
                     ours.owner == its.owner
                         && ours.are_shareable()

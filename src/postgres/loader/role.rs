@@ -65,6 +65,15 @@ impl Role<'_> {
         Ok(self.stored_password().await?)
     }
 
+    /// Keeps ordinary triggers and event triggers from firing in the role's sessions.
+    pub(super) async fn silence_triggers(&self) -> Result<(), SqlError> {
+        let statement = format!(
+            "ALTER ROLE {} SET session_replication_role = replica",
+            self.name
+        );
+        self.session.execute(&statement).await
+    }
+
     /// Grants a privilege unless the role has it, so that most lists of privileges are never touched.
     async fn grant(&self, grant: &Grant<'_>) -> Result<(), SqlError> {
         let (word, catalog, prefix) = match grant.class {

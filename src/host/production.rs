@@ -23,8 +23,14 @@ impl Host {
         let mut missed_defaults = production::missed_defaults(&self.dynamic.document);
         missed_defaults.retain(|_, _| config.production.is_some());
         async move {
-            let server = postgres::production::facts(&settings).await;
-            let server = server.map_err(|error| format!("{error:#}"));
+            let asking = async {
+                // A default in the dynamic configuration would override what the user has written there.
+                for name in postgres::production::parameters_in_files(&settings).await? {
+                    missed_defaults.remove(&format!("postgresql.parameters.{name}"));
+                }
+                postgres::production::facts(&settings).await
+            };
+            let server = asking.await.map_err(|error| format!("{error:#}"));
             // This file system is in memory, so the call cannot hang. One without a limit reports no blocks.
             let mount = rustix::fs::statvfs("/dev/shm").ok();
             let size = mount.map(|it| it.f_blocks.saturating_mul(it.f_frsize));

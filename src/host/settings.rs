@@ -131,8 +131,11 @@ impl Host {
             {
                 tracing::warn!("{warning}");
             }
+            // The user may have set a missing parameter in the server's own files.
             if self.loaded.config.production.is_some()
-                && !crate::config::production::missed_defaults(&document.data).is_empty()
+                && crate::config::production::missed_defaults(&document.data)
+                    .keys()
+                    .any(|it| !it.starts_with("postgresql.parameters."))
             {
                 tracing::warn!(
                     "the cluster was created without some of the production mode's defaults; `patronictl adopt-defaults` lists and applies them"

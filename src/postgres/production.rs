@@ -68,6 +68,18 @@ pub async fn facts(settings: &Settings) -> anyhow::Result<Server> {
     })
 }
 
+/// The parameters that the server's files set.
+///
+/// # Errors
+/// The connection or the query failed.
+pub async fn parameters_in_files(settings: &Settings) -> Result<Vec<String>, SqlError> {
+    let session = Target::local(settings).connect().await?;
+    let rows = session
+        .simple("SELECT lower(name) FROM pg_file_settings")
+        .await?;
+    Ok(rows.into_iter().flatten().flatten().collect())
+}
+
 async fn in_each_database<T>(
     asking: impl Future<Output = Result<T, SqlError>>,
 ) -> Result<T, String> {

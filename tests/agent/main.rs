@@ -27,6 +27,7 @@ mod configuration;
 mod consumers;
 mod copies;
 mod damage;
+mod defaults;
 mod disk;
 mod drivers;
 mod extraction;

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use howdah::clock;
+use howdah::config::defaults::Release;
 use serde_json::Value;
 
 use crate::client::{Recorder, assert_kept, assert_one_writer, longest_gap};
@@ -132,6 +133,8 @@ fn clients_miss_a_moment_and_no_data() {
         wait_until("nothing is left over", TIMEOUT, || {
             leftovers(node).is_empty()
         });
+        let mark = sql(node, "select pg_read_file('howdah.defaults')");
+        assert_eq!(Release::parse(&mark), Some(Release::LATEST));
         assert_eq!(
             node.container.logs().contains("upgraded in place"),
             node.name() != leader.name()

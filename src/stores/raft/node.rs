@@ -558,9 +558,7 @@ impl Node {
 
     fn route(&self) -> Route {
         let Some(raft) = self.raft() else {
-            return Route::Nowhere(
-                "the Raft node has not joined its cluster yet (see its log)".to_owned(),
-            );
+            return Route::Nowhere("the Raft node is starting (see its log)".to_owned());
         };
         let metrics = raft.server_metrics();
         let metrics = metrics.borrow();

@@ -63,6 +63,22 @@ fn a_new_cluster_creates_the_named_extensions_for_the_application() {
 }
 
 #[test]
+fn the_creation_can_be_left_to_a_migration() {
+    let cluster = Cluster::start_with(
+        1,
+        &[
+            ("PATRONI_EXTENSIONS", "pg_stat_statements"),
+            ("PATRONI_CREATE_EXTENSIONS", "off"),
+            ("PATRONI_APPLICATION_USERNAME", "app"),
+            ("PATRONI_APPLICATION_PASSWORD", "app"),
+        ],
+    );
+    let migration =
+        "CREATE EXTENSION pg_stat_statements; SELECT count(*) > 0 FROM pg_stat_statements";
+    assert_eq!(cluster.nodes[0].sql_in("app", migration).unwrap(), "t");
+}
+
+#[test]
 fn jobs_run_when_pg_cron_is_preloaded_the_ordinary_way() {
     let rules = "local all,replication all trust\nhost all,replication all all scram-sha-256";
     let cluster = Cluster::start_with(1, &[("PATRONI_POSTGRESQL_PG_HBA", rules)]);

@@ -118,3 +118,26 @@ fn a_cluster_of_the_oldest_moves_to_the_newest_by_an_import() {
     let version = in_database(&new, "show server_version_num").unwrap();
     assert!(version.starts_with("18"), "{version}");
 }
+
+#[test]
+fn the_images_have_older_time_zones_jit_and_wal2json() {
+    let lab = Lab::new("contents");
+    for major in [17, 18] {
+        let options = [
+            "-ePOSTGRES_PASSWORD=word",
+            "-ePATRONI_POSTGRESQL_PARAMETERS_WAL_LEVEL=logical",
+        ];
+        let server = lab.run(&format!("pg{major}"), &image_of_major(major), &options, &[]);
+        wait_until("the server leads", TIMEOUT, || {
+            server.exec(&["howdah", "healthcheck", "primary"]).is_ok()
+        });
+        let statements = "SET timezone = 'US/Eastern'; SELECT pg_jit_available() FROM pg_create_logical_replication_slot('changes', 'wal2json')";
+        assert_eq!(
+            server
+                .exec(&["psql", "-XAtqU", "postgres", "-c", statements])
+                .unwrap()
+                .trim(),
+            "t"
+        );
+    }
+}

@@ -1,5 +1,7 @@
 //! What users do on a new production cluster, without any fault. A guard or a default that gets in their way shows here.
 
+use std::process::Command;
+
 use howdah::config::cluster_secret::ClusterSecret;
 
 use crate::docker::{Container, Lab, docker, image, wait_until};
@@ -35,6 +37,19 @@ fn as_superuser(server: &Container, statements: &str) -> Result<String, String> 
     server.exec(&["psql", "-U", "postgres", "-d", "app", "-XAtqc", statements])
 }
 
+/// The schema of the job queue Procrastinate, which `tests/run.sh` fetches.
+fn job_queue() -> String {
+    const PYTHON: &str = concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/target/interop/drivers/bin/python"
+    );
+    let program =
+        "from procrastinate.schema import SchemaManager; print(SchemaManager.get_schema())";
+    let output = Command::new(PYTHON).args(["-c", program]).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    String::from_utf8(output.stdout).unwrap()
+}
+
 fn passes(member: &Container, check: &str) -> bool {
     member.exec(&["howdah", "healthcheck", check]).is_ok()
 }
@@ -50,6 +65,7 @@ impl Day {
         let old = lab.run("old", &image(), &options, &[]);
         wait_until("the old server runs", PATIENCE, || passes(&old, "primary"));
         as_superuser(&old, include_str!("ordinary_day/shop.sql")).unwrap();
+        as_superuser(&old, &format!("SET ROLE app; {}", job_queue())).unwrap();
         let options = [
             "--memory=1g",
             "--shm-size=1g",
@@ -112,6 +128,10 @@ impl Day {
             (
                 "migration",
                 "ask -c 'CREATE EXTENSION pg_trgm' -c 'ALTER TABLE customers ADD name text' -c 'CREATE INDEX CONCURRENTLY ON customers USING gin (name gin_trgm_ops)'",
+            ),
+            (
+                "job",
+                r#"[ $(ask -p 6432 -c "INSERT INTO procrastinate_jobs (queue_name, task_name) VALUES ('mail', 'send')" -c 'SELECT type FROM procrastinate_events') = deferred ]"#,
             ),
             ("tenants", TENANTS),
             (

@@ -4,7 +4,7 @@
 #   testcontainers   for the tier `e2e`
 #   linters          ruff and mypy, for tests/scripts.sh
 #   s3               an S3 server, for the tier `agent`
-#   drivers          Python's drivers, for the tiers `agent` and `e2e`
+#   drivers          Python's drivers and an application's schema, for the tiers `agent` and `e2e`
 #   other-drivers    those of Java, Node and Go
 #
 # It uses the system's Python, because the members run as another user, who may be unable to read one in a home directory.
@@ -40,5 +40,5 @@ case $chosen in
 esac
 fetch linters ruff mypy
 fetch s3 'moto==5.*' flask flask-cors py-partiql-parser PyYAML
-fetch drivers 'SQLAlchemy==2.1.*' 'psycopg[binary]==3.*' asyncpg pg8000 'Django==5.*' dj-database-url
+fetch drivers 'SQLAlchemy==2.1.*' 'psycopg[binary]==3.*' asyncpg pg8000 'Django==5.*' dj-database-url 'procrastinate==3.10.*'
 case $chosen in *" other-drivers "*) tests/agent/drivers/build.sh ;; esac

@@ -322,7 +322,7 @@ if wanted archive e2e chaos demo kubelet; then
     NICE=0 do_beside bases
     NICE=5 do_beside servers
 fi
-! wanted agent interop e2e || do_beside fetch
+! wanted agent interop e2e || NICE=5 do_beside fetch
 ! wanted dcs interop e2e chaos || do_beside kubernetes
 export BINARY=${BINARY:-target/debug/howdah}
 # The oldest image needs a binary that is linked against its C library. Once that is here it is always used, because a change compiles everything.

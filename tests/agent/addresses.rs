@@ -3,7 +3,7 @@
 use howdah::clock;
 use howdah::postgres::directory::former_primary;
 
-use crate::cluster::{Cluster, Node, TIMEOUT, short_lease};
+use crate::cluster::{Cluster, Node, TIMEOUT, give, short_lease};
 use crate::etcd::Wire;
 use crate::port::free_port;
 
@@ -20,6 +20,15 @@ fn hand_over(from: &Node, to: &Node) {
     Wire::at(from.port, to.port);
 }
 
+/// Makes a lone member open a timeline, which an ordinary restart does not.
+fn restart_as_standby(node: &mut Node) {
+    node.stop();
+    let signal = node.data().join("standby.signal");
+    std::fs::write(&signal, "").unwrap();
+    give(&signal);
+    node.start();
+}
+
 fn timeline(node: &Node) -> u64 {
     node.about()["timeline"].as_u64().unwrap_or_default()
 }
@@ -32,8 +41,7 @@ fn a_member_that_comes_back_under_another_name_keeps_its_data() {
     let node = &mut cluster.nodes[0];
     node.query("CREATE TABLE orders AS SELECT generate_series(1, 1000) id");
     // The restart moves the member to a later timeline than the foreign primary's, so their histories look diverged.
-    node.stop();
-    node.start();
+    restart_as_standby(node);
     cluster.await_healthy();
     let node = &mut cluster.nodes[0];
     node.query("CHECKPOINT");
@@ -57,8 +65,7 @@ fn the_data_records_who_opened_a_timeline_before_the_store_does() {
     let mut cluster = Cluster::start(1);
     for opened in 2..=6 {
         let node = &mut cluster.nodes[0];
-        node.stop();
-        node.start();
+        restart_as_standby(node);
         // The two records are only milliseconds apart, so poll without a pause.
         let until = clock::now() + TIMEOUT;
         let is_published = || {

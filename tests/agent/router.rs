@@ -221,12 +221,19 @@ fn startup() -> Vec<u8> {
 /// The error code is `57P03`, which drivers take to mean that the server may be available soon.
 #[test]
 fn without_a_primary_clients_hear_postgresqls_own_error() {
-    short_lease();
-    let (mut cluster, ports) = start(2);
-    let leader = cluster.await_primary();
-    cluster.nodes[leader].kill();
+    // The member keeps its store, because one that is cut off sends its clients away early.
+    let (cluster, ports) = start(1);
+    let node = &cluster.nodes[0];
+    cluster.configure(r#"{"pause": true}"#);
+    wait_until("the member is paused", TIMEOUT, || {
+        node.about()["pause"] == true
+    });
+    kill_process(node.postmaster().unwrap(), Signal::QUIT).unwrap();
+    wait_until("its server is down", TIMEOUT, || {
+        node.postmaster().is_none()
+    });
     let asked = clock::now();
-    let port = ports[cluster.others(leader)[0]].primary;
+    let port = ports[0].primary;
     let mut client = TcpStream::connect(("127.0.0.1", port)).unwrap();
     client.set_read_timeout(Some(TIMEOUT)).unwrap();
     client.write_all(&startup()).unwrap();

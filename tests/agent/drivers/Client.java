@@ -5,7 +5,7 @@ import java.sql.PreparedStatement;
 /** Writes through pgjdbc until the first error: Client PORT checked|unchecked */
 class Client {
     public static void main(String[] arguments) throws Exception {
-        String url = "jdbc:postgresql://127.0.0.1:" + arguments[0] + "/postgres?user=postgres&password=super";
+        String url = "jdbc:postgresql://127.0.0.1:" + arguments[0] + "/postgres?user=postgres&password=super&sslResponseTimeout=30000";
         boolean checks = arguments[1].equals("checked");
         Connection connection = DriverManager.getConnection(url);
         while (true) {

@@ -82,7 +82,12 @@ pub async fn drain(
             false => (MIN_IDLE_TIME, GRACE_PERIOD),
         };
         // The first phase ends no session of a busy client, so the time for sparing its checks begins after that phase.
-        let spare_checked_for = (considerate + HEALTH_CHECK_GRACE * 2).min(limit / 2);
+        let encrypted_grace = if has_routers {
+            HELD_CHECK_GRACE
+        } else {
+            HEALTH_CHECK_GRACE
+        };
+        let spare_checked_for = (considerate + encrypted_grace * 2).min(limit / 2);
         let began = clock::now();
         let left_over = limit.saturating_sub(began.since(announced_at));
         let limit = left_over.max(spare_checked_for + GRACE_PERIOD).min(limit);
@@ -93,7 +98,8 @@ pub async fn drain(
             };
             let is_over = clock::now().since(began) >= limit;
             // A client that does nothing but check its connection must not hold the stop up.
-            let spares_checked = clock::now().since(began) < spare_checked_for;
+            let spares_checked =
+                (clock::now().since(began) < spare_checked_for).then_some(encrypted_grace);
             if is_over || look(&session, version, filter, spares_checked).await? == 0 {
                 // A client may have begun a transaction since the last check.
                 let left =
@@ -126,7 +132,11 @@ pub async fn end_long_idle(settings: &Settings) -> Result<(), SqlError> {
     let version = session.version().await?;
     let ended = format!(
         "SELECT pid FROM ({}) s (outcome, pid) WHERE outcome = 'true'",
-        statement(version, SessionFilter::Resting(LONG_IDLE_TIME), true)
+        statement(
+            version,
+            SessionFilter::Resting(LONG_IDLE_TIME),
+            Some(HEALTH_CHECK_GRACE)
+        )
     );
     let pids = session
         .simple(&ended)
@@ -234,7 +244,7 @@ async fn look(
     session: &Session,
     version: PgVersion,
     filter: SessionFilter,
-    spares_checked: bool,
+    spares_checked: Option<Duration>,
 ) -> Result<usize, SqlError> {
     let rows = session
         .simple(&statement(version, filter, spares_checked))
@@ -271,7 +281,13 @@ fn is_working(version: PgVersion) -> String {
 ///
 /// Each session's state is read again right before it is ended. The view is a snapshot, and on a busy machine a client can begin a transaction
 /// while the sessions before it are being ended.
-fn statement(version: PgVersion, filter: SessionFilter, spares_checked: bool) -> String {
+///
+/// With `spares_checked`, a session is spared after a health check, and an encrypted one for that long.
+fn statement(
+    version: PgVersion,
+    filter: SessionFilter,
+    spares_checked: Option<Duration>,
+) -> String {
     let recent = |rest: Duration| {
         format!(
             "state_change > pg_catalog.clock_timestamp() - interval '{} ms'",
@@ -284,11 +300,12 @@ fn statement(version: PgVersion, filter: SessionFilter, spares_checked: bool) ->
         SessionFilter::Everybody => ("false".to_owned(), "false".to_owned()),
     };
     let is_checked = match spares_checked {
-        true => format!(
-            "({QUERY} ~* '{HEALTH_CHECK}' AND {})",
-            recent(HEALTH_CHECK_GRACE)
+        Some(encrypted_grace) => format!(
+            "({QUERY} ~* '{HEALTH_CHECK}' AND ({} OR ssl AND {}))",
+            recent(HEALTH_CHECK_GRACE),
+            recent(encrypted_grace)
         ),
-        false => "false".to_owned(),
+        None => "false".to_owned(),
     };
     let (is_working, is_client) = (is_working(version), other_clients(version));
     format!(

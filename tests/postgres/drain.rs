@@ -5,7 +5,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use howdah::clock;
-use howdah::postgres::drain::{HEALTH_CHECK_GRACE, drain, end_long_idle};
+use howdah::postgres::drain::{HEALTH_CHECK_GRACE, HELD_CHECK_GRACE, drain, end_long_idle};
 use howdah::postgres::sql::{Session, Target};
 
 use crate::cluster::{Cluster, drop_root, eventually};
@@ -193,4 +193,33 @@ async fn a_client_may_finish_reading_a_large_result() {
         .unwrap();
     assert!(reader.wait().unwrap().success());
     assert_eq!(result.len(), 20_000_000);
+}
+
+/// A router holds an encrypted session still, so its client may be unable to use the connection that it has checked.
+#[tokio::test]
+async fn a_checked_session_is_spared_for_as_long_as_a_router_may_hold_it() {
+    drop_root();
+    let cluster = Cluster::create();
+    let options = "req -x509 -nodes -subj /CN=db -keyout server.key -out server.crt";
+    let mut openssl = std::process::Command::new("openssl");
+    let made = openssl
+        .args(options.split(' '))
+        .current_dir(&cluster.settings.data_dir)
+        .output();
+    assert!(made.unwrap().status.success());
+    cluster.configure("ssl = on\n");
+    cluster.start().await;
+    let mut settings = cluster.settings.clone();
+    settings.use_unix_socket = false;
+    settings.superuser.sslmode = Some("require".to_owned());
+    let session = Target::local(&settings)
+        .named("client")
+        .connect()
+        .await
+        .unwrap();
+    let checked = clock::now();
+    session.execute("SELECT 1").await.unwrap();
+    let left = drain(&cluster.settings, Duration::from_secs(20), |_| true).await;
+    assert_eq!(left.unwrap(), 0);
+    assert!(clock::now().since(checked) >= HELD_CHECK_GRACE);
 }

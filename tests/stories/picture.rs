@@ -934,6 +934,7 @@ impl Picture {
             ["runs"] => member.state = Some(PgState::Running),
             ["is", "preferred"] => member.tags.failover_priority = Some(2),
             ["is", "nofailover"] => member.tags.nofailover = Some(true),
+            ["is", "nostream"] => member.tags.nostream = true,
             ["gives", "copies"] => member.tags.clonefrom = true,
             ["follows", from] => member.tags.replicatefrom = Some(name(from)),
             _ => return Err("what about it?".to_owned()),

@@ -176,7 +176,10 @@ pub(super) fn settle(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
                 && matches!(obs.postgres.process, Process::Down { .. })
                 && turn.memory.downtime.stopped_at.is_none()
             {
-                turn.memory.downtime.stopped_at = Some((stopped.commits, obs.now));
+                turn.memory.downtime.stopped_at = Some((
+                    switchover::needed_position(turn, cluster, *stopped),
+                    obs.now,
+                ));
             }
             if let JobEnd::Failed(detail) = end
                 && !matches!(obs.postgres.process, Process::Down { .. })

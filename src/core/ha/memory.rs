@@ -143,7 +143,7 @@ pub(super) struct DowntimeMemory {
     pub(super) start_despite_pause: bool,
     /// The final position of this former primary, which is yet to be published, and when it was seen (demote-cluster).
     pub(super) ended_at: Option<(Lsn, Moment)>,
-    /// The position up to which the last clean stop left commits, and when the end of that stop was seen. It is kept while PostgreSQL is down.
+    /// The position that a successor needs after the last clean stop, and when the end of that stop was seen. It is kept while PostgreSQL is down.
     pub(super) stopped_at: Option<(Lsn, Moment)>,
     /// When this crashed primary gave up the key, because a failover is sooner than its recovery.
     pub(super) made_way_at: Option<Moment>,

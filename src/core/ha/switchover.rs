@@ -12,7 +12,7 @@ use super::decision::{Job, PeerTarget, Step, StopMode, StopPurpose, Why, Write};
 use super::facts::peers::Backlog;
 use super::facts::{election, sites, upstream};
 use super::memory::AwaitedReplay;
-use super::observation::{JobView, Outcome, PeerAnswer, Position, Upstream};
+use super::observation::{JobView, Outcome, PeerAnswer, Position, ShutdownEnd, Upstream};
 use super::sync;
 use super::turn::{Choice, PASS, Turn};
 
@@ -373,6 +373,21 @@ pub(super) fn after_stop(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
         Step::Start(Job::StartPrimary { timeout }),
         Why::SwitchoverAbandoned { at },
     ))
+}
+
+/// The position that a successor must have reached after this stop. The archive has every commit, but not the shutdown checkpoint. A successor
+/// without that makes every member that has it diverge, and holds the only usable copy while they are rewound.
+pub(super) fn needed_position(turn: &Turn<'_>, cluster: &Cluster, end: ShutdownEnd) -> Lsn {
+    let named = cluster
+        .failover
+        .as_ref()
+        .and_then(|it| cluster.members.get(it.candidate.as_ref()?));
+    let is_synchronous =
+        election::electorate(turn, cluster).is_some() && turn.obs.settings.synchronous_commit;
+    match is_synchronous && named.is_none_or(|it| !it.tags.nostream) {
+        true => end.checkpoint,
+        false => end.commits,
+    }
 }
 
 /// How long the old leader keeps asking whether a candidate is up to date.

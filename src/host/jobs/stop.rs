@@ -233,7 +233,8 @@ impl Hooks for CheckpointReporter<'_> {
                 None
             }
         };
-        if let Some(lsn) = self.positions.map(|positions| positions.published) {
+        // The server may still be sending the checkpoint, and a successor without it would make the other members diverge.
+        if let Some(lsn) = self.positions.map(|positions| positions.checkpoint) {
             tracing::info!(%lsn, "the shutdown checkpoint is written");
             self.reporter
                 .send_modify(|report| report.shut_down_at = Some(lsn));

@@ -14,8 +14,8 @@ use super::{Pooler, Primary};
 
 /// The interval between looks at the remaining clients.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// The longest time in which clients may still begin a transaction.
-const MAX_ADMISSION_TIME: Duration = Duration::from_secs(2);
+/// How long idle clients may still begin a transaction. Busy ones get half of the drain's time.
+const IDLE_ADMISSION_TIME: Duration = Duration::from_secs(2);
 
 impl Pooler {
     /// Lets the clients finish, for at most `limit`, and ends PgBouncer. Before that, they may wait `successor_timeout` for a primary.
@@ -83,11 +83,19 @@ async fn finish(
         while instance.has_socket() {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
-        let admission = (limit / 2).min(MAX_ADMISSION_TIME);
+        let admission = limit / 2;
         fail_checks(admission + HEALTH_CHECK_GRACE);
         // A client that has just logged in, or passed a check, relies on its connection. Its transaction must be able to begin.
         let began = clock::now();
-        while console.has_clients().await? && clock::now().since(began) < admission {
+        let mut busy_at = began;
+        while console.has_clients().await?
+            && clock::now().since(began) < admission
+            && clock::now().since(busy_at) < IDLE_ADMISSION_TIME
+        {
+            let counters = console.counters().await?;
+            if counters.clients_waiting + counters.servers_active > 0 {
+                busy_at = clock::now();
+            }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }

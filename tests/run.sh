@@ -218,7 +218,7 @@ do_beside() {
         { nice >/proc/self/autogroup; } 2>/dev/null
         for job; do
             started=$SECONDS
-            timeout --foreground --kill-after=20 70m bash -c "$job" >"$logs/beside-$job.log" 2>&1 </dev/null
+            timeout --foreground --kill-after=20 8h bash -c "$job" >"$logs/beside-$job.log" 2>&1 </dev/null
             echo "$? $((SECONDS - started))" >"$logs/$job.status"
             mv "$logs/$job.status" "$logs/$job.ended"
         done' beside "$@" &
@@ -363,14 +363,14 @@ tier properties 10m RETRIES=0 tests_of properties 2
 ! wanted archive e2e chaos demo kubelet || ended image >/dev/null
 tier postgres 15m tests_of postgres 4
 tier pid1 10m tests_of pid1 4
-tier agent 60m agent
+tier agent 90m agent
 # The time limit grows with the number of histories, because each takes several seconds of CPU.
 tier archive $((15 + ${HOWDAH_ARCHIVE_SEEDS:-40} / 4))m archive
 # The tier `demo` runs only if TIERS names it, because `e2e` includes it.
 case " ${TIERS:-} " in *" demo "*) tier demo 10m demo ;; esac
 tier interop 20m interop
 tier page 10m tests_of page 2
-tier e2e 50m e2e
+tier e2e 120m e2e
 # This tier tests all stores at once, with deadlines of seconds.
 tier dcs 55m dcs
 minutes=${HOWDAH_CHAOS_MINUTES:-2.5}

@@ -41,6 +41,7 @@ mod race;
 mod read_only;
 mod recovery;
 mod rejoin;
+mod repair_order;
 mod replica;
 mod requests;
 mod revive;

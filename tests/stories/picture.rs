@@ -928,6 +928,11 @@ impl Picture {
             ["cannot", "serve"] => {
                 member.cannot_serve = Some("its history has diverged from b's".to_owned());
             }
+            ["is", "busy"] => member.progress = Some("rewinding".to_owned()),
+            ["is", "standby", "on", "2"] => {
+                (member.timeline, member.cannot_serve, member.progress) =
+                    (Some(Timeline(2)), None, None)
+            }
             ["restarts"] => member.state = Some(PgState::Restarting),
             ["stops"] => (member.state, member.timeline) = (Some(PgState::Stopping), None),
             ["clones"] => member.state = Some(PgState::CreatingReplica),

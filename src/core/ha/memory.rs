@@ -151,6 +151,16 @@ pub(super) struct DowntimeMemory {
     pub(super) key_sought_since: Option<Moment>,
     /// A start as the primary has failed while the store did not answer.
     pub(super) start_has_failed: bool,
+    pub(super) repair_awaited: Option<AwaitedRepair>,
+}
+
+/// The member that is repaired before this one (`repair_order`).
+#[derive(Debug, Clone, PartialEq)]
+pub(super) struct AwaitedRepair {
+    pub(super) member: MemberName,
+    pub(super) since: Moment,
+    /// When it last showed a repair, or else when the wait began.
+    pub(super) busy_at: Moment,
 }
 
 /// How this standby's history is being checked against its upstream's.

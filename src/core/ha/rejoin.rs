@@ -11,8 +11,8 @@ use super::decision::{Job, ReplaceReason, Step, StopMode, StopPurpose, Why};
 use super::facts::histories::{self, Diverged, Reference};
 use super::facts::upstream::named;
 use super::observation::{ControlState, Divergence, JobView, Source, Synchronous, Upstream};
-use super::switchover;
 use super::turn::{Choice, PASS, Turn, stop};
+use super::{repair_order, switchover};
 
 /// How soon a failed comparison is retried, if no event wakes the loop earlier.
 const RETRY_DELAY_MILLIS: u64 = 1000;
@@ -65,7 +65,7 @@ pub(super) fn start_without_upstream(turn: &Turn<'_>) -> (Step, Why) {
 /// Starts the stopped server as a standby of the leader `name`, after comparing histories if that is necessary.
 pub(super) fn as_standby(turn: &mut Turn<'_>, cluster: &Cluster, name: &MemberName) -> (Step, Why) {
     turn.memory.stepping_down = false;
-    let Some(leader) = cluster.members.get(name) else {
+    let Some(document) = cluster.members.get(name) else {
         return (
             Step::Rest,
             Why::LeaderUnknown {
@@ -81,13 +81,18 @@ pub(super) fn as_standby(turn: &mut Turn<'_>, cluster: &Cluster, name: &MemberNa
             },
         );
     };
-    let leader = &Reference::of(leader);
+    let leader = &Reference::of(document);
     if let Some(diverged) = histories::verdict(turn, cluster, leader) {
         // A standby that cannot be repaired still serves reads, as it does if it diverges while it runs.
         let can_run = !turn.is_former_primary() && turn.obs.postgres.state != PgState::StartFailed;
         return match can_run && !histories::can_repair(turn, &diverged) {
             true => start_without_upstream(turn),
-            false => repair(turn, leader, diverged),
+            false => match repair(turn, leader, diverged) {
+                choice @ (Step::Start(Job::Rewind { .. } | Job::Replace { .. }), _) => {
+                    repair_order::await_second_copy(turn, cluster, document).unwrap_or(choice)
+                }
+                choice => choice,
+            },
         };
     }
     let is_first_start = turn.obs.postgres.state != PgState::StartFailed;

@@ -300,6 +300,10 @@ pub enum Why {
     WaitingForCheckpoint {
         leader: Source,
     },
+    /// The repair waits, because it would leave the leader with the only usable copy.
+    AwaitingSecondCopy {
+        member: MemberName,
+    },
     /// The histories have diverged, so the directory is rewound.
     Rewinding {
         from: Source,

@@ -335,6 +335,10 @@ impl Why {
                     .that_is(format!("its history has diverged from {leader}'s and it is to be rewound"))
                     .waits_for(format!("the first checkpoint of {leader} after its promotion"))
             }
+            Why::AwaitingSecondCopy { member } => says(format!(
+                "waiting for {member} to rejoin first, so that the leader does not have the only usable copy while this one is repaired"
+            ))
+            .waits_for(format!("{member} to follow the leader")),
             Why::Rewinding { from, detail } => {
                 says(format!("running pg_rewind from {from}: {detail}")).waits_for("pg_rewind")
             }

@@ -364,8 +364,8 @@ tier properties 10m RETRIES=0 tests_of properties 2
 tier postgres 15m tests_of postgres 4
 tier pid1 10m tests_of pid1 4
 tier agent 90m agent
-# The time limit grows with the number of histories, because each takes several seconds of CPU.
-tier archive $((15 + ${HOWDAH_ARCHIVE_SEEDS:-40} / 4))m archive
+# The time limit grows with the number of histories, because each takes about a minute of CPU.
+tier archive $((15 + ${HOWDAH_ARCHIVE_SEEDS:-40}))m archive
 # The tier `demo` runs only if TIERS names it, because `e2e` includes it.
 case " ${TIERS:-} " in *" demo "*) tier demo 10m demo ;; esac
 tier interop 20m interop

@@ -150,6 +150,9 @@ impl Story {
                 lines.extend(side.told());
                 lines.extend(picture::take(&side.etcd, &side.cluster));
                 lines
+                    .into_iter()
+                    .map(without_patch_level)
+                    .collect::<Vec<_>>()
             };
             let mut used = BTreeSet::new();
             let mut found = differences(&look(0), &look(1));
@@ -170,6 +173,14 @@ impl Story {
         }
         let named = found.iter().map(|line| format!("{title}: {line}"));
         self.differences.extend(named);
+    }
+}
+
+/// The tests install Patroni's latest patch release, which may be later than the one that Howdah advertises.
+fn without_patch_level(line: String) -> String {
+    match line.rsplit_once('.') {
+        Some((start, _)) if start.contains(".version: \"") => start.to_owned(),
+        _ => line,
     }
 }
 

@@ -221,7 +221,16 @@ pub fn choose<'a>(
     let beyond = |gap: &Gap| Unreachable::Gap {
         target: restore.target.to_string(),
         segment: gap.segment.clone(),
-        range: range(part, newest),
+        // No time can be given unless the last commit before the gap has been read.
+        range: match backups.iter().find(|made| {
+            made.end <= gap.start
+                && epoch.is_some_and(|it| made.is_in(it) && made.gap_in(it) == Some(gap))
+        }) {
+            Some(first) if part.ranges(newest).is_empty() => {
+                format!("from position {} to just before {}", first.end, gap.start)
+            }
+            _ => range(part, newest),
+        },
     };
     if let Some(label) = &restore.backup {
         let labels = backups.iter().map(|made| made.label.as_str());

@@ -44,12 +44,13 @@ pub(super) fn find(
         .collect();
     // Another history's segments are as good as missing, at the very end too.
     let end = present.keys().next_back().map(|last| Lsn(last.0 + size));
-    present.retain(|start, _| {
-        !epoch
+    let is_barred = |start: Lsn| {
+        epoch
             .barred
             .iter()
-            .any(|it| it.contains(wal.segment(*start)))
-    });
+            .any(|it| it.contains(wal.segment(start)))
+    };
+    present.retain(|start, _| !is_barred(*start));
     if let Some(end) = end.filter(|it| !present.contains_key(&Lsn(it.0 - size))) {
         present.insert(end, None);
     } else if let Some(end) =
@@ -75,6 +76,10 @@ pub(super) fn find(
                 last_commit: None,
                 cause: match unarchived {
                     _ if has_expired => Cause::Expired,
+                    // The name is taken, so the segment never arrives, even if the primary still lists it.
+                    _ if is_barred(next) && wal.segment(next).timeline != epoch.timeline => {
+                        Cause::Lost
+                    }
                     Some(unarchived) if next >= unarchived.lsn => Cause::Pending,
                     Some(_) | None => Cause::Lost,
                 },
@@ -104,6 +109,16 @@ mod tests {
         }
     }
 
+    fn unarchived_from(segment: u64) -> Unarchived {
+        Unarchived {
+            by: MemberName::new("a").unwrap(),
+            timeline: Timeline(2),
+            lsn: Lsn(segment * SEGMENT),
+            refused: BTreeMap::new(),
+            accepted: std::collections::BTreeSet::new(),
+        }
+    }
+
     /// A cluster that failed over in segment 6, and whose archive has these segments.
     fn surveyed(backups: Vec<BackupInfo>, present: &[(u32, u32)], unarchived: Option<u64>) -> Part {
         let history = parse_history("1\t0/6000100\tno recovery target specified\n").unwrap();
@@ -116,14 +131,7 @@ mod tests {
         let segments = present
             .iter()
             .map(|(timeline, number)| (format!("{timeline:08X}00000000{number:08X}"), WallTime(0)));
-        let by = MemberName::new("a").unwrap();
-        let unarchived = unarchived.map(|number| Unarchived {
-            by,
-            timeline: Timeline(2),
-            lsn: Lsn(number * SEGMENT),
-            refused: BTreeMap::new(),
-            accepted: std::collections::BTreeSet::new(),
-        });
+        let unarchived = unarchived.map(unarchived_from);
         epoch.gaps = find(&part, &epoch, &segments.collect(), unarchived.as_ref());
         part.epochs.push(epoch);
         part
@@ -153,6 +161,21 @@ mod tests {
             gaps(&[(1, 3), (1, 4), (1, 5), (2, 6)], Some(9)),
             [(7, 9, Cause::Lost)]
         );
+    }
+
+    #[test]
+    fn a_segment_whose_name_another_history_has_is_not_waited_for() {
+        let mut part = surveyed(vec![made(3, 0)], &[], None);
+        let names = ["000000010000000000000003", "000000010000000000000004"];
+        let taken = names[1].parse().unwrap();
+        part.epochs[0].bar(&[crate::stanza::branch::Foreign {
+            first: taken,
+            last: taken,
+            reviewed: None,
+        }]);
+        let segments = names.map(|it| (it.to_owned(), WallTime(0))).into();
+        let gaps = find(&part, &part.epochs[0], &segments, Some(&unarchived_from(4)));
+        assert_eq!(gaps[0].cause, Cause::Lost);
     }
 
     #[test]

@@ -16,6 +16,7 @@ use tokio::sync::oneshot;
 use crate::clock;
 use crate::cluster::Cluster;
 use crate::config::value;
+use crate::ha::{Eligibility, Route};
 use crate::stores::{Document, Expect, Write};
 use crate::timestamps::{self, Parsed};
 use crate::types::{Lsn, MemberName};
@@ -294,7 +295,7 @@ async fn precheck(
     while let Some(peer) = answers.recv().await {
         if peer
             .answer
-            .is_some_and(|answer| !answer.tags.never_leads() && !answer.watchdog_failed)
+            .is_some_and(|answer| Eligibility::of_answer(&answer).is_clear(Route::Request))
         {
             return Ok(());
         }

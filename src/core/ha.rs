@@ -18,7 +18,9 @@ mod crash;
 mod deadline;
 mod death;
 pub mod decision;
+mod detection;
 mod disk;
+mod eligibility;
 pub mod explain;
 mod facts;
 mod failsafe;
@@ -66,6 +68,7 @@ pub use best_copy::holdings;
 pub use consent::{FailsafeRequest, Objection, Recipient, is_failover_requested, objection};
 pub use death::lacks_sessions;
 pub use decision::{Decision, Step, Why};
+pub use eligibility::{Effect, Eligibility, Reason, Route};
 pub use facts::lease::lease_term;
 pub use failsafe::ATTEMPTS;
 pub use members_lease::{grantors, track_tenure};
@@ -142,6 +145,7 @@ fn with_store(turn: &mut Turn<'_>, cluster: &crate::cluster::Cluster) -> (Step, 
     takeover::remember(turn, cluster);
     causes::remember(turn, cluster);
     turn.remember(cluster);
+    turn.eligibility = Eligibility::of(turn, cluster);
     None.or_else(|| leader::hold(turn, cluster))
         .or_else(|| members_lease::kill_if_frozen(turn, cluster))
         .or_else(|| lost_key::with_store(turn, cluster))

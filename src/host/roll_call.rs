@@ -15,6 +15,7 @@ use tokio::task::{JoinHandle, spawn_blocking, spawn_local};
 use super::instance::files::inspect_directory;
 use crate::api::StoreSlot;
 use crate::config::Config;
+use crate::ha::{Eligibility, Reason, Route, Why};
 use crate::holdings::opening::Hindrance;
 use crate::holdings::{Data, Database, Holdings, Notes, WalEnd};
 use crate::peers::Client;
@@ -68,12 +69,15 @@ pub(super) async fn begin(
     // The store comes first, because the answer counts as complete once it tells of the data.
     members.read_store().await;
     let (runtime, of_data) = (Handle::current(), settings.clone());
-    let may_lead = !config.tags.never_leads();
+    let eligibility = Eligibility::of_tags(&config.tags);
     let (data, runs) = spawn_blocking(move || {
         let (directory, _) = runtime.block_on(inspect_directory(&of_data));
+        let mark = left_behind::is_marked(&of_data.data_dir).then_some(Why::LeftBehind);
         let database = Database {
             succeeds: marks::predecessor(&of_data.data_dir),
-            may_lead: may_lead && !left_behind::is_marked(&of_data.data_dir),
+            may_lead: eligibility
+                .with(Reason::LeftBehind, mark)
+                .is_clear(Route::RollCall),
             ..Database::default()
         };
         (directory.holding(database), (&of_data).runs())

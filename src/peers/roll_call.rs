@@ -8,6 +8,7 @@ use hyper::Method;
 use serde_json::Value;
 
 use crate::config::{Config, HostPort};
+use crate::ha::{Eligibility, Route};
 use crate::holdings::{Data, Database, Holdings, WalEnd, wire};
 use crate::peers::{self, Client};
 use crate::stores::Store;
@@ -102,7 +103,7 @@ fn of_released(status: &Value, body: &str) -> Holdings {
             end: end.unwrap_or(WalEnd::Unknown),
             is_running: answer.is_some(),
             may_lead: (answer.as_ref())
-                .is_some_and(|it| !it.cannot_serve && !it.tags.never_leads()),
+                .is_some_and(|it| Eligibility::of_answer(it).is_clear(Route::RollCall)),
             ..Database::default()
         }),
     };

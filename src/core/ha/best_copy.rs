@@ -10,9 +10,10 @@ use crate::cluster::Cluster;
 use crate::holdings::{
     AWAY_TIMEOUT, Data, Database, Holdings, Hosts, RollCall, WalEnd, poll_interval,
 };
-use crate::types::{MemberName, Moment, PgState};
+use crate::types::{MemberName, Moment};
 
 use super::decision::{Step, Why};
+use super::eligibility::{Eligibility, Route};
 use super::facts::{election, histories, lease, upstream};
 use super::memory::Memory;
 use super::observation::{Directory, Divergence, Listed, Observation, Position};
@@ -26,6 +27,14 @@ pub(super) fn note(turn: &mut Turn<'_>) {
         && upstream::is_streaming(turn);
     let is_primary = matches!(turn.obs.postgres.position, Some(Position::Primary { .. }));
     turn.memory.best_copy.has_served |= follows || is_primary;
+    if let Listed::Answered(roll) = &turn.obs.listed
+        && let Some(own) = own_database(turn, roll)
+    {
+        let rivals = || roll.candidates().map(|(_, it)| it);
+        turn.memory.best_copy.is_best = roll.is_start_of_all()
+            && rivals().any(|it| own.is_better_than(it))
+            && !rivals().any(|it| it.is_better_than(&own));
+    }
     turn.memory.best_copy.is_best &= !turn.memory.best_copy.has_served;
     let history = &mut turn.memory.history;
     history.has_skipped.take_if(|_| follows || is_primary);
@@ -33,20 +42,26 @@ pub(super) fn note(turn: &mut Turn<'_>) {
     history.is_left_behind = turn.obs.postgres.is_left_behind;
 }
 
+fn own_database(turn: &Turn<'_>, roll: &RollCall) -> Option<Database> {
+    let mut own = roll.own.database()?.clone();
+    // A clone has come after the WAL was read, and its source may have been one of the worse copies.
+    if let (WalEnd::Unknown, Some(timeline)) = (own.end, turn.my_timeline()) {
+        own.end = WalEnd::At(timeline, turn.my_lsn());
+    }
+    Some(own)
+}
+
 /// Brings this member's answer to a roll call up to date. What was read from the WAL at the start holds until the member has served.
 #[must_use]
 pub fn holdings(obs: &Observation, memory: &Memory, before: &Holdings) -> Holdings {
     let (local, has_served) = (&obs.postgres, memory.best_copy.has_served);
     let read = before.database().filter(|_| !has_served);
-    let is_stuck = local.state == PgState::StartFailed || local.unusable.is_some();
+
     let database = Database {
         succeeds: local.succeeds.clone(),
         end: read.map_or(WalEnd::Unknown, |it| it.end),
         restarted_at: read.and_then(|it| it.restarted_at),
-        may_lead: !obs.tags.never_leads()
-            && obs.watchdog.usable
-            && !is_stuck
-            && memory.cannot_serve().is_none(),
+        may_lead: Eligibility::local(obs, memory).is_clear(Route::RollCall),
         ..Database::default()
     };
     Holdings {
@@ -98,16 +113,7 @@ pub(super) fn before_election(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice 
         return PASS;
     }
     let choice = with_roll(turn, |turn, roll, since| {
-        let mut own = roll.own.database()?.clone();
-        // A clone has come after the WAL was read, and its source may have been one of the worse copies.
-        if let (WalEnd::Unknown, Some(timeline)) = (own.end, turn.my_timeline()) {
-            own.end = WalEnd::At(timeline, turn.my_lsn());
-        }
-        let own = &own;
-        let rivals = || roll.candidates().map(|(_, it)| it);
-        turn.memory.best_copy.is_best = roll.is_start_of_all()
-            && rivals().any(|it| own.is_better_than(it))
-            && !rivals().any(|it| it.is_better_than(own));
+        let own = &own_database(turn, roll)?;
         other_databases(cluster, roll, own)
             .or_else(|| better_copy(turn, cluster, roll, own, since))
             .or_else(|| awaited(turn, roll, own, since))

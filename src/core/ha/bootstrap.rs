@@ -6,6 +6,7 @@ use crate::cluster::{Cluster, Initialize, Member, Primaries};
 use crate::types::{PgState, Timeline};
 
 use super::decision::{Job, Step, StopMode, StopPurpose, Why, Write};
+use super::eligibility::{Key, Route};
 use super::facts::upstream::{as_upstream, named};
 use super::facts::{election, histories};
 use super::memory::Bootstrap;
@@ -96,7 +97,10 @@ pub(super) fn clone_source(
 
 fn without_leader(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
     let obs = turn.obs;
-    let may_create = obs.settings.may_bootstrap && !obs.tags.never_leads();
+    let claim =
+        turn.eligibility
+            .claim(Route::Bootstrap, Key::Uninitialized, Why::ClaimingBootstrap);
+    let may_create = obs.settings.may_bootstrap && claim.is_ok();
     match (&cluster.initialize, turn.memory.bootstrap.phase) {
         (_, Bootstrap::Claiming) => match obs.tried.write {
             Some(Outcome::Done) => {
@@ -117,25 +121,19 @@ fn without_leader(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
         (Initialize::Absent, _) if !obs.settings.may_bootstrap => {
             (Step::Rest, Why::MayNotBootstrap)
         }
-        // The member that creates a cluster also leads it.
-        (Initialize::Absent, _)
-            if may_create && obs.settings.watchdog_required && !obs.watchdog.usable =>
-        {
-            (Step::Rest, Why::WatchdogUnusable)
-        }
-        (Initialize::Absent, _) if may_create => {
-            best_copy::before_creation(turn).unwrap_or_else(|| {
+        (Initialize::Absent, _) => match claim {
+            Ok(claim) => best_copy::before_creation(turn).unwrap_or_else(|| {
                 turn.memory.bootstrap.phase = Bootstrap::Claiming;
-                (Step::Write(Write::ClaimInitialize), Why::ClaimingBootstrap)
-            })
-        }
+                claim
+            }),
+            Err(Why::NoFailover) => (Step::Rest, Why::WaitingForLeader),
+            Err(bar) => (Step::Rest, bar),
+        },
         (Initialize::InProgress, Bootstrap::InDoubt(since)) if may_create => {
             in_doubt(turn, cluster, since)
         }
         (Initialize::InProgress, Bootstrap::None) if may_create => abandoned(turn, cluster),
-        (Initialize::InProgress, _) | (Initialize::Absent, _) => {
-            (Step::Rest, Why::WaitingForLeader)
-        }
+        (Initialize::InProgress, _) => (Step::Rest, Why::WaitingForLeader),
         (Initialize::Done(_) | Initialize::Invalid(_), _) => {
             if obs.settings.may_clone_without_leader && !obs.tags.never_leads() {
                 if has_confirmed_commits(turn, cluster) {
@@ -385,7 +383,9 @@ fn publish(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
         return (Step::Write(Write::Config), Why::WritingConfig);
     }
     if obs.tried.acquire.is_none() {
-        return (Step::Take, Why::InitializedCluster);
+        return turn
+            .eligibility
+            .claim_or_rest(Route::Resume, Key::First, Why::InitializedCluster);
     }
     turn.wake_in(500);
     (Step::Rest, Why::CannotTakeKey)

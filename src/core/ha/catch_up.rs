@@ -9,6 +9,7 @@ use crate::cluster::{Cluster, SyncState};
 use crate::types::MemberName;
 
 use super::decision::{PeerTarget, Step, Why, Write};
+use super::eligibility::{Eligibility, Reason};
 use super::facts::{election, histories, upstream};
 use super::memory::CatchUp;
 use super::observation::{PeerAnswer, Upstream};
@@ -136,21 +137,22 @@ pub(super) fn is_fetching(turn: &Turn<'_>) -> bool {
     source.is_some() && source == turn.obs.postgres.follows.as_ref()
 }
 
-/// Marks the members with more WAL as unable to serve, once they have neither taken the key nor sent that WAL in time. `maximum_lag_on_failover` and
-/// the votes of a synchronous mode still bound what can be lost.
-pub(super) fn pass_over_absentees(
+/// A peer's eligibility in this election. One with more WAL is overdue once it has neither taken the key nor sent that WAL in time.
+/// `maximum_lag_on_failover` and the votes of a synchronous mode still bound what can be lost.
+pub(super) fn eligibility_of(
     turn: &Turn<'_>,
     cluster: &Cluster,
-    answers: &mut [(MemberName, PeerAnswer)],
-) {
-    let Some(state) = &turn.memory.election.catch_up else {
-        return;
-    };
+    peer: &MemberName,
+    answer: &PeerAnswer,
+) -> Eligibility {
     let has_votes = election::electorate(turn, cluster).is_some();
-    let mine = (turn.my_timeline(), turn.my_lsn());
-    for (name, answer) in answers {
-        let patience = patience(turn, has_votes && !cluster.members.contains_key(name));
-        answer.cannot_serve |= turn.obs.now.since(state.moved) >= patience
-            && election::ahead((answer.timeline, answer.lsn), mine);
-    }
+    let patience = patience(turn, has_votes && !cluster.members.contains_key(peer));
+    let state = turn.memory.election.catch_up.as_ref();
+    let is_overdue = state.is_some_and(|it| turn.obs.now.since(it.moved) >= patience)
+        && election::ahead(
+            (answer.timeline, answer.lsn),
+            (turn.my_timeline(), turn.my_lsn()),
+        );
+    let found = is_overdue.then(|| Why::FetchingWal { peer: peer.clone() });
+    Eligibility::of_answer(answer).with(Reason::Overdue, found)
 }

@@ -9,6 +9,9 @@
 use crate::cluster::{Cluster, Tags};
 use crate::types::{MemberName, PgState};
 
+use super::decision::Why;
+use super::eligibility::{Eligibility, Reason, Route};
+
 /// A leader's request for this member's promise.
 #[derive(Debug, Clone, Copy)]
 pub struct FailsafeRequest<'a> {
@@ -93,8 +96,11 @@ pub fn is_failover_requested(cluster: &Cluster, to: &MemberName) -> bool {
 
 fn could_serve(recipient: &Recipient<'_>) -> bool {
     let mine = recipient.cluster.members.get(recipient.me);
-    !recipient.tags.never_leads()
-        && mine.is_some_and(|it| it.state == Some(PgState::Running) && it.cannot_serve.is_none())
+    mine.is_some_and(|it| {
+        let eligibility = Eligibility::of_tags(recipient.tags)
+            .with_impairment(Reason::CannotServe, it.cannot_serve.clone());
+        it.state == Some(PgState::Running) && eligibility.is_clear(Route::Election)
+    })
 }
 
 /// Whether this member could replace the leader. Only then does it object, because a leader that the store refuses is better than none.
@@ -103,7 +109,11 @@ fn may_lead(recipient: &Recipient<'_>) -> bool {
     let is_electable = sync.leader.is_none()
         || sync.standbys.contains(recipient.me)
         || (recipient.is_quorum_mode && !sync.standbys.is_empty());
-    is_electable && !recipient.tags.never_leads()
+    let eligibility = Eligibility::of_tags(recipient.tags).with(
+        Reason::NotSynchronous,
+        (!is_electable).then_some(Why::NotSynchronous),
+    );
+    eligibility.bar(Route::Election).is_none()
 }
 
 #[cfg(test)]

@@ -61,9 +61,3 @@ pub(super) fn wait_for_disk(turn: &Turn<'_>) -> Choice {
     let down = matches!(turn.obs.postgres.process, Process::Down { .. });
     down.then_some((Step::Rest, Why::DiskHangs { after }))
 }
-
-/// Keeps a member whose disk hangs out of the election, because it could not be promoted.
-pub(super) fn keeps_from_leading(turn: &Turn<'_>) -> Option<Why> {
-    let after = turn.memory.health.disk_hangs?;
-    Some(Why::DiskHangs { after })
-}

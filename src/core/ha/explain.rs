@@ -7,6 +7,7 @@ use crate::cluster::{Cluster, Member, lag};
 use crate::types::{MemberName, PgState, ReplicationState, Role};
 
 use super::decision::Why;
+use super::eligibility::{Eligibility, Route};
 use super::observation::{Observation, PeerAnswer, Position};
 
 /// The explanation of one member's state.
@@ -148,15 +149,16 @@ fn other_seen(
     member: &Member,
     answer: Option<&PeerAnswer>,
 ) -> (String, Option<String>) {
-    let limited = if let Some(reason) = &member.cannot_serve {
-        Some(format!("it could not serve as leader: {reason}"))
-    } else if member.tags.never_leads() {
-        Some("its tags forbid it to lead (nofailover)".to_owned())
-    } else if answer.is_some_and(|answer| answer.watchdog_failed) {
-        Some("its watchdog is required and unusable".to_owned())
-    } else {
-        None
-    };
+    let published = Eligibility::of_document(member);
+    let limit = published
+        .goes_last(Route::Election)
+        .or_else(|| published.bar(Route::Election))
+        .or_else(|| Eligibility::of_answer(answer?).bar(Route::Election));
+    let limited = limit.map(|why| match why {
+        Why::CannotServe { because } => format!("it could not serve as leader: {because}"),
+        Why::WatchdogUnusable => "its watchdog is required and unusable".to_owned(),
+        why => why.words().because().to_owned(),
+    });
     if member.state != Some(PgState::Running) {
         return (
             describe_state(member.state).to_owned(),

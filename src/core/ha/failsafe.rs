@@ -21,7 +21,8 @@ use crate::cluster::{Cluster, Leader, Member, Primaries};
 use crate::types::{MemberName, Moment, PgState, Revision, Role};
 
 use super::decision::{Job, PeerTarget, Step, Why, Write};
-use super::facts::peers::{MEMBER_TIMEOUT, limitation};
+use super::eligibility::{Eligibility, Key, Route};
+use super::facts::peers::MEMBER_TIMEOUT;
 use super::facts::{election, histories, lease};
 use super::memory::{FailsafeOff, LostTime};
 use super::observation::{
@@ -291,11 +292,16 @@ pub(super) fn retake_key(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
         return PASS;
     }
     let tried = &turn.obs.tried;
+    let claim = |key| {
+        turn.eligibility
+            .claim(Route::Resume, key, Why::FailsafeTakesKeyBack)
+            .ok()
+    };
     let refused = tried.renew == Some(Outcome::Refused);
     if cluster.is_led_by(&turn.obs.me) && refused {
         return match tried.acquire {
             _ if !tried.reloaded => Some((Step::RereadStore, Why::FailsafeTakesKeyBack)),
-            None => Some((Step::Adopt, Why::FailsafeTakesKeyBack)),
+            None => claim(Key::Mine),
             Some(Outcome::Done | Outcome::Refused | Outcome::Unknown) => PASS,
         };
     }
@@ -303,7 +309,7 @@ pub(super) fn retake_key(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
         return PASS;
     }
     match tried.acquire {
-        None => Some((Step::Acquire, Why::FailsafeTakesKeyBack)),
+        None => claim(Key::Free),
         Some(Outcome::Unknown) => {
             turn.wake_in(500);
             Some((Step::Rest, Why::RaceInDoubt))
@@ -457,7 +463,7 @@ pub(super) fn newcomer_waits(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
         let able = match &peer.answer {
             Some(answer) => {
                 let theirs = (answer.timeline, answer.lsn);
-                limitation(answer).is_none()
+                Eligibility::of_answer(answer).is_clear(Route::Election)
                     && !election::ahead(mine, theirs)
                     && !turn.has_other_system_id(answer)
             }

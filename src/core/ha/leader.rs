@@ -5,7 +5,8 @@ use crate::cluster::{Cluster, Initialize};
 use crate::types::Timeline;
 
 use super::decision::{Job, Step, StopMode, StopPurpose, Why, Write};
-use super::facts::{histories, lease};
+use super::eligibility::{Key, Route};
+use super::facts::lease;
 use super::observation::{Directory, JobView, Outcome, Process};
 use super::turn::{Choice, PASS, Turn, stop};
 use super::{
@@ -29,9 +30,13 @@ pub(super) fn hold(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
             && !lost
             && obs.tried.acquire.is_none()
             && !obs.stopping
-            && !turn.memory.key_held_by_duplicate
-            && failsafe::promise(turn).is_none();
-        return adopt.then_some((Step::Adopt, Why::KeyIsMine));
+            && !turn.memory.key_held_by_duplicate;
+        return adopt
+            .then(|| {
+                turn.eligibility
+                    .claim(Route::Resume, Key::Mine, Why::KeyIsMine)
+            })?
+            .ok();
     };
     if let Some(choice) = failsafe::retake_key(turn, cluster) {
         return Some(choice);
@@ -277,7 +282,7 @@ pub(super) fn standby(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
     if turn.promotion_has_begun() {
         return finish_promotion(turn);
     }
-    if let Some(why) = histories::must_not_lead(turn, cluster) {
+    if let Some(why) = turn.eligibility.bar(Route::Promotion) {
         return (Step::Release { publish: None }, why);
     }
     if let Some(detail) = turn.failed(|job| *job == Job::Promote) {

@@ -6,23 +6,22 @@
 use crate::cluster::{Cluster, Initialize};
 
 use super::decision::{Step, Why};
-use super::facts::histories;
+use super::eligibility::{Key, Route};
 use super::observation::ControlState;
 use super::turn::{Choice, PASS, Turn};
-use super::{disk, fork, timelines, waypoint};
+use super::{fork, timelines, waypoint};
 
 const RETRY_DELAY_MILLIS: u64 = 200;
 
 /// Tries for the free key while the server is still down. After one `ttl` without it, the server is started for reads instead.
 pub(super) fn take_key(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let obs = turn.obs;
-    let is_barred = obs.tags.never_leads()
-        || turn.memory.retry.race.is_some_and(|until| obs.now < until)
-        || (obs.settings.watchdog_required && !obs.watchdog.usable)
-        || disk::keeps_from_leading(turn).is_some()
-        || histories::must_not_lead(turn, cluster).is_some();
+    let claim = turn
+        .eligibility
+        .claim(Route::LoneStart, Key::Free, Why::LoneMemberTakesFreeKey)
+        .ok()?;
     let has_left = obs.tried.release.is_some() || obs.tried.hand_over.is_some();
-    if is_barred || has_left || !may_resume(turn, cluster) {
+    if has_left || !may_resume(turn, cluster) {
         return PASS;
     }
     let since = *turn.memory.downtime.key_sought_since.get_or_insert(obs.now);
@@ -30,7 +29,7 @@ pub(super) fn take_key(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
         return PASS;
     }
     if obs.tried.acquire.is_none() {
-        return Some((Step::Acquire, Why::LoneMemberTakesFreeKey));
+        return Some(claim);
     }
     turn.wake_in(RETRY_DELAY_MILLIS);
     Some((Step::Rest, Why::RaceInDoubt))

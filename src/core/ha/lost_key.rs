@@ -8,6 +8,7 @@ use crate::cluster::{Cluster, Member};
 use crate::types::Timeline;
 
 use super::decision::{Job, Step, StopMode, StopPurpose, Why};
+use super::eligibility::{Key, Route};
 use super::facts::lease;
 use super::memory::Bootstrap;
 use super::observation::{Directory, JobView, Outcome, Position};
@@ -149,7 +150,10 @@ fn retake_or_stop(turn: &Turn<'_>, cluster: &Cluster, timeline: Timeline) -> (St
         && tried.release.is_none()
         && !turn.memory.stepping_down;
     match may_try {
-        true => (Step::Acquire, Why::PrimaryTakesFreeKey),
+        true => turn
+            .eligibility
+            .claim(Route::Resume, Key::Free, Why::PrimaryTakesFreeKey)
+            .unwrap_or_else(stop_at_once),
         false => stop_at_once(Why::PrimaryLostRace),
     }
 }

@@ -1,7 +1,6 @@
 //! What the core remembers between decisions, grouped by the concern that keeps it. `Turn::remember` clears entries that no longer apply.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 use std::time::Duration;
 
 use crate::cluster::WalLink;
@@ -480,45 +479,14 @@ impl Memory {
             .map(|_| "the disk of its data or WAL accepts no writes".to_owned());
         disk.or_else(|| self.health.malfunction.as_ref().map(ToString::to_string))
     }
+}
 
-    /// Describes what keeps this member from serving properly. The text appears in its member document and its status.
-    #[must_use]
-    pub fn cannot_serve(&self) -> Option<String> {
-        if let Some(failure) = self.fails_clients() {
-            return Some(failure);
-        }
-        if self.history.is_left_behind {
-            return Some(
-                "the cluster has gone on without its data, which may hold acknowledged commits that the cluster lacks".to_owned(),
-            );
-        }
-        if self.health.is_damaged {
-            return Some("its data has pages with wrong checksums".to_owned());
-        }
-        let impairment = self
-            .health
-            .impairment
-            .as_ref()
-            .filter(|impairment| impairment.lasting);
-        impairment
-            .map(|impairment| impairment.because.clone())
-            .or_else(|| {
-                let from: &dyn fmt::Display = match &self.history.diverged {
-                    Some(Source::Member(name)) => name,
-                    Some(Source::Remote { .. }) => &"the remote primary",
-                    None => self.history.differs_from.as_ref()?,
-                };
-                Some(format!("its history has diverged from {from}'s"))
-            })
-    }
-
-    /// Whether this history has diverged from a standby cluster's remote primary. Such a leader is better than none, because a standby cluster
-    /// takes no writes, and an operator may make this site the primary one.
-    pub(super) fn has_diverged_from_remote(&self) -> bool {
-        self.history
-            .diverged
-            .as_ref()
-            .is_some_and(Source::is_remote)
+impl HistoryMemory {
+    /// The server from whose history this one is known to differ.
+    pub(super) fn diverged_from(&self) -> Option<Source> {
+        self.diverged
+            .clone()
+            .or_else(|| self.differs_from.clone().map(Source::Member))
     }
 }
 

@@ -5,8 +5,8 @@ use crate::cluster::{Cluster, Initialize};
 use crate::types::Timeline;
 
 use super::decision::{Step, Why};
+use super::eligibility::{Key, Route};
 use super::facts::election;
-use super::facts::histories;
 use super::observation::{Directory, Position, Process};
 use super::turn::{Choice, PASS, Turn};
 use super::{bootstrap, fork, leader, race, recovery, replica, standby, timelines};
@@ -86,7 +86,8 @@ fn primary(turn: &mut Turn<'_>, cluster: &Cluster, timeline: Timeline) -> (Step,
 fn take_free_key(turn: &Turn<'_>) -> (Step, Why) {
     let tried = &turn.obs.tried;
     if tried.acquire.is_none() && tried.release.is_none() {
-        (Step::Acquire, Why::PrimaryTakesFreeKey)
+        turn.eligibility
+            .claim_or_rest(Route::Resume, Key::Free, Why::PrimaryTakesFreeKey)
     } else {
         (Step::Rest, Why::PrimaryWithoutLockPaused)
     }
@@ -104,7 +105,7 @@ fn standby(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
                 leader::finish_promotion(turn)
             } else if !named {
                 (Step::Release { publish: None }, Why::NotPrimaryPaused)
-            } else if let Some(why) = histories::must_not_lead(turn, cluster) {
+            } else if let Some(why) = turn.eligibility.bar(Route::Promotion) {
                 (Step::Release { publish: None }, why)
             } else {
                 // The requested promotion includes any restart that it needs.

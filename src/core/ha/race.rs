@@ -9,13 +9,12 @@ use crate::cluster::{Cluster, FailoverRequest, Initialize, Member, WalLink};
 use crate::types::{Lsn, MemberName, Moment};
 
 use super::decision::{PeerTarget, Step, Why};
-use super::facts::peers::{Backlog, Limitation, limitation};
+use super::eligibility::{Effect, Eligibility, Key, Route};
+use super::facts::peers::Backlog;
 use super::facts::{election, histories, sites, upstream};
 use super::observation::{Observation, Outcome, PeerAnswer, Position};
 use super::turn::{Choice, PASS, Turn, Vacancy};
-use super::{
-    best_copy, catch_up, death, disk, failsafe, serving, standby, timelines, unleased, waypoint,
-};
+use super::{best_copy, catch_up, death, failsafe, standby, timelines, unleased, waypoint};
 
 /// How long the election waits for the last leader's answer.
 const LAST_LEADER_TIMEOUT: Duration = Duration::from_millis(300);
@@ -30,6 +29,11 @@ const READIER_MEMBER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Decides for a running standby once the last leader is out.
 pub(super) fn as_standby(turn: &mut Turn<'_>, cluster: &Cluster, vacancy: &Vacancy) -> (Step, Why) {
     turn.wake_in(POLL_INTERVAL_MILLIS);
+    // What would bar even a named candidate is checked before any other member is asked.
+    let named = match histories::is_forced(turn, cluster) {
+        true => Route::Failover,
+        false => Route::Switchover,
+    };
     let outcome = match turn.obs.tried.acquire {
         Some(outcome) => Some(lost(turn, outcome)),
         None if turn.obs.tried.release.is_some() || turn.obs.tried.hand_over.is_some() => {
@@ -37,14 +41,15 @@ pub(super) fn as_standby(turn: &mut Turn<'_>, cluster: &Cluster, vacancy: &Vacan
         }
         None => back_off(turn, cluster)
             .or_else(|| cut_off_last_leader(turn, cluster))
-            .or_else(|| barred(turn, cluster))
+            .or_else(|| barred(turn, named))
             .or_else(|| unleased::await_end(turn, cluster))
-            .or_else(|| take_if_named(turn, cluster))
+            .or_else(|| take_if_named(turn, cluster, named))
             .or_else(|| best_copy::before_election(turn, cluster))
-            .or_else(|| unfit(turn, cluster)),
+            .or_else(|| barred(turn, Route::Election))
+            .or_else(|| await_members(turn, cluster)),
     };
     let previous = turn.my_lsn();
-    let verdict = outcome.unwrap_or_else(|| elect(turn, cluster, vacancy));
+    let verdict = outcome.unwrap_or_else(|| elect(turn, cluster, vacancy, Route::Election));
     turn.memory.previous_lsn = Some((turn.obs.now, previous));
     if verdict.0 != Step::Rest {
         return verdict;
@@ -124,73 +129,31 @@ fn cut_off_last_leader(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     ))
 }
 
-/// Keeps this member out of the race for reasons that apply even if a request names it. The one exception is a known divergence, which can be
-/// overridden (see [`histories::must_not_lead`]). A paused cluster uses [`as_named`] instead.
-fn barred(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
-    let obs = turn.obs;
-    if let Some(until) = turn.memory.retry.race {
-        if obs.now < until {
-            turn.wake_by(until);
-            return Some((Step::Rest, Why::NoRaceUntil { until }));
-        }
-        turn.memory.retry.race = None;
+/// Keeps this member out of the race if something bars it on `route`.
+fn barred(turn: &mut Turn<'_>, route: Route) -> Choice {
+    let why = turn.eligibility.bar(route)?;
+    if let Why::NoRaceUntil { until } = why {
+        turn.wake_by(until);
     }
-    if obs.tags.never_leads() {
-        return Some((Step::Rest, Why::NoFailover));
-    }
-    if let Some(why) = disk::keeps_from_leading(turn) {
-        return Some((Step::Rest, why));
-    }
-    histories::must_not_lead(turn, cluster).map(|why| (Step::Rest, why))
+    Some((Step::Rest, why))
 }
 
-/// Lets the candidate that a request names go for the key without the checks of [`unfit`]. The candidate of a switchover in a synchronous
+/// Lets the candidate that a request names go for the key without an election. The candidate of a switchover in a synchronous
 /// cluster gets no such shortcut, because its leader may have died before it made sure of the candidate.
-fn take_if_named(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
+fn take_if_named(turn: &mut Turn<'_>, cluster: &Cluster, route: Route) -> Choice {
     let request = election::request_in_force(turn, cluster)?;
     let is_named = request.candidate.as_ref() == Some(&turn.obs.me);
     let needs_checks = request.leader.is_some() && election::electorate(turn, cluster).is_some();
-    (is_named && !needs_checks).then(|| as_candidate(turn, cluster))
-}
-
-/// Keeps this member out of the race because of its own state: its place in the synchronous set, its watchdog, its lag or its timeline.
-fn unfit(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
-    let obs = turn.obs;
-    let request = election::request_in_force(turn, cluster);
-    let electorate = election::electorate(turn, cluster);
-    if electorate.is_some_and(|electorate| !electorate.may_stand(&obs.me)) {
-        return Some((Step::Rest, Why::NotSynchronous));
-    }
-    if let Some(why) = waypoint::lacks_commits(turn, cluster) {
-        return Some((Step::Rest, why));
-    }
-    // Existing servers are being adopted, and their primary must come first (spec/ha.md §5.6). A standby cluster has its primary elsewhere, so any
-    // of its servers may come first.
-    if !turn.memory.may_stand_for_election && obs.settings.standby_cluster.is_none() {
-        return Some((Step::Rest, Why::StandbyBeforeItsPrimary));
-    }
-    if obs.settings.watchdog_required && !obs.watchdog.usable {
-        return Some((Step::Rest, Why::WatchdogUnusable));
-    }
-    if request.is_none() {
-        let lag = histories::lag(turn, cluster);
-        if lag > election::tolerated_lag(turn, cluster, &obs.me) {
-            return Some((Step::Rest, Why::LagsBehind { bytes: lag }));
-        }
-        if lag > 0
-            && electorate.is_none()
-            && let Some(choice) = await_members(turn, lag)
-        {
-            return Some(choice);
-        }
-    }
-    behind_timeline(turn, cluster)
+    (is_named && !needs_checks).then(|| as_candidate(turn, cluster, route))
 }
 
 /// Delays a lagging member whose agent has seen no leader yet, and so knows only the members that are in the store right now. After an outage there
 /// are none at first, and a member with the missing WAL may be about to appear.
-fn await_members(turn: &mut Turn<'_>, lag: u64) -> Choice {
-    if turn.memory.last_leader.is_some() {
+fn await_members(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
+    let lag = histories::lag(turn, cluster);
+    let has_other_rules = election::request_in_force(turn, cluster).is_some()
+        || election::electorate(turn, cluster).is_some();
+    if lag == 0 || has_other_rules || turn.memory.last_leader.is_some() {
         return PASS;
     }
     let now = turn.obs.now;
@@ -214,9 +177,17 @@ pub(super) fn as_standby_leader(turn: &mut Turn<'_>, cluster: &Cluster) -> Choic
     };
     let receives = obs.postgres.follows.as_ref() == Some(remote);
     let has_tried = obs.tried.acquire.is_some() || obs.tried.release.is_some();
-    if !receives || is_foreign || has_tried || obs.tags.never_leads() {
+    if !receives || is_foreign || has_tried {
         return PASS;
     }
+    let claim = turn
+        .eligibility
+        .claim(
+            Route::StandbyCluster,
+            Key::Free,
+            Why::StandbyLeaderTakesFreeKey,
+        )
+        .ok()?;
     let targets = members_to_ask(turn, cluster, None);
     let Some(answers) = turn.answers(&targets) else {
         return Some((Step::AskPeers { targets }, Why::AskingPeers));
@@ -224,7 +195,7 @@ pub(super) fn as_standby_leader(turn: &mut Turn<'_>, cluster: &Cluster) -> Choic
     if let Some(why) = primary_alive(&answers) {
         return Some((Step::Rest, why));
     }
-    Some((Step::Acquire, Why::StandbyLeaderTakesFreeKey))
+    Some(claim)
 }
 
 /// Returns what would have kept this member from winning an election, after the key has moved between two other members without one. Patroni's
@@ -276,7 +247,7 @@ pub fn passed_over(obs: &Observation, before: &Cluster) -> Option<Why> {
 /// Decides for the named candidate in a paused cluster. As in any cluster, a switchover in a synchronous mode needs an up-to-date synchronous
 /// standby.
 pub(super) fn as_named(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
-    if let Some(why) = histories::must_not_lead(turn, cluster) {
+    if let Some(why) = turn.eligibility.bar(Route::Promotion) {
         return (Step::Rest, why);
     }
     if let Some(choice) = unleased::await_end(turn, cluster) {
@@ -285,19 +256,14 @@ pub(super) fn as_named(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
     let planned =
         election::request_in_force(turn, cluster).is_some_and(|request| request.leader.is_some());
     match election::electorate(turn, cluster).filter(|_| planned) {
-        None => as_candidate(turn, cluster),
-        Some(electorate) if !electorate.may_stand(&turn.obs.me) => {
-            (Step::Rest, Why::NotSynchronous)
-        }
-        Some(_) => match waypoint::lacks_commits(turn, cluster) {
-            Some(why) => (Step::Rest, why),
-            None => elect(turn, cluster, &Vacancy::Free),
-        },
+        None => as_candidate(turn, cluster, Route::Pause),
+        Some(_) => barred(turn, Route::Pause)
+            .unwrap_or_else(|| elect(turn, cluster, &Vacancy::Free, Route::Pause)),
     }
 }
 
 /// Lets the named candidate take the key. It asks the others first only if a leader may be continuing in failsafe mode without its promise.
-pub(super) fn as_candidate(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
+fn as_candidate(turn: &mut Turn<'_>, cluster: &Cluster, route: Route) -> (Step, Why) {
     if failsafe::must_ask(turn, cluster) {
         let targets = members_to_ask(turn, cluster, election::request_in_force(turn, cluster));
         let Some(answers) = turn.answers(&targets) else {
@@ -314,29 +280,18 @@ pub(super) fn as_candidate(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why
     turn.memory.best_copy.is_cleared = true;
     let overruling =
         unleased::other_primary(turn, cluster).map(|member| Why::Overruling { member });
-    (Step::Acquire, overruling.unwrap_or(Why::RacingAsCandidate))
-}
-
-fn behind_timeline(turn: &Turn<'_>, cluster: &Cluster) -> Choice {
-    if !turn.obs.settings.check_timeline || turn.obs.settings.standby_cluster.is_some() {
-        return PASS;
-    }
-    let newest = cluster.timeline()?;
-    let mine = turn.my_timeline();
-    (mine < Some(newest)).then_some((
-        Step::Rest,
-        Why::BehindTimeline {
-            mine,
-            cluster: newest,
-        },
-    ))
+    turn.eligibility.claim_or_rest(
+        route,
+        Key::Free,
+        overruling.unwrap_or(Why::RacingAsCandidate),
+    )
 }
 
 /// Asks the other members for their positions, and tries for the key if nothing speaks against this member.
-fn elect(turn: &mut Turn<'_>, cluster: &Cluster, vacancy: &Vacancy) -> (Step, Why) {
+fn elect(turn: &mut Turn<'_>, cluster: &Cluster, vacancy: &Vacancy, route: Route) -> (Step, Why) {
     let request = election::request_in_force(turn, cluster);
     let targets = members_to_ask(turn, cluster, request);
-    let Some(mut answers) = turn.answers(&targets) else {
+    let Some(answers) = turn.answers(&targets) else {
         return (Step::AskPeers { targets }, Why::AskingPeers);
     };
     if let Some(request) = request
@@ -345,10 +300,9 @@ fn elect(turn: &mut Turn<'_>, cluster: &Cluster, vacancy: &Vacancy) -> (Step, Wh
     {
         return choice;
     }
-    if let Some(choice) = serving::defer_if_impaired(turn, cluster) {
+    if let Some(choice) = defer_if_impaired(turn, cluster, route) {
         return choice;
     }
-    catch_up::pass_over_absentees(turn, cluster, &mut answers);
     let sync = election::electorate(turn, cluster).is_some();
     if sync
         && answers
@@ -376,7 +330,34 @@ fn elect(turn: &mut Turn<'_>, cluster: &Cluster, vacancy: &Vacancy) -> (Step, Wh
     {
         return choice;
     }
-    vacancy.fill(turn, cluster)
+    vacancy.fill(turn, cluster, route)
+}
+
+/// Makes a member that cannot serve leave a free key to those that can, for at most one `ttl`.
+fn defer_if_impaired(turn: &mut Turn<'_>, cluster: &Cluster, route: Route) -> Choice {
+    let why = turn.eligibility.goes_last(route)?;
+    // The WAL that a diverged member has beyond another member's does not count.
+    let diverged = turn.memory.history.diverged.is_some();
+    let at = diverged.then_some(Lsn::ZERO);
+    let mut able = turn
+        .able_to_lead(cluster, turn.candidates(cluster, None), at)
+        .ok()?;
+    let mine = turn.my_timeline();
+    able.retain(|(_, answer)| diverged || answer.timeline.is_none() || answer.timeline >= mine);
+    if able.is_empty() {
+        return PASS;
+    }
+    let now = turn.obs.now;
+    let until = *turn
+        .memory
+        .election
+        .yield_until
+        .get_or_insert(now + turn.obs.settings.ttl);
+    if now >= until {
+        return PASS;
+    }
+    turn.wake_by(until);
+    Some((Step::Rest, why))
 }
 
 /// Lets a member go first that has the same WAL, site and priority, and would take writes sooner.
@@ -398,7 +379,7 @@ fn defer_to_readier(
             sites::rank(turn, cluster, peer, &answer.tags),
         ) == mine
             && Backlog::of(answer) < Backlog::mine(turn)
-            && limitation(answer).is_none()
+            && Eligibility::of_answer(answer).is_clear(Route::Election)
             && electorate.is_none_or(|it| it.includes(peer))
     })?;
     let now = turn.obs.now;
@@ -441,7 +422,8 @@ fn await_positions(
     }
     let now = turn.obs.now;
     let until = turn.memory.election.positions_awaited.unwrap_or(now) + turn.obs.settings.ttl;
-    let why = replaying(answers, until).or_else(|| returning(turn, cluster, until))?;
+    let why =
+        replaying(turn, cluster, answers, until).or_else(|| returning(turn, cluster, until))?;
     turn.memory.election.positions_awaited.get_or_insert(now);
     if now >= until {
         return PASS;
@@ -451,10 +433,16 @@ fn await_positions(
 }
 
 /// Finds a peer that is still replaying WAL from before its start, and so has more WAL than it reports.
-fn replaying(answers: &[(MemberName, PeerAnswer)], until: Moment) -> Option<Why> {
-    let (peer, _) = answers
-        .iter()
-        .find(|(_, answer)| answer.replaying && limitation(answer).is_none())?;
+fn replaying(
+    turn: &Turn<'_>,
+    cluster: &Cluster,
+    answers: &[(MemberName, PeerAnswer)],
+    until: Moment,
+) -> Option<Why> {
+    let (peer, _) = answers.iter().find(|(peer, answer)| {
+        answer.replaying
+            && catch_up::eligibility_of(turn, cluster, peer, answer).is_clear(Route::Election)
+    })?;
     let peer = peer.clone();
     Some(Why::PeerReplaying { peer, until })
 }
@@ -533,16 +521,18 @@ fn manual(
     answers: &[(MemberName, PeerAnswer)],
 ) -> Choice {
     let now = turn.obs.now;
-    let able = |answer: &PeerAnswer| answer.in_recovery && limitation(answer).is_none();
+    let able = |answer: &PeerAnswer, route| {
+        answer.in_recovery && Eligibility::of_answer(answer).is_clear(route)
+    };
     // An operator who names a member in a failover is assumed to know about its problem.
-    let accepted = |answer: &PeerAnswer| {
-        let is_impaired = limitation(answer) == Some(Limitation::CannotServe);
-        able(answer) || (answer.in_recovery && is_impaired && request.leader.is_none())
+    let route = match request.leader {
+        Some(_) => Route::HandOver,
+        None => Route::Request,
     };
     if let Some(candidate) = &request.candidate {
         let healthy = answers
             .iter()
-            .any(|(name, answer)| name == candidate && accepted(answer));
+            .any(|(name, answer)| name == candidate && able(answer, route));
         // A candidate that everyone sees but that does not see the store must not keep the cluster without a leader for ever.
         let until = *turn
             .memory
@@ -563,7 +553,7 @@ fn manual(
         let broken = request.candidate.as_ref();
         let others = answers
             .iter()
-            .any(|(name, answer)| Some(name) != broken && able(answer));
+            .any(|(name, answer)| Some(name) != broken && able(answer, route));
         let until = *turn
             .memory
             .election
@@ -595,7 +585,7 @@ fn leave_to_site(
         sites::site_of(turn, cluster, peer) == Some(site.as_str())
             && request.leader.as_ref() != Some(peer)
             && answer.in_recovery
-            && limitation(answer).is_none()
+            && Eligibility::of_answer(answer).is_clear(Route::Election)
             && !election::ahead(mine, (answer.timeline, answer.lsn))
             && electorate.is_none_or(|it| it.may_stand(peer))
     })?;
@@ -627,7 +617,9 @@ fn objection(
         let why = electorate.objection(
             turn,
             answers,
-            |answer| election::ahead((answer.timeline, answer.lsn), (turn.my_timeline(), mine)),
+            |peer, answer| {
+                catch_up::eligibility_of(turn, cluster, peer, answer).is_clear(Route::Election)
+            },
             preferred,
         );
         return why.map(|why| Objection {
@@ -635,20 +627,19 @@ fn objection(
             why,
         });
     }
-    let is_self_impaired = turn.memory.cannot_serve().is_some();
+    let is_self_impaired = turn.eligibility.goes_last(Route::Election).is_some();
     let mut preference = None;
     for (peer, answer) in answers {
         // Commits that were acknowledged on a timeline that this member has never seen are worth waiting for.
         let newer = answer.timeline > turn.my_timeline()
             && turn.my_timeline().is_some()
             && turn.obs.settings.standby_cluster.is_none();
-        let able = match limitation(answer) {
-            None => !failsafe::is_outside_topology(turn, cluster, peer),
-            Some(Limitation::CannotServe) if is_self_impaired || newer => false,
-            Some(Limitation::NoFailover | Limitation::Watchdog | Limitation::CannotServe) => {
-                continue;
-            }
-        };
+        let able =
+            match catch_up::eligibility_of(turn, cluster, peer, answer).effect(Route::Election) {
+                Effect::Ignored => !failsafe::is_outside_topology(turn, cluster, peer),
+                Effect::GoesLast if is_self_impaired || newer => false,
+                Effect::GoesLast | Effect::Bars => continue,
+            };
         // A timeline that the store does not know was opened by a leader that lost the store before it could publish it.
         let has_newer_timeline = answer.timeline > turn.my_timeline();
         if (has_newer_timeline || !opened_newest_timeline(turn, cluster))

@@ -4,6 +4,7 @@
 use crate::cluster::{Cluster, Initialize};
 
 use super::decision::{Job, Refused, Step, Why};
+use super::eligibility::{Key, Route};
 use super::facts::histories::{self, Reference};
 use super::observation::{Directory, Outcome, Process, Request};
 use super::turn::Turn;
@@ -141,7 +142,9 @@ fn as_primary(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
         return (Step::Rest, why);
     }
     match turn.obs.tried.acquire {
-        None => (Step::Acquire, Why::PrimaryTakesFreeKey),
+        None => turn
+            .eligibility
+            .claim_or_rest(Route::Resume, Key::Free, Why::PrimaryTakesFreeKey),
         Some(Outcome::Unknown) => {
             turn.wake_in(500);
             (Step::Rest, Why::RaceInDoubt)

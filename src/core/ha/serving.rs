@@ -8,7 +8,6 @@
 //! [`Observation::serving_problem`]: super::observation::Observation::serving_problem
 
 use crate::cluster::Cluster;
-use crate::types::Lsn;
 
 use super::decision::{Step, Why};
 use super::memory::Impairment;
@@ -46,33 +45,6 @@ pub(super) fn note(turn: &mut Turn<'_>) {
         }
         (None, Some(_) | None) => {}
     }
-}
-
-/// Makes a member that cannot serve leave a free key to those that can, for at most one `ttl`.
-pub(super) fn defer_if_impaired(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
-    let because = turn.memory.cannot_serve()?;
-    // The WAL that a diverged member has beyond another member's does not count.
-    let diverged = turn.memory.history.diverged.is_some();
-    let at = diverged.then_some(Lsn::ZERO);
-    let mut able = turn
-        .able_to_lead(cluster, turn.candidates(cluster, None), at)
-        .ok()?;
-    let mine = turn.my_timeline();
-    able.retain(|(_, answer)| diverged || answer.timeline.is_none() || answer.timeline >= mine);
-    if able.is_empty() {
-        return PASS;
-    }
-    let now = turn.obs.now;
-    let until = *turn
-        .memory
-        .election
-        .yield_until
-        .get_or_insert(now + turn.obs.settings.ttl);
-    if now >= until {
-        return PASS;
-    }
-    turn.wake_by(until);
-    Some((Step::Rest, Why::CannotServe { because }))
 }
 
 /// Begins a switchover if this leader has been unable to serve for a whole `ttl`, and another member on its timeline can lead.

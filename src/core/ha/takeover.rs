@@ -10,15 +10,16 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::cluster::{Cluster, Leader, Member, SyncState, WalLink};
-use crate::types::{Lsn, MemberName, PgVersion, Role, Timeline};
+use crate::types::{Lsn, MemberName, PgVersion, Role};
 
 use super::decision::{PeerTarget, Step, Why, Write};
+use super::eligibility::{Eligibility, Route};
 use super::facts::election::{self, Electorate};
-use super::facts::peers::{Backlog, limitation};
-use super::facts::{histories, sites, upstream};
+use super::facts::peers::Backlog;
+use super::facts::{sites, upstream};
 use super::observation::{Cut, Directory, Observation, Outcome, PeerAnswer, Process, Synchronous};
 use super::turn::{Choice, PASS, Turn, Vacancy};
-use super::{death, failsafe, sync, waypoint};
+use super::{death, sync};
 
 /// The timeout for a member's answer. Members that take longer are not counted.
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(300);
@@ -362,7 +363,7 @@ fn decide_takeover(
             continue;
         }
         let theirs = (answer.timeline, answer.lsn);
-        let able = limitation(answer).is_none();
+        let able = Eligibility::of_answer(answer).is_clear(Route::TakeOver);
         if election::ahead(theirs, mine) {
             let (peer, lsn) = (peer.clone(), answer.lsn);
             first = able.then_some(Why::PeerAhead { peer, lsn }).or(first);
@@ -388,7 +389,7 @@ fn decide_takeover(
         let votes = known;
         return (Step::Rest, Why::TooFewVotes { votes, needed });
     }
-    if let Some(why) = unfit(turn, cluster, mine.0) {
+    if let Some(why) = turn.eligibility.bar(Route::TakeOver) {
         return (Step::Rest, why);
     }
     let now = turn.obs.now;
@@ -400,7 +401,7 @@ fn decide_takeover(
         return (Step::Rest, why);
     }
     turn.memory.takeover.taking_from = Some(leader.name.clone());
-    Vacancy::CutOff(leader.name.clone()).fill(turn, cluster)
+    Vacancy::CutOff(leader.name.clone()).fill(turn, cluster, Route::TakeOver)
 }
 
 /// Whether `peer` goes first when both have the same position. A fixed order avoids a needless race.
@@ -421,39 +422,6 @@ fn is_preferred(
             Backlog::mine(turn),
             &turn.obs.me,
         )
-}
-
-/// Returns what keeps this member from leading, as in any election. Such a member waits for the lease to end.
-fn unfit(turn: &Turn<'_>, cluster: &Cluster, mine: Option<Timeline>) -> Option<Why> {
-    let obs = turn.obs;
-    if let Some(until) = turn.memory.retry.race.filter(|until| obs.now < *until) {
-        return Some(Why::NoRaceUntil { until });
-    }
-    if obs.tags.never_leads() {
-        return Some(Why::NoFailover);
-    }
-    if let Some(why) =
-        histories::must_not_lead(turn, cluster).or_else(|| waypoint::lacks_commits(turn, cluster))
-    {
-        return Some(why);
-    }
-    if let Some(because) = turn.memory.cannot_serve() {
-        return Some(Why::CannotServe { because });
-    }
-    if obs.settings.watchdog_required && !obs.watchdog.usable {
-        return Some(Why::WatchdogUnusable);
-    }
-    if let Some(promise) = failsafe::promise(turn) {
-        let leader = promise.leader.clone();
-        return Some(Why::BoundByFailsafe { leader });
-    }
-    let newest = cluster.timeline().filter(|newest| mine < Some(*newest));
-    if let Some(cluster) = newest {
-        return Some(Why::BehindTimeline { mine, cluster });
-    }
-    let lag = histories::lag(turn, cluster);
-    (lag > election::tolerated_lag(turn, cluster, &obs.me))
-        .then_some(Why::LagsBehind { bytes: lag })
 }
 
 /// Lets a live leader readmit the members that have cut themselves off, by writing the same synchronous state under a new revision.

@@ -6,6 +6,7 @@ use crate::cluster::{Cluster, Initialize, Leader};
 use crate::types::{Lsn, MemberName, Moment, PgState, Role, SystemId, Timeline};
 
 use super::decision::{Decision, Job, Step, StopMode, StopPurpose, Why};
+use super::eligibility::Eligibility;
 use super::memory::{
     CurrentLeaseMemory, DowntimeMemory, ElectionMemory, HistoryMemory, Memory, SuccessorMemory,
 };
@@ -52,6 +53,8 @@ pub(super) struct Turn<'a> {
     pub(super) leads: bool,
     pub(super) permit: Permit,
     pub(super) vacancy: Option<Vacancy>,
+    /// The reasons against this member as the leader. They are known only while the store answers.
+    pub(super) eligibility: Eligibility,
     wake_at: Option<Moment>,
 }
 
@@ -67,6 +70,7 @@ impl<'a> Turn<'a> {
             leads,
             permit: Permit::default(),
             vacancy: None,
+            eligibility: Eligibility::default(),
             wake_at: None,
         }
     }

@@ -5,6 +5,7 @@
 use crate::cluster::Cluster;
 
 use super::decision::{Step, Why};
+use super::eligibility::{Key, Route};
 use super::turn::{Turn, Vacancy};
 use super::{death, failsafe, members_lease, unleased};
 
@@ -31,10 +32,12 @@ impl Vacancy {
     }
 
     /// The step by which the winner of the election takes the key.
-    pub(super) fn fill(&self, turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
+    pub(super) fn fill(&self, turn: &mut Turn<'_>, cluster: &Cluster, route: Route) -> (Step, Why) {
         turn.memory.sync.elected_under = Some(cluster.sync.revision);
         let Some(leader) = self.holder().cloned() else {
-            return (Step::Acquire, Why::Racing);
+            return turn
+                .eligibility
+                .claim_or_rest(route, Key::Free, Why::Racing);
         };
         // That member may not know that the pause is over, which matters unless it is cut off.
         let is_cut_off = matches!(self, Vacancy::CutOff(_))
@@ -43,9 +46,12 @@ impl Vacancy {
             return (Step::Rest, Why::AwaitingUnleased { member });
         }
         if let Vacancy::Died(_) = self {
-            return death::await_last_wal(turn, &leader)
-                .unwrap_or((Step::TakeOver, Why::LeaderDied { leader }));
+            return death::await_last_wal(turn, &leader).unwrap_or_else(|| {
+                turn.eligibility
+                    .claim_or_rest(route, Key::Vacated, Why::LeaderDied { leader })
+            });
         }
-        (Step::TakeOver, Why::TakingOver { leader })
+        turn.eligibility
+            .claim_or_rest(route, Key::Vacated, Why::TakingOver { leader })
     }
 }

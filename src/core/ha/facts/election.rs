@@ -8,9 +8,9 @@ use crate::cluster::{Cluster, FailoverRequest, Schedule, SyncState, WalLink};
 use crate::types::{Lsn, MemberName, Timeline};
 
 use super::super::decision::{PeerTarget, Why};
+use super::super::eligibility::{Eligibility, Reason, Route};
 use super::super::observation::{PeerAnswer, Synchronous};
 use super::super::turn::Turn;
-use super::peers::limitation;
 
 /// The round trips that a member needs to ask the others, take the key, and be seen to have it.
 pub(in crate::ha) const ROUND_TRIPS: u32 = 6;
@@ -94,18 +94,19 @@ impl Electorate<'_> {
         &self,
         turn: &Turn<'_>,
         answers: &[(MemberName, PeerAnswer)],
-        ahead: impl Fn(&PeerAnswer) -> bool,
+        is_eligible: impl Fn(&MemberName, &PeerAnswer) -> bool,
         preferred: impl Fn(&MemberName, &PeerAnswer) -> Option<Why>,
     ) -> Option<Why> {
         let me = &turn.obs.me;
-        if !self.may_stand(me) {
-            return Some(Why::NotSynchronous);
-        }
+
         let (mut votes, mut behind, mut preference) = (0u32, false, None);
         for (peer, answer) in answers.iter().filter(|(peer, _)| self.includes(peer)) {
-            let eligible = limitation(answer).is_none();
+            let eligible = is_eligible(peer, answer);
             let former = self.leader.matches(peer);
-            if ahead(answer) {
+            if ahead(
+                (answer.timeline, answer.lsn),
+                (turn.my_timeline(), turn.my_lsn()),
+            ) {
                 // The former leader may have more than was ever acknowledged.
                 if eligible && !former {
                     return Some(Why::PeerAhead {
@@ -215,17 +216,23 @@ impl Turn<'_> {
             let mine = self.my_lsn().max(cluster.status.optime);
             at.unwrap_or(Lsn(mine.0.saturating_sub(lag)))
         };
-        let behind = |answer: &PeerAnswer| {
-            settings.check_timeline
-                && cluster
-                    .timeline()
-                    .is_some_and(|timeline| answer.timeline < Some(timeline))
+        let is_able = |(name, answer): &(MemberName, PeerAnswer)| {
+            let (bytes, mine) = (needed(name).ahead_of(answer.lsn), answer.timeline);
+            let newer = cluster
+                .timeline()
+                .filter(|it| settings.check_timeline && mine < Some(*it));
+            let eligibility = Eligibility::of_answer(answer)
+                .with(
+                    Reason::Lags,
+                    (bytes > 0).then_some(Why::LagsBehind { bytes }),
+                )
+                .with(
+                    Reason::TimelineCheck,
+                    newer.map(|cluster| Why::BehindTimeline { mine, cluster }),
+                );
+            answer.in_recovery && eligibility.is_clear(Route::HandOver)
         };
-        let able = answers
-            .into_iter()
-            .filter(|(_, answer)| answer.in_recovery && limitation(answer).is_none())
-            .filter(|(name, answer)| answer.lsn >= needed(name) && !behind(answer))
-            .collect();
+        let able = answers.into_iter().filter(is_able).collect();
         Ok(match electorate(self, cluster) {
             Some(electorate) if request.is_none_or(|request| request.leader.is_some()) => {
                 let named = request.is_some_and(FailoverRequest::has_target);

@@ -1,4 +1,4 @@
-//! Facts about this member's history: the server it is compared with, the verdict, the WAL it lacks, and whether it may lead (S3; spec/ha.md §15).
+//! Facts about this member's history: the server it is compared with, the verdict, and the WAL it lacks (S3; spec/ha.md §15).
 
 use crate::cluster::{Cluster, Member, lag};
 use crate::types::{Lsn, MemberName, PgState, ReplicationState, Role, Timeline};
@@ -120,7 +120,7 @@ pub(in crate::ha) struct Diverged {
     pub(in crate::ha) same_number: bool,
 }
 
-/// Returns the known divergence from this leader. It is also remembered, so that [`must_not_lead`] can consider it once that leader is gone.
+/// Returns the known divergence from this leader. It is also remembered, so that [`costly_divergence`] can consider it once that leader is gone.
 pub(in crate::ha) fn verdict(
     turn: &mut Turn<'_>,
     cluster: &Cluster,
@@ -274,33 +274,20 @@ pub(in crate::ha) fn lag(turn: &Turn<'_>, cluster: &Cluster) -> u64 {
     lag::behind_optime(cluster, common)
 }
 
-/// Returns why this member must not lead because of its history.
+/// Returns the known divergence, if leading with it would lose too much.
 ///
-/// An operator can override a divergence with a failover (not a switchover) to this member. `maximum_lag_on_failover` also overrides it if the
-/// cluster has written no more than that since, because the members with that WAL may be gone permanently. Divergence from a standby cluster's
-/// remote primary only lets others go first ([`crate::ha::serving`]), because a standby cluster takes no writes.
-pub(in crate::ha) fn must_not_lead(turn: &Turn<'_>, cluster: &Cluster) -> Option<Why> {
-    // Not even an operator's failover makes that directory consistent.
-    if let Some(mark) = turn.obs.postgres.unusable.clone() {
-        return Some(Why::Unusable { mark });
-    }
-    // No timeline can be reserved for data of an unknown system.
-    if turn.system_id().is_none() {
-        return Some(Why::DirectoryBroken);
-    }
-    if turn.obs.postgres.is_left_behind && !is_forced(turn, cluster) {
-        return Some(Why::LeftBehind);
-    }
-    if turn.memory.has_diverged_from_remote() {
-        return None;
-    }
-    let history = &turn.memory.history;
-    let differs = history.differs_from.clone().map(Source::Member);
-    let from = history.diverged.clone().or(differs)?;
+/// `maximum_lag_on_failover` tolerates one if the cluster has written no more than that since, because the members with that WAL may be gone
+/// permanently. Divergence from a standby cluster's remote primary loses nothing, because a standby cluster takes no writes.
+pub(in crate::ha) fn costly_divergence(turn: &Turn<'_>, cluster: &Cluster) -> Option<Why> {
+    let from = turn
+        .memory
+        .history
+        .diverged_from()
+        .filter(|it| !it.is_remote())?;
     let is_tolerable = election::electorate(turn, cluster).is_none()
         && left_at(turn, cluster).is_some()
         && lag(turn, cluster) <= turn.obs.settings.maximum_lag_on_failover;
-    (!is_tolerable && !is_forced(turn, cluster)).then_some(Why::KnownDiverged { from })
+    (!is_tolerable).then_some(Why::KnownDiverged { from })
 }
 
 /// Whether an operator has asked for a failover (not a switchover) to this member.

@@ -1,4 +1,4 @@
-//! The other members: whom to ask, what they have answered, and why one that answers may not lead.
+//! The other members: whom to ask, and what they have answered.
 
 use std::time::Duration;
 
@@ -97,26 +97,5 @@ impl Backlog {
                 .as_ref()
                 .map_or(0, Position::unreplayed),
         )
-    }
-}
-
-/// Why a member that answers may not lead.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::ha) enum Limitation {
-    NoFailover,
-    Watchdog,
-    CannotServe,
-}
-
-/// Returns what keeps a peer from leading, if anything does (spec/ha.md §6.2).
-pub(in crate::ha) fn limitation(answer: &PeerAnswer) -> Option<Limitation> {
-    if answer.tags.never_leads() {
-        Some(Limitation::NoFailover)
-    } else if answer.watchdog_failed {
-        Some(Limitation::Watchdog)
-    } else if answer.cannot_serve {
-        Some(Limitation::CannotServe)
-    } else {
-        None
     }
 }

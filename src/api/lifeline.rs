@@ -1,5 +1,5 @@
 //! `POST /lifeline` (not in Patroni): a standby opens a connection that ends when the last process of this container has ended, and not before.
-//! Its end proves to the standby that no process writes here any more (`ha::death`).
+//! Its end proves to the standby that no process writes here any more (`ha::writing::death`).
 //!
 //! The connection belongs to one grant of the leader key, identified by its store session. A proxy between the members could end the connection
 //! by itself. So the lifeline is refused unless both sides see the same addresses and the same TCP clock (`peers::end_to_end`).

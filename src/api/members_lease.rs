@@ -1,4 +1,4 @@
-//! `POST /lease` (not in Patroni): the leader asks this member to extend its lease (`ha::members_lease`).
+//! `POST /lease` (not in Patroni): the leader asks this member to extend its lease (`ha::writing::members_lease`).
 
 use std::sync::Arc;
 

@@ -3,7 +3,7 @@
 //! To add a store:
 //!
 //! 1. Implement `Dcs` and `Backend` in a new module of `dcs`, after `member/dcs/memory.rs`. Override `guarantees_full_ttl` if the store can end
-//!    a lease early, and `lists_silent_members` if its member documents do not expire. `ha/death.rs`, which replaces a leader whose container has
+//!    a lease early, and `lists_silent_members` if its member documents do not expire. `ha/writing/death.rs`, which replaces a leader whose container has
 //!    ended, needs a `Leader::session` that changes when a member restarts.
 //! 2. Give it a feature in `Cargo.toml`. Add that to `all-stores`, and to the lists in the Makefile and `tests/features.sh`.
 //! 3. Add a row below. The compiler then asks for a `DcsSection` and the function that reads it (`config/stores.rs`), and for the call that

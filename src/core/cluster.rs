@@ -307,7 +307,7 @@ impl std::fmt::Display for Failure {
     }
 }
 
-/// Whether a member has cut itself off from the leader's WAL, so that the leader can be replaced before its lease ends (`ha::takeover`). Patroni
+/// Whether a member has cut itself off from the leader's WAL, so that the leader can be replaced before its lease ends (`ha::election::takeover`). Patroni
 /// does not have this field and ignores it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum WalLink {
@@ -433,9 +433,9 @@ pub struct Primaries {
     pub fork: Option<Fork>,
     /// The name under which the cluster owns its backups.
     pub stanza: Option<stanza::Identity>,
-    /// The highest timeline number that was given to a promotion, for each system identifier that the cluster has had (`ha::timelines`).
+    /// The highest timeline number that was given to a promotion, for each system identifier that the cluster has had (`ha::history::timelines`).
     pub timelines: BTreeMap<SystemId, Timeline>,
-    /// The members that may take writes without a lease, because they have seen a pause and not its end (`ha::unleased`).
+    /// The members that may take writes without a lease, because they have seen a pause and not its end (`ha::writing::unleased`).
     pub unleased: BTreeMap<MemberName, Addresses>,
     /// The longest time for which a leader in failsafe mode counts on a promise. A member that has forgotten its promise waits this long, whatever
     /// `ttl` is by then.
@@ -491,7 +491,7 @@ pub struct SyncState {
     pub edition: u64,
 }
 
-/// The `tenure` document, which lists the members whose answers a leader needs in order to take writes (`ha::members_lease`). Patroni ignores it.
+/// The `tenure` document, which lists the members whose answers a leader needs in order to take writes (`ha::writing::members_lease`). Patroni ignores it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Tenure {
     pub leader: MemberName,

@@ -7,82 +7,56 @@
 //! [`decide`] is the entry point. `choose` and `with_store` list the concerns in their order of precedence. Each concern is a function that either
 //! returns the step or passes.
 
-mod admission;
-mod availability;
-mod best_copy;
-mod bootstrap;
-mod catch_up;
-mod causes;
-mod consent;
-mod crash;
-mod deadline;
-mod death;
 pub mod decision;
-mod detection;
-mod disk;
+mod election;
 mod eligibility;
 pub mod explain;
 mod facts;
-mod failsafe;
-mod fork;
-mod grounds;
-mod in_place;
-mod isolation;
-mod jobs;
-mod leader;
+mod health;
+mod history;
 pub mod ledger;
-mod limits;
-mod lone;
-mod lost_key;
-mod members_lease;
+mod lifecycle;
 mod memory;
 pub mod observation;
-mod pause;
 mod permit;
-mod race;
-mod read_only;
-mod recovery;
-mod rejoin;
-mod repair_order;
-mod replica;
-mod requests;
-mod revive;
-mod serving;
-mod shutdown;
-mod standby;
-mod succession;
-mod switchover;
+mod planned;
+mod roles;
 mod sync;
-mod takeover;
-mod timelines;
 mod turn;
-mod unleased;
-mod upgrade;
-mod vacancy;
-mod waypoint;
 mod why;
 mod wording;
 mod work;
+mod writing;
 
-pub use best_copy::holdings;
-pub use consent::{FailsafeRequest, Objection, Recipient, is_failover_requested, objection};
-pub use death::lacks_sessions;
 pub use decision::{Decision, Step, Why};
+pub use election::best_copy::holdings;
+pub use election::race::passed_over;
 pub use eligibility::{Effect, Eligibility, Reason, Route};
 pub use facts::lease::lease_term;
-pub use failsafe::ATTEMPTS;
-pub use members_lease::{grantors, track_tenure};
+pub use history::waypoint::{
+    WalEvidence, is_lacked as lacks_waypoint, next as next_waypoint, valid as valid_waypoint,
+};
 pub use memory::Memory;
 pub use observation::Observation;
 pub use permit::{Ground, Permit};
-pub use race::passed_over;
 pub use sync::listed_standbys;
-pub use waypoint::{
-    WalEvidence, is_lacked as lacks_waypoint, next as next_waypoint, valid as valid_waypoint,
+pub use writing::consent::{
+    FailsafeRequest, Objection, Recipient, is_failover_requested, objection,
 };
+pub use writing::death::lacks_sessions;
+pub use writing::failsafe::ATTEMPTS;
+pub use writing::members_lease::{grantors, track_tenure};
 
+use election::{best_copy, lone, race, takeover};
+use health::{availability, crash, disk, serving};
+use history::{causes, fork, histories, rejoin, timelines, waypoint};
+use lifecycle::{bootstrap, recovery};
 use observation::{Directory, Position, Process, StoreView};
+use planned::shutdown;
+use roles::{jobs, leader, pause, replica, requests, standby};
+use sync::admission;
 use turn::{Turn, Vacancy};
+use writing::{deadline, death, failsafe, isolation, lost_key, members_lease, unfit, unleased};
 
 /// Returns the next step to take, with its reason.
 #[must_use]
@@ -102,7 +76,7 @@ pub fn decide(observation: &Observation, memory: &Memory) -> Decision {
     isolation::note(&mut turn);
     admission::note(&mut turn);
     unleased::note(&mut turn);
-    turn.permit = Permit::of(&turn);
+    turn.permit = Permit::of(&turn, bootstrap::is_creating(&turn));
     turn.vacancy = Vacancy::of(&turn);
     let choice = choose(&mut turn);
     let (step, why) = takeover::keep_key(&mut turn, choice);
@@ -142,9 +116,7 @@ fn choose(turn: &mut Turn<'_>) -> (Step, Why) {
 }
 
 fn with_store(turn: &mut Turn<'_>, cluster: &crate::cluster::Cluster) -> (Step, Why) {
-    takeover::remember(turn, cluster);
-    causes::remember(turn, cluster);
-    turn.remember(cluster);
+    remember(turn, cluster);
     turn.eligibility = Eligibility::of(turn, cluster);
     None.or_else(|| leader::hold(turn, cluster))
         .or_else(|| members_lease::kill_if_frozen(turn, cluster))
@@ -165,6 +137,20 @@ fn with_store(turn: &mut Turn<'_>, cluster: &crate::cluster::Cluster) -> (Step, 
         .or_else(|| recovery::identity(turn, cluster))
         .or_else(|| best_copy::before_resuming(turn, cluster))
         .unwrap_or_else(|| by_state(turn, cluster))
+}
+
+/// Records in the memory what later turns need to know about this one, and clears what no longer applies.
+fn remember(turn: &mut Turn<'_>, cluster: &crate::cluster::Cluster) {
+    election::remember(turn, cluster);
+    history::remember(turn, cluster);
+    // The two above compare the leader with the last one, which this replaces.
+    facts::remember(turn, cluster);
+    sync::remember(turn);
+    writing::remember(turn, cluster);
+    planned::remember(turn, cluster);
+    health::remember(turn);
+    lifecycle::remember(turn);
+    roles::remember(turn);
 }
 
 /// Decides by the state of PostgreSQL, when no other concern applies.
@@ -198,7 +184,7 @@ fn stopped(turn: &mut Turn<'_>, cluster: &crate::cluster::Cluster, crashed: bool
             Some(_) if takeover::is_cut_off(turn, cluster) => rejoin::start_without_upstream(turn),
             Some(leader) => rejoin::as_standby(turn, cluster, &leader.name),
             None => {
-                turn.memory.stepping_down = false;
+                turn.memory.planned.end_stepping_down();
                 lone::take_key(turn, cluster)
                     .or_else(|| crash::await_election(turn))
                     .unwrap_or_else(|| rejoin::start_without_upstream(turn))
@@ -211,7 +197,7 @@ fn running_primary(
     cluster: &crate::cluster::Cluster,
     timeline: crate::types::Timeline,
 ) -> (Step, Why) {
-    standby::demote_if_standby_cluster(turn)
+    unfit::demote_if_standby_cluster(turn)
         .or_else(|| waypoint::stop_if_behind(turn, cluster))
         .or_else(|| fork::leave_timeline(turn, cluster, timeline))
         .or_else(|| fork::restart_for_effects(turn, cluster))
@@ -230,7 +216,10 @@ fn running_standby(turn: &mut Turn<'_>, cluster: &crate::cluster::Cluster) -> (S
         _ if turn.leads => {
             standby::lead(turn, cluster).unwrap_or_else(|| leader::standby(turn, cluster))
         }
-        (Some(vacancy), _) => race::as_standby(turn, cluster, &vacancy),
+        (Some(vacancy), _) => match race::as_standby(turn, cluster, &vacancy) {
+            verdict @ (Step::Rest, _) => standby::without_leader(turn, cluster).unwrap_or(verdict),
+            verdict => verdict,
+        },
         (None, Some(leader)) => best_copy::compare_left_behind(turn, cluster)
             .or_else(|| takeover::try_take_over(turn, cluster, leader))
             .unwrap_or_else(|| replica::follow(turn, cluster, &leader.name)),
@@ -245,7 +234,7 @@ pub fn shares_history(
     memory: &Memory,
     cluster: &crate::cluster::Cluster,
 ) -> bool {
-    facts::histories::are_shared(observation, memory, cluster)
+    histories::are_shared(observation, memory, cluster)
 }
 
 /// Whether a synchronous mode may make this member confirm commits, so that an election may need its WAL.

@@ -2,7 +2,7 @@
 //!
 //! The embedded store lives on the members' disks, so it is empty or stale exactly when they are. Members that are listed in the configuration
 //! therefore ask each other directly, from their first moment. That is the *roll call*. [`opening`] decides by it whether a member's node joins the
-//! store, and `ha::best_copy` whether the member creates a database or leads.
+//! store, and `ha::election::best_copy` whether the member creates a database or leads.
 
 pub mod claims;
 pub mod opening;

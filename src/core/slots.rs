@@ -94,7 +94,7 @@ pub fn desired(inputs: &SlotInputs<'_>) -> DesiredSlots {
             let replicates_from_me = member.replicatefrom.as_ref() == Some(inputs.me);
             may_be_source || replicates_from_me || expected_active
         } else {
-            // Without a leader, a member may have to fetch this node's WAL (`ha::catch_up`), and it streams only through its slot.
+            // Without a leader, a member may have to fetch this node's WAL (`ha::election::catch_up`), and it streams only through its slot.
             expected_active
                 || (inputs.may_confirm && inputs.leader.is_none() && inputs.version.at_least(11))
         };

@@ -1,5 +1,5 @@
 //! Connections that close when the last process of this container has ended, and not before. The close tells a standby that this container can no
-//! longer write (`ha::death`).
+//! longer write (`ha::writing::death`).
 //!
 //! The agent passes such a connection on and closes its own copy. The descriptor then stays unread in the queue of a socket, the *anchor*. Both init
 //! and a child that only sleeps keep the anchor open. When PID 1 ends for any reason, the kernel kills every other process of its namespace. It

@@ -251,7 +251,7 @@ pub trait Dcs: Send + Sync {
     async fn delete_member(&self) -> Write;
 
     /// Writes one document and returns its new revision. Some stores keep the revision if the value does not change. They never keep it when
-    /// `initialize` is written with [`Expect::At`], which `ha::upgrade` relies on to make a late write fail.
+    /// `initialize` is written with [`Expect::At`], which `ha::history::upgrade` relies on to make a late write fail.
     async fn put(&self, document: Document, value: &str, expect: Expect) -> Write<Revision>;
 
     async fn delete(&self, document: Document, expect: Expect) -> Write;

@@ -1,5 +1,5 @@
 //! Asks the listed members what they hold: before this member's node joins the store, when the core wants to know, and now and then beside the
-//! loop. `holdings::opening` and `ha::best_copy` judge the answers.
+//! loop. `holdings::opening` and `ha::election::best_copy` judge the answers.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

@@ -78,6 +78,15 @@ fn branch<'a>(mut rest: &'a str, mut path: Path, found: &mut Vec<Path>) -> &'a s
     }
 }
 
+/// The parts of the core's memory count as submodules of `ha::memory`. They are in their groups' folders to keep their fields private.
+fn layer_of(module: &Path) -> Path {
+    let mut module = module.clone();
+    if module.len() == 4 && module[1] == "ha" && module[3] == "memory" {
+        module.swap(2, 3);
+    }
+    module
+}
+
 /// The dependencies between the modules of each folder.
 fn uses(modules: &BTreeMap<Path, String>) -> BTreeMap<Path, Uses> {
     let mut folders: BTreeMap<Path, Uses> = BTreeMap::new();
@@ -86,6 +95,7 @@ fn uses(modules: &BTreeMap<Path, String>) -> BTreeMap<Path, Uses> {
             while !used.is_empty() && !modules.contains_key(&used) {
                 used.pop();
             }
+            let (user, used) = (layer_of(user), layer_of(&used));
             let shared = user.iter().zip(&used).take_while(|(a, b)| a == b).count();
             if let (Some(from), Some(to)) = (user.get(shared), used.get(shared)) {
                 let folder = folders.entry(user[..shared].to_vec()).or_default();

@@ -1,4 +1,4 @@
-//! The bookkeeping of the members' lease (`ha::members_lease`), on the leader and on each member.
+//! The bookkeeping of the members' lease (`ha::writing::members_lease`), on the leader and on each member.
 //!
 //! Requests and answers do not wait for a turn, so the agent and the simulator keep these records beside the loop and show them to the core.
 

@@ -98,7 +98,7 @@ pub struct Silence {
     pub gone: bool,
 }
 
-/// A cut-off, which keeps this standby from receiving WAL from its leader (`ha::takeover`).
+/// A cut-off, which keeps this standby from receiving WAL from its leader (`ha::election::takeover`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Cut {
     /// The cut-off lasts as long as `sync` has this revision.

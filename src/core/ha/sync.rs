@@ -5,8 +5,10 @@
 //! changes only under a lease confirmed in the same turn. A member that may have been replaced never changes it, because a relaxed list would
 //! acknowledge the waiting commits. The rules themselves are in `plan`.
 
+pub(super) mod admission;
 mod candidates;
 mod cross_site;
+pub(super) mod memory;
 mod names;
 mod plan;
 #[cfg(test)]
@@ -19,11 +21,11 @@ use crate::types::{Lsn, MemberName, Moment, PgState, PgVersion};
 
 use super::decision::{Step, Why, Write};
 use super::facts::lease;
-use super::memory::InForce;
 use super::observation::{
     Outcome, Position, Replication, SenderSyncState, StandbyNames, Synchronous,
 };
 use super::turn::{Choice, PASS, Turn};
+use memory::InForce;
 
 use candidates::Candidate;
 use names::{Method, Names};
@@ -72,6 +74,35 @@ pub(super) fn note(turn: &mut Turn<'_>) {
     turn.memory.sync.holds_up_commits = None;
     if turn.obs.tried.names == Some(Outcome::Refused) {
         turn.memory.sync.names_written = None;
+    }
+}
+
+pub(super) fn remember(turn: &mut Turn<'_>) {
+    let (obs, is_restarting, position) = (turn.obs, turn.is_restarting(), turn.running());
+    let (sync, running) = (&mut turn.memory.sync, obs.postgres.replication.as_ref());
+    if obs.lease.is_none() {
+        sync.sync_sent = None;
+    }
+    // After a restart the standbys have to reconnect, and the value in force has to be observed again.
+    if is_restarting {
+        sync.in_force = None;
+    }
+    match position {
+        None => {}
+        Some(Position::Primary { .. }) => {
+            sync.names_on_standby = None;
+            sync.commits_wait &= running.is_some_and(|running| !running.names.is_empty());
+        }
+        Some(Position::Standby { .. }) => {
+            sync.in_force = None;
+            sync.commits_wait = false;
+            let known = sync.names_on_standby.as_ref();
+            if let Some(running) = running
+                && known.is_none_or(|(names, _)| *names != running.names)
+            {
+                sync.names_on_standby = Some((running.names.clone(), running.at));
+            }
+        }
     }
 }
 
@@ -187,7 +218,7 @@ pub(super) fn keep(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
                 edition: cluster.sync.edition + 1,
                 ..cluster.sync.clone()
             };
-            turn.memory.current_lease.sync_sent = Some(again.revision);
+            turn.memory.sync.sync_sent = Some(again.revision);
             Some((Step::Write(Write::Sync(again)), Why::SettlingSync))
         }
         Change::Require { needed, listed } => {
@@ -224,7 +255,7 @@ pub(super) fn keep(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
 /// connection closes when the member dies.
 fn detects_lost_standbys(turn: &Turn<'_>, cluster: &Cluster) -> bool {
     let takes_part = |member: &Member| member.wal_link != WalLink::Unknown;
-    turn.memory.takeover.wal_link != WalLink::Unknown && cluster.members.values().all(takes_part)
+    turn.memory.wal_link() != WalLink::Unknown && cluster.members.values().all(takes_part)
 }
 
 /// Publishes that there are no synchronous standbys. While `synchronous_standby_names` is overridden, no other member is known to have the commits.
@@ -418,7 +449,7 @@ fn publish(turn: &mut Turn<'_>, cluster: &Cluster, quorum: usize, voters: &Nodes
     } else {
         Why::EnablingSync
     };
-    turn.memory.current_lease.sync_sent = Some(cluster.sync.revision);
+    turn.memory.sync.sync_sent = Some(cluster.sync.revision);
     (Step::Write(Write::Sync(sync)), why)
 }
 
@@ -454,10 +485,10 @@ fn assign(names: StandbyNames) -> (Step, Why) {
 /// that it might publish is taken off the list. `fresh` means that nothing is known of earlier writes, because the agent may have been restarted in
 /// the middle of one.
 fn in_doubt(turn: &mut Turn<'_>, cluster: &Cluster, fresh: bool) -> bool {
-    if fresh && turn.memory.current_lease.sync_sent.is_none() {
+    if fresh && turn.memory.sync.sync_sent.is_none() {
         turn.memory.sync.doubt = Some((cluster.sync.revision, turn.obs.now));
     }
-    if let Some(based_on) = turn.memory.current_lease.sync_sent.take() {
+    if let Some(based_on) = turn.memory.sync.sync_sent.take() {
         match turn.obs.tried.write {
             Some(Outcome::Unknown) | None => {
                 turn.memory.sync.doubt = Some((based_on, turn.obs.now));
@@ -535,7 +566,7 @@ pub(super) fn before_promotion(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice
     let wanted = document(turn, cluster, quorum, &others);
     // Patroni leaves a quorum's document alone until after the promotion. The old leader, which needs no votes, could then take over again without
     // the commits that this one has acknowledged. The document is written even if it is unchanged, because an earlier write may be in flight.
-    if begun && (wanted != cluster.sync || turn.memory.current_lease.sync_sent.is_none()) {
+    if begun && (wanted != cluster.sync || turn.memory.sync.sync_sent.is_none()) {
         return Some(match turn.obs.tried.write {
             None | Some(Outcome::Done) => publish(turn, cluster, quorum, &others),
             Some(Outcome::Refused | Outcome::Unknown) => {

@@ -2,17 +2,15 @@
 
 use std::time::Duration;
 
-use crate::cluster::{Cluster, Initialize, Leader};
-use crate::types::{Lsn, MemberName, Moment, PgState, Role, SystemId, Timeline};
+use crate::cluster::{Cluster, Leader};
+use crate::types::{Lsn, MemberName, Moment, Role, SystemId, Timeline};
 
 use super::decision::{Decision, Job, Step, StopMode, StopPurpose, Why};
 use super::eligibility::Eligibility;
-use super::memory::{
-    CurrentLeaseMemory, DowntimeMemory, ElectionMemory, HistoryMemory, Memory, SuccessorMemory,
-};
+use super::memory::Memory;
 use super::observation::{
     Control, ControlState, Directory, JobEnd, JobView, Observation, Outcome, Position, Process,
-    Source, Upstream,
+    Upstream,
 };
 use super::permit::Permit;
 
@@ -77,7 +75,7 @@ impl<'a> Turn<'a> {
 
     pub(super) fn decide(mut self, step: Step, why: Why) -> Decision {
         if let Step::SetSynchronousNames(names) = &step {
-            self.memory.sync.names_written = Some((names.clone(), self.obs.now));
+            self.memory.sync.note_written(names.clone(), self.obs.now);
         }
         Decision {
             step,
@@ -103,170 +101,19 @@ impl<'a> Turn<'a> {
         self.vacancy.is_none() && cluster.is_led_by(&self.obs.me)
     }
 
-    /// Records in the memory what later turns need to know about this one.
-    pub(super) fn remember(&mut self, cluster: &Cluster) {
-        if let Some(leader) = self.leader(cluster) {
-            self.remember_members(cluster);
-            if self.memory.last_leader.as_ref() != Some(&leader.name) {
-                self.memory.last_leader = Some(leader.name.clone());
-            }
-            if leader.name != self.obs.me && self.memory.takeover.claim_in_doubt.is_none() {
-                self.memory.sync.elected_under = None;
-                self.memory.takeover.taking_from = None;
-            }
-            if cluster.failover.is_none() {
-                self.memory.switchover.connection_awaited = None;
-                self.memory.switchover.replay_awaited = None;
-            }
-            self.memory.election = ElectionMemory::default();
-        }
-        self.memory.may_stand_for_election |= cluster.leader.is_some()
-            || cluster.initialize != Initialize::Absent
-            || self.obs.postgres.process != Process::Up;
-        self.memory.acquired |= self.obs.tried.acquire == Some(Outcome::Done);
-        if self.obs.lease.is_none() || self.obs.postgres.role == Role::Primary {
-            self.memory.acquired = false;
-        }
-        if self.obs.lease.is_none() {
-            self.memory.current_lease = CurrentLeaseMemory::default();
-        }
-        // Divergence from a former remote primary does not affect who may lead, once the cluster has another one or is no standby cluster.
-        let remote = self.obs.settings.standby_cluster.as_ref();
-        let other = |from: &mut Source| {
-            from.is_remote() && remote.and_then(Upstream::source).as_ref() != Some(from)
-        };
-        self.memory.history.diverged.take_if(other);
-        if !self.leads || self.obs.postgres.follows != Some(Upstream::Nobody) {
-            self.memory.switchover.disconnected_since = None;
-        }
-        if self.is_restarting() {
-            // After the restart the standbys have to reconnect, and the value in force has to be observed again.
-            self.memory.sync.in_force = None;
-        }
-        if self.paused() || !self.is_restarting() {
-            self.memory.request.start_limit = None;
-        }
-
-        match self.obs.postgres.process {
-            Process::Up => self.remember_running(),
-            Process::Starting { .. } => {}
-            Process::Down { .. } => self.remember_stopped(),
-        }
-    }
-
-    /// Loads from the marker on disk what this agent has not seen itself: the server was a primary and has been read-only since.
-    fn recall(&mut self) {
-        let memory = &mut self.memory;
-        if memory.history.was_primary_on.is_none()
-            && !memory.downtime.fresh
-            && let Some(timeline) = self.obs.postgres.was_primary_on
-        {
-            memory.history.was_primary_on = Some(timeline);
-            memory.history.opened_by = Some(opened(self.obs, timeline));
-        }
-    }
-
-    /// Forgets what was known about the history, because the data has been replaced.
-    pub(super) fn forget_history(&mut self) {
-        self.memory.received = None;
-        self.memory.history = HistoryMemory::default();
-    }
-
-    /// Records what the control file shows about a stopped server, before a start as a standby changes it.
-    pub(super) fn remember_stopped(&mut self) {
-        self.memory.may_stand_for_election = true;
-        self.memory.sync.in_force = None;
-        self.memory.received = None;
-        if let Some(control) = self.control()
-            && !self.memory.downtime.fresh
-            && !self.memory.history.recovered_standby
-            && self.was_primary_by_control()
-        {
-            self.memory.history.was_primary_on = Some(control.timeline);
-            // Single-user recovery leaves a standby looking like a stopped primary, but a primary would have recorded its timeline.
-            let recorded = self.obs.postgres.opener.as_ref();
-            if control.state != ControlState::ShutDown
-                || recorded.is_none_or(|(it, _)| *it >= control.timeline)
-            {
-                self.memory.history.opened_by = Some(opened(self.obs, control.timeline));
-            }
-        }
-        self.recall();
-    }
-
-    /// A fault that takes the leader can also cut a standby off from the store. Whichever of their keys expires first, that standby may have the most
-    /// WAL, so it is not forgotten at once.
-    fn remember_members(&mut self, cluster: &Cluster) {
-        let (now, ttl) = (self.obs.now, self.obs.settings.ttl);
-        let (known, keyless) = (
-            &mut self.memory.members_under_last_leader,
-            &mut self.memory.keyless_since,
-        );
-        let before = std::mem::take(keyless);
-        if *known == cluster.members {
-            return;
-        }
-        known.retain(|name, member| {
-            let since = before.get(name).copied().unwrap_or(now);
-            let was_running =
-                member.role == Some(Role::Replica) && member.state == Some(PgState::Running);
-            let stays =
-                was_running && !cluster.members.contains_key(name) && now.since(since) < ttl;
-            keyless.extend(stays.then(|| (name.clone(), since)));
-            stays
-        });
-        known.extend(cluster.members.clone());
-    }
-
     /// Whether a restart job is running or the server is still starting.
-    fn is_restarting(&self) -> bool {
+    pub(super) fn is_restarting(&self) -> bool {
         let at_work = matches!(self.job(), Some(Job::Restart { .. }));
         at_work || matches!(self.obs.postgres.process, Process::Starting { .. })
     }
 
-    fn remember_running(&mut self) {
-        let memory = &mut self.memory;
-        match &self.obs.postgres.position {
-            None => return,
-            Some(Position::Primary { timeline, .. }) => {
-                memory.history.was_primary_on = Some(*timeline);
-                memory.history.opened_by = Some(opened(self.obs, *timeline));
-                memory.received = None;
-                memory.history.compared_with = None;
-                memory.history.diverged = None;
-                memory.history.restored = false;
-                memory.sync.names_on_standby = None;
-                let running = self.obs.postgres.replication.as_ref();
-                memory.sync.commits_wait &=
-                    running.is_some_and(|running| !running.names.is_empty());
-                if matches!(self.obs.job, JobView::Idle) {
-                    memory.successors = SuccessorMemory::default();
-                }
-                if let (Some(running), Some(cluster)) = (running, self.obs.cluster()) {
-                    let receives = |name: &&MemberName| running.is_streamed_by(name);
-                    let names = cluster.members.keys().filter(receives);
-                    memory.switchover.streamed_by = names.cloned().collect();
-                }
-                memory.switchover.stopped_leader = matches!(self.obs.job, JobView::Running { .. })
-                    && memory.switchover.stopped_leader;
-            }
-            Some(Position::Standby { .. }) => {
-                memory.switchover.stopped_leader = false;
-                memory.sync.in_force = None;
-                memory.sync.commits_wait = false;
-                if let Some(running) = &self.obs.postgres.replication {
-                    let known = memory.sync.names_on_standby.as_ref();
-                    if known.is_none_or(|(names, _)| *names != running.names) {
-                        memory.sync.names_on_standby = Some((running.names.clone(), running.at));
-                    }
-                }
-            }
-        }
-        memory.downtime = DowntimeMemory::default();
-        memory.history.has_run = true;
-        memory.history.crash_recovery_done = false;
-        memory.history.recovered_standby = false;
-        self.recall();
+    /// The position of a server that is up and has answered.
+    pub(super) fn running(&self) -> Option<&'a Position> {
+        let postgres = &self.obs.postgres;
+        postgres
+            .position
+            .as_ref()
+            .filter(|_| postgres.process == Process::Up)
     }
 
     /// The running job.
@@ -328,9 +175,9 @@ impl<'a> Turn<'a> {
     /// Whether PostgreSQL was a primary and its history has not been compared with a leader's since (S3). This survives a restart of the agent,
     /// because the configuration shows that the server was started read-only without an upstream.
     pub(super) fn is_former_primary(&self) -> bool {
-        !self.memory.downtime.fresh
+        !self.memory.history.fresh()
             && (self.was_primary_by_control()
-                || self.memory.history.was_primary_on.is_some()
+                || self.memory.history.was_primary_on().is_some()
                 || self.obs.postgres.follows == Some(Upstream::Nobody))
     }
 
@@ -395,13 +242,4 @@ pub(super) fn stop(mode: StopMode, purpose: StopPurpose) -> Step {
         checkpoint: false,
         purpose,
     })
-}
-
-/// Pairs the timeline on which this server is or was a primary with the member that opened it. That is this member, unless it had another name
-/// then.
-fn opened(obs: &Observation, timeline: Timeline) -> (Timeline, MemberName) {
-    let opener = obs.postgres.opener.as_ref();
-    let opener = opener.filter(|(opened, _)| *opened == timeline);
-    let name = opener.map_or(&obs.me, |(_, name)| name);
-    (timeline, name.clone())
 }

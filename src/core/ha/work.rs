@@ -152,7 +152,7 @@ pub enum Data {
     Present,
     /// The data of an earlier point in time, which was restored beside the current data.
     Restored,
-    /// The current data, converted to another major version. The server stays down until the store records the upgrade (`ha::upgrade`).
+    /// The current data, converted to another major version. The server stays down until the store records the upgrade (`ha::history::upgrade`).
     Upgraded,
     /// The current data, whose timeline another history has in the archive. The server stays down as a standby, which the leader starts and promotes.
     OnNewTimeline,

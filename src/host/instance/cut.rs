@@ -1,4 +1,4 @@
-//! Cuts the local standby off from its leader, and ends that cut-off (`ha::takeover`).
+//! Cuts the local standby off from its leader, and ends that cut-off (`ha::election::takeover`).
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Detects a hanging disk under the data or WAL directory, and kills PostgreSQL without waiting for that disk (`ha::disk`).
+//! Detects a hanging disk under the data or WAL directory, and kills PostgreSQL without waiting for that disk (`ha::health::disk`).
 //!
 //! A process that writes to a hanging disk sleeps uninterruptibly, but so does any heavy writer for a moment. Such a process triggers a trial: a
 //! small file is written and flushed. An idle node has no such process, so its disk is left alone.

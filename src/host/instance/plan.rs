@@ -46,9 +46,9 @@ pub(in crate::host) struct Plan {
     pub(in crate::host) synchronous: bool,
     /// The cluster is paused.
     pub(in crate::host) is_paused: bool,
-    /// Clients may not write until the synchronous standbys have the end of the WAL (`ha::admission`).
+    /// Clients may not write until the synchronous standbys have the end of the WAL (`ha::sync::admission`).
     pub(in crate::host) waits_for_standbys: bool,
-    /// A server starts without subscriptions and scheduled jobs (`ha::fork`).
+    /// A server starts without subscriptions and scheduled jobs (`ha::history::fork`).
     pub(in crate::host) is_quiet: bool,
     /// The core's decision about `synchronous_standby_names`, or `None` if there has been none since the agent started.
     pub(in crate::host) standby_names: Option<StandbyNames>,

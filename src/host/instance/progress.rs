@@ -1,4 +1,4 @@
-//! Measures whether WAL replay, a promotion and an upgrade advance. The core decides what a stall means (`ha::availability`, `ha::limits`).
+//! Measures whether WAL replay, a promotion and an upgrade advance. The core decides what a stall means (`ha::health::availability`, `ha::lifecycle::limits`).
 
 use std::path::Path;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Checks beside the loop whether this node could serve as leader: its free space, its data directory and its own API. `ha::serving` decides what
+//! Checks beside the loop whether this node could serve as leader: its free space, its data directory and its own API. `ha::health::serving` decides what
 //! follows.
 //!
 //! A hanging file system must not block the loop, so a task runs the checks and the loop reads only the last result.

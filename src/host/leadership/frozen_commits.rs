@@ -1,4 +1,4 @@
-//! Freezes (SIGSTOP) the sessions whose commits wait for a standby, while the core says so (`ha::isolation`). Other sessions go on reading.
+//! Freezes (SIGSTOP) the sessions whose commits wait for a standby, while the core says so (`ha::writing::isolation`). Other sessions go on reading.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Reaches a primary that runs without the leader key after a pause (`ha::unleased`).
+//! Reaches a primary that runs without the leader key after a pause (`ha::writing::unleased`).
 
 use std::io::ErrorKind;
 use std::net::SocketAddr;

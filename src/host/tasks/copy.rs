@@ -1,5 +1,5 @@
 //! Disables the original's subscriptions and scheduled jobs in a copy that `continue-alone` has made, and enables them again if the copy takes the
-//! original's place. The store says what is left to do, so any leader can finish it. No server runs them meanwhile (`ha::fork`).
+//! original's place. The store says what is left to do, so any leader can finish it. No server runs them meanwhile (`ha::history::fork`).
 
 use std::time::Duration;
 

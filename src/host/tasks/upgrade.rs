@@ -1,5 +1,5 @@
 //! The task that upgrades a running cluster to another major version. The leader runs all possible checks while clients are still served. The loop
-//! stops the server only if no check blocks the upgrade (`agent::jobs::upgrade`, `ha::upgrade`).
+//! stops the server only if no check blocks the upgrade (`agent::jobs::upgrade`, `ha::history::upgrade`).
 
 mod backup;
 mod checks;

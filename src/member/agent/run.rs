@@ -460,7 +460,7 @@ impl Agent {
         }
     }
 
-    /// Whether a local upgrade has not taken effect for the cluster (`ha::upgrade`). It is undone before the core sees its data.
+    /// Whether a local upgrade has not taken effect for the cluster (`ha::history::upgrade`). It is undone before the core sees its data.
     fn is_upgrade_abandoned(&self, obs: &Observation) -> bool {
         let StoreView::Fresh(cluster) = &obs.store else {
             return false;

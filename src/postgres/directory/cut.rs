@@ -1,4 +1,4 @@
-//! The marker file of a standby that is cut off from its leader until the synchronous state has a new revision (`ha::takeover`).
+//! The marker file of a standby that is cut off from its leader until the synchronous state has a new revision (`ha::election::takeover`).
 //!
 //! Other members rely on the cut, so the marker must outlive the agent, the server and the container. It is written both in the data directory, which
 //! may be a volume, and beside it, because the directory may be replaced.

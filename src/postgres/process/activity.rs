@@ -72,7 +72,7 @@ impl Usage {
         })
     }
 
-    /// A wait for the disk counts as work. A disk that never answers is a failure of its own (`ha::disk`).
+    /// A wait for the disk counts as work. A disk that never answers is a failure of its own (`ha::health::disk`).
     fn shows(&self, work: Work, before: &Usage, elapsed: Duration) -> bool {
         let moved = self
             .bytes

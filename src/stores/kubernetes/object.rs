@@ -166,7 +166,7 @@ impl Record {
         self
     }
 
-    /// The substitute for a session (`ha::death`): the tenure and the process that holds it. Returns `None` if the last renewal was not signed, as
+    /// The substitute for a session (`ha::writing::death`): the tenure and the process that holds it. Returns `None` if the last renewal was not signed, as
     /// with Patroni.
     pub(super) fn session(&self) -> Option<String> {
         let (process, at) = self.renewed_by.as_ref()?.split_once('@')?;

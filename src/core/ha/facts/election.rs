@@ -32,7 +32,7 @@ pub(in crate::ha) fn electorate<'a>(
     let outsiders = match turn.obs.settings.synchronous {
         Synchronous::Off => return None,
         // The voters may have come back from older snapshots than this member, and they leave the key to it.
-        Synchronous::Priority { .. } => turn.memory.best_copy.is_best,
+        Synchronous::Priority { .. } => turn.memory.election.is_best(),
         Synchronous::Quorum { .. } => true,
     };
     Some(Electorate {
@@ -117,7 +117,11 @@ impl Electorate<'_> {
                 behind = true;
             } else if answer.lsn > Lsn::ZERO && !answer.replaying && !may_confirm(answer) {
                 let equal = is_level(turn, answer);
-                if eligible && equal && !former && turn.memory.last_leader.as_ref() != Some(peer) {
+                if eligible
+                    && equal
+                    && !former
+                    && turn.memory.facts.last_leader.as_ref() != Some(peer)
+                {
                     preference = preferred(peer, answer).or(preference);
                 }
                 votes += 1;

@@ -14,6 +14,9 @@ pub(in crate::ha) const MEMBER_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a member whose key is gone may take to answer. It is most likely dead, and the election waits for it.
 const ABSENT_MEMBER_TIMEOUT: Duration = Duration::from_millis(100);
 
+/// A candidate has almost caught up when its replay is at most this far behind. It replays that much in a fraction of the outage.
+pub(in crate::ha) const CAUGHT_UP_BYTES: u64 = 8 << 20;
+
 impl Turn<'_> {
     /// The members that could lead instead of this one, according to their documents. If `named` is given, only that member is considered.
     pub(in crate::ha) fn candidates(

@@ -25,7 +25,7 @@ pub(in crate::ha) fn site_of<'a>(
     if *name == turn.obs.me {
         return turn.obs.settings.site.as_deref();
     }
-    let absent = &turn.memory.members_under_last_leader;
+    let absent = &turn.memory.facts.members_under_last_leader;
     let member = cluster.members.get(name).or_else(|| absent.get(name))?;
     member.site.as_deref()
 }

@@ -66,15 +66,14 @@ pub(in crate::ha) fn point(
     steady: Why,
 ) -> (Step, Why) {
     let words = named(&upstream);
-    if let Some((last, at)) = &turn.memory.following.upstream_awaited
-        && *last == upstream
-        && turn.obs.now.since(*at) < turn.obs.settings.loop_wait
+    if let Some(at) = turn.memory.history.awaited_since(&upstream)
+        && turn.obs.now.since(at) < turn.obs.settings.loop_wait
     {
         return (Step::Rest, steady);
     }
-    turn.memory.following.upstream_awaited = Some((upstream.clone(), turn.obs.now));
-    turn.memory.following.compared_again = 0;
-    turn.memory.received = None;
+    turn.memory
+        .history
+        .change_upstream(upstream.clone(), turn.obs.now);
     // primary_conninfo can be reloaded since PostgreSQL 13.
     let reloadable = turn
         .obs

@@ -1,7 +1,7 @@
 //! Monitors the leader while this node is a standby that could replace it before its lease ends. The leader's agent sends a heartbeat twice a second
 //! over a persistent connection. If the heartbeats stop, both its agent and its PostgreSQL are probed.
 //!
-//! This module only listens. The core decides what silence means (`ha::takeover`).
+//! This module only listens. The core decides what silence means (`ha::election::takeover`).
 
 use std::convert::Infallible;
 use std::rc::Rc;

@@ -1,6 +1,6 @@
 //! Detects at once that the leader's container has ended, while this node is a standby that could replace that leader before its lease ends.
 //!
-//! This module only listens. The core decides what follows from the container's end (`ha::death`).
+//! This module only listens. The core decides what follows from the container's end (`ha::writing::death`).
 
 use std::cell::Cell;
 use std::rc::Rc;

@@ -1,4 +1,4 @@
-//! Asks the members to extend this leader's lease, and tells init how long it holds. The core decides the rest (`ha::members_lease`).
+//! Asks the members to extend this leader's lease, and tells init how long it holds. The core decides the rest (`ha::writing::members_lease`).
 //!
 //! This runs beside the loop, because the members' answers must keep extending the lease while the loop waits for the store.
 

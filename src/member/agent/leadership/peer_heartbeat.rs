@@ -1,7 +1,7 @@
 //! Checks, while this node leads, that at least one other member is reachable. That is cheap while one is: it sends a heartbeat every second over a
 //! persistent connection, or answers requests, as Patroni's members do.
 //!
-//! This module only listens. The core decides what silence means (`ha::isolation`).
+//! This module only listens. The core decides what silence means (`ha::writing::isolation`).
 
 use std::collections::VecDeque;
 use std::rc::Rc;

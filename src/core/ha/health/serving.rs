@@ -1,0 +1,77 @@
+//! Keeps a member that could not serve from being a candidate while another member can serve. The causes are a full disk, an unusable directory, an
+//! unreachable API, or a history that has diverged from the cluster's (in a standby cluster, from the remote primary's).
+//!
+//! The agent reports the problem in [`Observation::serving_problem`]. To avoid flapping, a problem counts once it has lasted one `loop_wait`, and is over
+//! once it has not been seen for one `ttl`. A running leader gives up its place only after a whole `ttl`, and only rarely. The cluster is never
+//! left without a leader: a member with a problem leads if no other member can.
+//!
+//! [`Observation::serving_problem`]: crate::ha::observation::Observation::serving_problem
+
+use crate::cluster::Cluster;
+use crate::ha::decision::{Step, Why};
+use crate::ha::planned::switchover;
+use crate::ha::turn::{Choice, PASS, Turn};
+
+use super::memory::Impairment;
+
+/// A leader that has begun a switchover because it cannot serve does not begin another for this many `ttl`.
+const SWITCHOVER_COOLDOWN_TTLS: u32 = 10;
+
+/// Updates the memory with the problem in the observation.
+pub(in crate::ha) fn note(turn: &mut Turn<'_>) {
+    // A leader's damage is only reported, because the standbys that were cloned from it may have the same pages without knowing.
+    turn.memory.health.is_damaged = turn.obs.postgres.is_damaged && turn.obs.lease.is_none();
+    let (now, settings) = (turn.obs.now, &turn.obs.settings);
+    match (
+        &turn.obs.serving_problem,
+        turn.memory.health.impairment.take(),
+    ) {
+        (Some(because), impairment) => {
+            let since = impairment
+                .as_ref()
+                .map_or(now, |impairment| impairment.since);
+            let lasting = impairment.is_some_and(|impairment| impairment.lasting);
+            turn.memory.health.impairment = Some(Impairment {
+                since,
+                seen: now,
+                lasting: lasting || now.since(since) >= settings.loop_wait,
+                because: because.clone(),
+            });
+        }
+        (None, Some(impairment))
+            if impairment.lasting && now.since(impairment.seen) < settings.ttl =>
+        {
+            turn.memory.health.impairment = Some(impairment);
+        }
+        (None, Some(_) | None) => {}
+    }
+}
+
+/// Begins a switchover if this leader has been unable to serve for a whole `ttl`, and another member on its timeline can lead.
+pub(in crate::ha) fn switch_over_if_impaired(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
+    let (now, settings) = (turn.obs.now, &turn.obs.settings);
+    let impairment = turn.memory.health.impairment.as_ref()?;
+    let lasts = turn.obs.serving_problem.is_some() && now.since(impairment.since) >= settings.ttl;
+    let busy = turn.paused() || cluster.failover.is_some() || settings.standby_cluster.is_some();
+    let stays = turn
+        .memory
+        .health
+        .step_down_cooldown_until
+        .is_some_and(|until| now < until);
+    if !lasts || busy || stays || turn.writes_fail() {
+        return PASS;
+    }
+    let because = impairment.because.clone();
+    match turn.able_to_lead(cluster, turn.candidates(cluster, None), None) {
+        Err(targets) => Some((Step::AskPeers { targets }, Why::AskingCandidates)),
+        Ok(able) => {
+            let choice = switchover::begin(turn, able, Why::SteppingDown { because });
+            let pause = match choice {
+                Some(_) => settings.ttl * SWITCHOVER_COOLDOWN_TTLS,
+                None => settings.loop_wait,
+            };
+            turn.memory.health.step_down_cooldown_until = Some(now + pause);
+            choice
+        }
+    }
+}

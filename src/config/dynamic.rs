@@ -9,6 +9,7 @@ use std::time::Duration;
 use serde_json::{Map, Value, json};
 
 use crate::cluster::CrossSite;
+use crate::tunables::{Scalar, Tunables};
 
 use super::{sites, value};
 
@@ -128,77 +129,30 @@ pub struct StandbyCluster {
 /// The accepted dynamic configuration.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Dynamic {
-    /// Lease of the leader key.
-    pub ttl: Duration,
-    /// The time between turns when nothing happens.
-    pub loop_wait: Duration,
-    /// How long an operation on the store may be retried.
-    pub retry_timeout: Duration,
-    /// How far a replica may lag and still be promoted, in bytes.
-    pub maximum_lag_on_failover: u64,
-    /// The lag in bytes above which a synchronous standby is replaced. With `None`, lagging synchronous standbys are kept.
-    pub maximum_lag_on_syncnode: Option<u64>,
-    /// How many entries the history keeps, or 0 for all.
-    pub max_timelines_history: usize,
-    /// Refuse candidates behind the cluster's timeline.
-    pub check_timeline: bool,
-    /// How long a failed primary may recover; zero = fail over at once.
-    pub primary_start_timeout: Duration,
-    /// The time limit for a primary's stop in synchronous mode, or `None` for no limit.
-    pub primary_stop_timeout: Option<Duration>,
-    /// How long clients may take to end their transactions before a planned stop, or zero for no wait. Not in Patroni.
-    pub drain_timeout: Duration,
-    /// How long a leader that is shut down may go on serving clients while it writes a checkpoint. Not in Patroni.
-    pub shutdown_checkpoint_timeout: Duration,
-    /// The disk reads per second with which a standby's cache is kept warm, or zero for no warming at all. Not in Patroni.
-    pub prewarm_rate: u32,
-    /// A new primary analyzes its tables, so that autovacuum knows of their dead rows. Not in Patroni.
-    pub analyze_after_promotion: bool,
-    /// A running primary that answers no query for this long has failed. Zero turns the check off. Not in Patroni.
-    pub primary_answer_timeout: Duration,
-    /// A disk that accepts no write for this long has failed. `None` turns the check off. Not in Patroni.
-    pub disk_timeout: Option<Duration>,
-    /// Whether a member that could not serve as leader is passed over while another member can. Not in Patroni.
-    pub candidate_checks: bool,
-    /// The bytes that must be free for data and WAL to pass `candidate_checks`, or zero for no minimum. Not in Patroni.
-    pub candidate_free_space: u64,
-    /// How long the race for the leader key waits while WAL still advances.
-    pub primary_race_backoff: Duration,
-    pub failsafe_mode: bool,
-    /// Whether a leader that reaches neither the store nor any member holds its commits. Not in Patroni.
-    pub isolation_hold: bool,
-    /// Whether a leader that is gone or silent is replaced before its lease ends, in any mode. Not in Patroni.
-    pub fast_failover: bool,
-    /// How long the leader may be silent before a fast failover.
-    pub fast_failover_timeout: Duration,
-    /// How long the leader may be silent in the asynchronous mode, or `None` to wait until its lease ends. Not in Patroni.
-    pub silence_failover_timeout: Option<Duration>,
-    /// Maintenance mode.
-    pub pause: bool,
+    pub tunables: Tunables,
     /// The synchronous mode. Always `Off` in a standby cluster, whatever the document says.
     pub synchronous_mode: SynchronousMode,
-    pub synchronous_mode_strict: bool,
-    /// The number of synchronous standbys. At least 1 in strict mode.
-    pub synchronous_node_count: u32,
     /// From which sites the synchronous standbys are taken.
     pub synchronous_cross_site: CrossSite,
-    /// Whether `synchronized_standby_slots` is to follow `synchronous_standby_names`.
-    pub manage_synchronized_standby_slots: bool,
-    /// How long a lost member's slot is kept; zero = not at all.
-    pub member_slots_ttl: Duration,
     /// Permanent slots by name.
     pub slots: BTreeMap<String, PermanentSlot>,
     /// Patterns for slots that the agent leaves alone.
     pub ignore_slots: Vec<IgnoreSlot>,
     /// Whether slots that users make on the primary are kept. With `None`, the member's own configuration decides. Not in Patroni.
     pub keep_user_slots: Option<bool>,
-    /// The consumer of a permanent logical slot gets a commit only once the synchronous standbys have it. Not in Patroni.
-    pub consumers_wait_for_standbys: bool,
     pub standby_cluster: Option<StandbyCluster>,
     /// Section `postgresql`, raw; `effective` reads it.
     pub postgresql: Map<String, Value>,
     /// The whole accepted document, with its timeouts adjusted. This is what is cached, published again and shown.
     pub document: Map<String, Value>,
+}
+
+impl std::ops::Deref for Dynamic {
+    type Target = Tunables;
+
+    fn deref(&self) -> &Tunables {
+        &self.tunables
+    }
 }
 
 impl Default for Dynamic {
@@ -208,24 +162,20 @@ impl Default for Dynamic {
     }
 }
 
-/// The default of `candidate_free_space`: two WAL segments of the usual size. With less, PostgreSQL is about to stop by itself.
-const DEFAULT_CANDIDATE_FREE_SPACE: u64 = 32 << 20;
-
-/// The default of `disk_timeout`. Cloud volumes occasionally stall for several seconds.
-const DEFAULT_DISK_TIMEOUT: Duration = Duration::from_secs(15);
-
-/// The default of `fast_failover_timeout`. Its minimum, [`MIN_FAST_FAILOVER_TIMEOUT`], is just long enough to tolerate one missed heartbeat.
-const DEFAULT_FAST_FAILOVER_TIMEOUT: Duration = Duration::from_millis(1200);
-const MIN_FAST_FAILOVER_TIMEOUT: Duration = Duration::from_millis(700);
-
-const DEFAULT_TTL_SECONDS: i64 = crate::lease::DEFAULT_TTL.as_secs().cast_signed();
+/// The minimum of `fast_failover_timeout` is just long enough to tolerate one missed heartbeat.
+const MIN_FAST_FAILOVER_MILLIS: i64 = 700;
 
 /// The timing settings, each with its default and its minimum. Patroni's minimums are 1 for `loop_wait`, 3 for `retry_timeout` and 20 for `ttl`.
-const TIMINGS: [(&str, i64, i64); 3] = [
-    ("loop_wait", 10, 1),
-    ("retry_timeout", 10, 1),
-    ("ttl", DEFAULT_TTL_SECONDS, 3),
-];
+fn timings() -> [(&'static str, i64, i64); 3] {
+    let (defaults, seconds) = (Tunables::default(), |time: Duration| {
+        time.as_secs().cast_signed()
+    });
+    [
+        ("loop_wait", seconds(defaults.loop_wait), 1),
+        ("retry_timeout", seconds(defaults.retry_timeout), 1),
+        ("ttl", seconds(defaults.ttl), 3),
+    ]
+}
 
 impl Dynamic {
     /// Reads a document; returns it with warnings.
@@ -248,62 +198,28 @@ impl Dynamic {
             warnings,
         };
         let standby_cluster = read.standby_cluster();
-        let strict = read.boolean("synchronous_mode_strict");
-        let node_count = read
-            .integer("synchronous_node_count", 1)
-            .max(i64::from(strict));
+        let mut tunables = Tunables::read(|key, default| read.scalar(key, default));
+        tunables.synchronous_node_count = tunables
+            .synchronous_node_count
+            .max(tunables.synchronous_mode_strict.into());
+        if tunables.silence_failover_timeout.is_some() && !tunables.fast_failover {
+            read.warnings.push(
+                "silence_failover_timeout has no effect while fast_failover is off".to_owned(),
+            );
+        }
         let dynamic = Dynamic {
-            ttl: read.seconds("ttl", DEFAULT_TTL_SECONDS),
-            loop_wait: read.seconds("loop_wait", 10),
-            retry_timeout: read.seconds("retry_timeout", 10),
-            maximum_lag_on_failover: read.unsigned("maximum_lag_on_failover", 1_048_576),
-            maximum_lag_on_syncnode: u64::try_from(read.integer("maximum_lag_on_syncnode", -1))
-                .ok()
-                .filter(|lag| *lag > 0),
-            max_timelines_history: usize::try_from(read.integer("max_timelines_history", 0))
-                .unwrap_or(0),
-            check_timeline: read.boolean("check_timeline"),
-            primary_start_timeout: read.seconds_alias(
-                "primary_start_timeout",
-                "master_start_timeout",
-                300,
-            ),
-            primary_stop_timeout: Some(read.seconds_alias(
-                "primary_stop_timeout",
-                "master_stop_timeout",
-                0,
-            ))
-            .filter(|t| !t.is_zero()),
-            drain_timeout: read.seconds("drain_timeout", 2),
-            shutdown_checkpoint_timeout: read.seconds("shutdown_checkpoint_timeout", 6),
-            prewarm_rate: u32::try_from(read.integer("prewarm_rate", 100).max(0))
-                .unwrap_or(u32::MAX),
-            analyze_after_promotion: read.boolean_or("analyze_after_promotion", true),
-            primary_answer_timeout: read.seconds("primary_answer_timeout", 120),
-            disk_timeout: read.disk_timeout(),
-            candidate_checks: read.boolean_or("candidate_checks", true),
-            candidate_free_space: read
-                .unsigned("candidate_free_space", DEFAULT_CANDIDATE_FREE_SPACE as i64),
-            primary_race_backoff: read.seconds("primary_race_backoff", 0),
-            failsafe_mode: read.boolean("failsafe_mode"),
-            isolation_hold: read.boolean_or("isolation_hold", true),
-            fast_failover: read.boolean_or("fast_failover", true),
-            fast_failover_timeout: read.fast_failover_timeout(),
-            silence_failover_timeout: read.silence_failover_timeout(),
-            pause: read.boolean("pause"),
+            tunables,
             synchronous_mode: if standby_cluster.is_some() {
                 SynchronousMode::Off
             } else {
                 read.synchronous_mode()
             },
-            synchronous_mode_strict: strict,
-            synchronous_node_count: u32::try_from(node_count.max(0)).unwrap_or(u32::MAX),
+
             synchronous_cross_site: read.cross_site(),
-            manage_synchronized_standby_slots: read.boolean("manage_synchronized_standby_slots"),
-            member_slots_ttl: read.member_slots_ttl(),
+
             slots: read.slots(),
             ignore_slots: read.ignore_slots(),
-            consumers_wait_for_standbys: read.boolean("consumers_wait_for_standbys"),
+
             keep_user_slots: read
                 .get("keep_user_slots")
                 .is_some()
@@ -345,7 +261,7 @@ impl Dynamic {
 /// Lists the faults that make a document unacceptable, as (key, reason).
 pub(crate) fn check(document: &Map<String, Value>) -> Vec<(String, String)> {
     let mut found = Vec::new();
-    for (key, _, _) in TIMINGS {
+    for (key, _, _) in timings() {
         if let Some(value) = document.get(key)
             && value::to_integer(value).is_none()
         {
@@ -378,16 +294,21 @@ pub(crate) fn check(document: &Map<String, Value>) -> Vec<(String, String)> {
 /// Completes the initial configuration with explicit timings, so that all agents of the cluster agree on them. If only `ttl` is given, the others are
 /// derived from it.
 pub(crate) fn fill_timings(document: &mut Map<String, Value>) {
+    let [
+        (_, longest_wait, _),
+        (_, longest_retry, _),
+        (_, default_ttl, least_ttl),
+    ] = timings();
     let ttl = document
         .get("ttl")
         .and_then(value::to_integer)
-        .unwrap_or(DEFAULT_TTL_SECONDS)
-        .max(3);
+        .unwrap_or(default_ttl)
+        .max(least_ttl);
     let loop_wait = document
         .get("loop_wait")
         .and_then(value::to_integer)
-        .unwrap_or((ttl / 3).clamp(1, 10));
-    let retry_timeout = ((ttl - loop_wait) / 2).clamp(1, 10);
+        .unwrap_or((ttl / 3).clamp(1, longest_wait));
+    let retry_timeout = ((ttl - loop_wait) / 2).clamp(1, longest_retry);
     for (key, preset) in [
         ("ttl", ttl),
         ("loop_wait", loop_wait),
@@ -400,7 +321,7 @@ pub(crate) fn fill_timings(document: &mut Map<String, Value>) {
 /// Raises timings that are below their minimum, and restores `loop_wait + 2*retry_timeout <= ttl` (§4.2).
 fn adjust_timings(document: &mut Map<String, Value>, warnings: &mut Vec<String>) {
     let mut values = [0; 3];
-    for (slot, (key, preset, least)) in values.iter_mut().zip(TIMINGS) {
+    for (slot, (key, preset, least)) in values.iter_mut().zip(timings()) {
         let given = document.get(key).and_then(value::to_integer);
         *slot = given.unwrap_or(preset);
         if document.get(key).is_some_and(|value| !value.is_i64()) {
@@ -457,22 +378,23 @@ impl<'a> LenientReader<'a> {
         }
     }
 
-    /// Reads an integer, and takes a negative one as zero.
-    fn unsigned(&mut self, key: &str, preset: i64) -> u64 {
-        u64::try_from(self.integer(key, preset)).unwrap_or(0)
-    }
-
-    fn seconds(&mut self, key: &str, preset: i64) -> Duration {
-        Duration::from_secs(self.unsigned(key, preset))
-    }
-
-    fn seconds_alias(&mut self, key: &str, old: &str, preset: i64) -> Duration {
-        let key = if self.get(key).is_none() && self.get(old).is_some() {
-            old
-        } else {
-            key
+    /// Reads a declared setting, by its older name if only that is given.
+    fn scalar(&mut self, key: &str, default: Scalar) -> Scalar {
+        let key = match key {
+            "primary_start_timeout" if self.get(key).is_none() => "master_start_timeout",
+            "primary_stop_timeout" if self.get(key).is_none() => "master_stop_timeout",
+            key => key,
         };
-        self.seconds(key, preset)
+        match default {
+            Scalar::Switch(is_on) => Scalar::Switch(self.boolean_or(key, is_on)),
+            Scalar::Number(n) => Scalar::Number(self.integer(key, n)),
+            Scalar::Millis(n) => Scalar::Millis(self.millis(key, n)),
+            Scalar::SecondsOrOff(_) if self.get(key).and_then(value::parse_bool) == Some(false) => {
+                Scalar::Seconds(0)
+            }
+            Scalar::Seconds(n) | Scalar::SecondsOrOff(n) => Scalar::Seconds(self.integer(key, n)),
+            Scalar::Time(n) => Scalar::Seconds(self.time(key, n)),
+        }
     }
 
     /// Reads a "mode", which is off if its value is unreadable (§1.2).
@@ -493,48 +415,23 @@ impl<'a> LenientReader<'a> {
         })
     }
 
-    fn fast_failover_timeout(&mut self) -> Duration {
-        let given = self.integer(
-            "fast_failover_timeout",
-            DEFAULT_FAST_FAILOVER_TIMEOUT.as_millis() as i64,
-        );
-        let wanted = Duration::from_millis(u64::try_from(given).unwrap_or(0));
-        if wanted < MIN_FAST_FAILOVER_TIMEOUT {
-            let least = MIN_FAST_FAILOVER_TIMEOUT.as_millis();
+    /// Reads milliseconds, and raises them to the setting's minimum.
+    fn millis(&mut self, key: &str, preset: i64) -> i64 {
+        let given = self.integer(key, preset);
+        let (least, unit) = match key {
+            "fast_failover_timeout" => (MIN_FAST_FAILOVER_MILLIS, ""),
+            "silence_failover_timeout" if given > 0 => (
+                crate::lease::MIN_SILENCE_FAILOVER_TIMEOUT.as_millis() as i64,
+                " (milliseconds)",
+            ),
+            _ => return given,
+        };
+        if given < least {
             self.warnings.push(format!(
-                "fast_failover_timeout={given} can't be smaller than {least}, adjusting..."
+                "{key}={given} can't be smaller than {least}{unit}, adjusting..."
             ));
         }
-        wanted.max(MIN_FAST_FAILOVER_TIMEOUT)
-    }
-
-    fn silence_failover_timeout(&mut self) -> Option<Duration> {
-        let given = self.integer("silence_failover_timeout", 0);
-        let wanted = Duration::from_millis(u64::try_from(given).ok().filter(|it| *it > 0)?);
-        let least = crate::lease::MIN_SILENCE_FAILOVER_TIMEOUT;
-        if wanted < least {
-            self.warnings.push(format!(
-                "silence_failover_timeout={given} can't be smaller than {} (milliseconds), adjusting...",
-                least.as_millis()
-            ));
-        }
-        if !self.boolean_or("fast_failover", true) {
-            self.warnings.push(
-                "silence_failover_timeout has no effect while fast_failover is off".to_owned(),
-            );
-        }
-        Some(wanted.max(least))
-    }
-
-    /// Reads `disk_timeout`, in seconds. Returns `None`, meaning no limit, for 0 or `off`.
-    fn disk_timeout(&mut self) -> Option<Duration> {
-        let given = self.get("disk_timeout");
-        let word = given.filter(|given| value::parse_int(given, None).is_none());
-        if word.and_then(value::parse_bool) == Some(false) {
-            return None;
-        }
-        let preset = i64::try_from(DEFAULT_DISK_TIMEOUT.as_secs()).unwrap_or_default();
-        Some(self.seconds("disk_timeout", preset)).filter(|limit| !limit.is_zero())
+        given.max(least)
     }
 
     fn synchronous_mode(&mut self) -> SynchronousMode {
@@ -560,19 +457,16 @@ impl<'a> LenientReader<'a> {
         })
     }
 
-    fn member_slots_ttl(&mut self) -> Duration {
-        const DEFAULT_SECONDS: i64 = 1800;
-        let Some(given) = self.get("member_slots_ttl") else {
-            return Duration::from_secs(DEFAULT_SECONDS.unsigned_abs());
+    fn time(&mut self, key: &str, preset: i64) -> i64 {
+        let Some(given) = self.get(key) else {
+            return preset;
         };
-        let seconds = value::parse_int(given, Some("s")).unwrap_or_else(|| {
+        value::parse_int(given, Some("s")).unwrap_or_else(|| {
             let shown = value::text(given);
-            self.warnings.push(format!(
-                "member_slots_ttl={shown} is not a time, using {DEFAULT_SECONDS}"
-            ));
-            DEFAULT_SECONDS
-        });
-        Duration::from_secs(u64::try_from(seconds).unwrap_or(0))
+            self.warnings
+                .push(format!("{key}={shown} is not a time, using {preset}"));
+            preset
+        })
     }
 
     fn slots(&mut self) -> BTreeMap<String, PermanentSlot> {
@@ -737,40 +631,35 @@ mod tests {
     fn nothing_means_patronis_defaults() {
         let (dynamic, warnings) = read(json!({}));
         let defaults = Dynamic {
-            ttl: crate::lease::DEFAULT_TTL,
-            loop_wait: Duration::from_secs(10),
-            retry_timeout: Duration::from_secs(10),
-            maximum_lag_on_failover: 1_048_576,
-            maximum_lag_on_syncnode: None,
-            max_timelines_history: 0,
-            check_timeline: false,
-            primary_start_timeout: Duration::from_secs(300),
-            primary_stop_timeout: None,
-            drain_timeout: Duration::from_secs(2),
-            shutdown_checkpoint_timeout: Duration::from_secs(6),
-            prewarm_rate: 100,
-            analyze_after_promotion: true,
-            primary_answer_timeout: Duration::from_secs(120),
-            disk_timeout: Some(DEFAULT_DISK_TIMEOUT),
-            candidate_checks: true,
-            candidate_free_space: DEFAULT_CANDIDATE_FREE_SPACE,
-            primary_race_backoff: Duration::ZERO,
-            failsafe_mode: false,
-            isolation_hold: true,
-            fast_failover: true,
-            fast_failover_timeout: DEFAULT_FAST_FAILOVER_TIMEOUT,
-            silence_failover_timeout: None,
-            pause: false,
+            tunables: Tunables {
+                ttl: crate::lease::DEFAULT_TTL,
+                loop_wait: Duration::from_secs(10),
+                retry_timeout: Duration::from_secs(10),
+                maximum_lag_on_failover: 1_048_576,
+                maximum_lag_on_syncnode: None,
+                max_timelines_history: 0,
+                check_timeline: false,
+                primary_start_timeout: Duration::from_secs(300),
+                primary_stop_timeout: Duration::ZERO,
+                disk_timeout: Some(Duration::from_secs(15)),
+                candidate_free_space: 32 << 20,
+                primary_race_backoff: Duration::ZERO,
+                failsafe_mode: false,
+                fast_failover: true,
+                fast_failover_timeout: Some(Duration::from_millis(1200)),
+                silence_failover_timeout: None,
+                pause: false,
+                synchronous_mode_strict: false,
+                synchronous_node_count: 1,
+                manage_synchronized_standby_slots: false,
+                member_slots_ttl: Duration::from_secs(1800),
+                ..Tunables::default()
+            },
             synchronous_mode: SynchronousMode::Off,
-            synchronous_mode_strict: false,
-            synchronous_node_count: 1,
             synchronous_cross_site: CrossSite::Any,
-            manage_synchronized_standby_slots: false,
-            member_slots_ttl: Duration::from_secs(1800),
             slots: BTreeMap::new(),
             ignore_slots: Vec::new(),
             keep_user_slots: None,
-            consumers_wait_for_standbys: false,
             standby_cluster: None,
             postgresql: Map::new(),
             document: Map::new(),
@@ -797,7 +686,7 @@ mod tests {
         assert_eq!(dynamic.synchronous_mode, SynchronousMode::Quorum);
         assert_eq!(dynamic.synchronous_node_count, 1);
         assert_eq!(dynamic.primary_start_timeout, Duration::ZERO);
-        assert_eq!(dynamic.primary_stop_timeout, None);
+        assert_eq!(dynamic.primary_stop_timeout, Duration::ZERO);
         assert_eq!(dynamic.member_slots_ttl, Duration::from_secs(3600));
         assert_eq!(dynamic.maximum_lag_on_syncnode, Some(4096));
         assert_eq!(dynamic.document["unknown"], json!([1]));
@@ -822,7 +711,7 @@ mod tests {
             assert!(warnings.is_empty(), "{warnings:?}");
         }
         let (dynamic, warnings) = read(json!({"disk_timeout": "soon"}));
-        assert_eq!(dynamic.disk_timeout, Some(DEFAULT_DISK_TIMEOUT));
+        assert_eq!(dynamic.disk_timeout, Some(Duration::from_secs(15)));
         assert_eq!(warnings.len(), 1, "{warnings:?}");
     }
 
@@ -832,7 +721,7 @@ mod tests {
             json!({"primary_start_timeout": 5, "master_start_timeout": 7, "master_stop_timeout": 9}),
         );
         assert_eq!(dynamic.primary_start_timeout, Duration::from_secs(5));
-        assert_eq!(dynamic.primary_stop_timeout, Some(Duration::from_secs(9)));
+        assert_eq!(dynamic.primary_stop_timeout, Duration::from_secs(9));
     }
 
     #[test]

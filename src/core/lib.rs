@@ -13,4 +13,5 @@ pub mod origin;
 pub mod percent;
 pub mod slots;
 pub mod stanza;
+pub mod tunables;
 pub mod wal;

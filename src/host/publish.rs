@@ -257,7 +257,7 @@ impl Host {
                 Synchronous::Priority { .. } => SynchronousMode::On,
                 Synchronous::Quorum { .. } => SynchronousMode::Quorum,
             },
-            failsafe_mode: agent.settings.failsafe,
+            failsafe_mode: agent.settings.failsafe_mode,
             primary_when_writable: self.loaded.config.restapi.primary_when_writable,
             maximum_lag_on_failover: agent.settings.maximum_lag_on_failover,
             primary_start_timeout: agent.settings.primary_start_timeout,

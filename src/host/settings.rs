@@ -33,19 +33,15 @@ pub(super) fn core_settings(
 ) -> Settings {
     let strict = dynamic.synchronous_mode_strict;
     let count = dynamic.synchronous_node_count;
+    let mut tunables = dynamic.tunables.clone();
+    if !tunables.fast_failover {
+        (
+            tunables.fast_failover_timeout,
+            tunables.silence_failover_timeout,
+        ) = (None, None);
+    }
     Settings {
-        ttl: dynamic.ttl,
-        loop_wait: dynamic.loop_wait,
-        retry_timeout: dynamic.retry_timeout,
-        maximum_lag_on_failover: dynamic.maximum_lag_on_failover,
-        maximum_lag_on_syncnode: dynamic.maximum_lag_on_syncnode,
-        primary_start_timeout: dynamic.primary_start_timeout,
-        primary_stop_timeout: dynamic.primary_stop_timeout.unwrap_or_default(),
-        primary_answer_timeout: dynamic.primary_answer_timeout,
-        disk_timeout: dynamic.disk_timeout,
-        primary_race_backoff: dynamic.primary_race_backoff,
-        check_timeline: dynamic.check_timeline,
-        pause: dynamic.pause,
+        tunables,
         synchronous: match dynamic.synchronous_mode {
             SynchronousMode::Off => Synchronous::Off,
             SynchronousMode::Priority => Synchronous::Priority { strict, count },
@@ -53,9 +49,7 @@ pub(super) fn core_settings(
         },
         site: config.site.clone(),
         cross_site: dynamic.synchronous_cross_site,
-        failsafe: dynamic.failsafe_mode,
-        isolation_hold: dynamic.isolation_hold,
-        max_timelines_history: dynamic.max_timelines_history,
+
         standby_cluster: dynamic
             .standby_cluster
             .as_ref()
@@ -90,13 +84,6 @@ pub(super) fn core_settings(
             let level = level.to_lowercase();
             level != "local" && crate::config::value::parse_bool(&level.into()) != Some(false)
         }),
-        fast_failover: dynamic.fast_failover,
-        fast_failover_timeout: dynamic
-            .fast_failover
-            .then_some(dynamic.fast_failover_timeout),
-        silence_failover_timeout: dynamic
-            .silence_failover_timeout
-            .filter(|_| dynamic.fast_failover),
     }
 }
 
@@ -434,8 +421,15 @@ mod tests {
         let (dynamic, _) = Dynamic::read(&config.bootstrap.dcs).unwrap();
         let (effective, _) = Effective::build(&config, &dynamic, None);
         let settings = core_settings(&config, &dynamic, &effective, true);
+        let (all, defaults) = (
+            format!("{settings:#?}"),
+            format!("{:#?}", Settings::default()),
+        );
+        let changed = all
+            .split_inclusive('\n')
+            .filter(|it| !defaults.contains(it));
         assert_eq!(
-            format!("{settings:#?}\n"),
+            changed.collect::<String>(),
             include_str!("../../tests/sim/production/settings.txt")
         );
     }

@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
-use howdah::cluster::{CrossSite, Member, Tags, WalLink};
+use howdah::cluster::{Member, Tags, WalLink};
 use howdah::ha::observation::{
     Divergence, FailsafeView, Heard, JobView, Local, Observation, Settings, StoreView, Tried,
     Unusable, Upstream, WatchdogView,
 };
+use howdah::tunables::Tunables;
 use howdah::types::{Lsn, MemberName, Moment, PgState, PgVersion, Role, Timeline, WallTime};
 
 use crate::postgres::Pg;
@@ -99,43 +100,36 @@ pub(crate) fn settings(dynamic: Dynamic, allowed: Allowed) -> Settings {
         true => (Duration::from_secs(10), Duration::from_secs(15)),
         false => (LOOP_WAIT, DISK_TIMEOUT),
     };
-    Settings {
+    let tunables = Tunables {
         ttl: dynamic.ttl,
         loop_wait,
         retry_timeout: retry_timeout(allowed),
-        maximum_lag_on_failover: 1_048_576,
         maximum_lag_on_syncnode: allowed.lag,
         primary_start_timeout: allowed.start,
-        primary_stop_timeout: Duration::ZERO,
         primary_answer_timeout: allowed.answer,
         disk_timeout: Some(disk_timeout),
-        primary_race_backoff: Duration::ZERO,
-        check_timeline: false,
         pause: dynamic.pause,
-        synchronous: dynamic.synchronous,
-        failsafe: dynamic.failsafe,
+        failsafe_mode: dynamic.failsafe,
         isolation_hold: allowed.hold,
-        max_timelines_history: 0,
-        site: None,
-        cross_site: CrossSite::Any,
+        consumers_wait_for_standbys: allowed.production,
+        silence_failover_timeout: allowed.silence_failover_timeout.filter(|_| allowed.fast),
+        fast_failover: allowed.fast,
+        fast_failover_timeout: allowed.fast.then_some(SILENCE),
+        ..Tunables::default()
+    };
+    Settings {
+        tunables,
+        synchronous: dynamic.synchronous,
         standby_cluster: dynamic.standby_cluster.then(remote),
-        may_bootstrap: true,
         may_rewind: allowed.rewind,
         may_remove_diverged: allowed.replace,
         may_remove_after_failed_rewind: allowed.replace,
         may_set_aside: allowed.replace || allowed.production,
         may_clone_without_leader: allowed.restore,
         watchdog_required: allowed.watchdog == Watchdog::Required,
-        use_slots: true,
-        restores_if_lost: false,
-        has_own_store: false,
         hand_over: allowed.hand_over,
-        silence_failover_timeout: allowed.silence_failover_timeout.filter(|_| allowed.fast),
         stop_margin: howdah::lease::stop_margin(dynamic.ttl),
-        reset_margin: Duration::ZERO,
-        synchronous_commit: true,
-        fast_failover: allowed.fast,
-        fast_failover_timeout: allowed.fast.then_some(SILENCE),
+        ..Settings::default()
     }
 }
 

@@ -369,7 +369,7 @@ pub(crate) fn forgets_its_word(obs: &Observation, memory: &Memory) -> Decision {
 pub(crate) fn believes_that_all_have_heard(obs: &Observation, memory: &Memory) -> Decision {
     let mut obs = obs.clone();
     if let StoreView::Fresh(cluster) = &mut obs.store
-        && !obs.settings.failsafe
+        && !obs.settings.failsafe_mode
     {
         Arc::make_mut(cluster).failsafe = None;
     }

@@ -24,8 +24,15 @@ fn the_settings_are_those_of_the_production_mode() {
         crate::world::production::DYNAMIC,
         crate::world::production::ALLOWED,
     );
+    let (all, defaults) = (
+        format!("{settings:#?}"),
+        format!("{:#?}", howdah::ha::observation::Settings::default()),
+    );
+    let changed = all
+        .split_inclusive('\n')
+        .filter(|it| !defaults.contains(it));
     assert_eq!(
-        format!("{settings:#?}\n"),
+        changed.collect::<String>(),
         include_str!("production/settings.txt")
     );
 }

@@ -12,8 +12,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use howdah_core::cluster::{
-    Cluster, ConfigDocument, CrossSite, FailoverRequest, History, HistoryEntry, Initialize, Leader,
-    Member, Schedule, SyncState, Tags, WalLink,
+    Cluster, ConfigDocument, FailoverRequest, History, HistoryEntry, Initialize, Leader, Member,
+    Schedule, SyncState, Tags, WalLink,
 };
 use howdah_core::ha::decision::{Data, Write};
 use howdah_core::ha::observation::{
@@ -23,6 +23,7 @@ use howdah_core::ha::observation::{
     StandbyNames, StoreView, Synchronous, Tried, Upstream, WatchdogView,
 };
 use howdah_core::ha::{Decision, Memory, Step, decide, lease_term};
+use howdah_core::tunables::Tunables;
 use howdah_core::types::{
     Lsn, MemberName, Moment, PgState, PgVersion, ReplicationState, Revision, Role, SystemId,
     Timeline, WallTime,
@@ -147,42 +148,12 @@ impl Picture {
             now: Moment(Duration::from_secs(100)),
             wall: WallTime(100_000),
             settings: Settings {
-                ttl: Duration::from_secs(30),
-                loop_wait: Duration::from_secs(10),
-                retry_timeout: Duration::from_secs(10),
-                maximum_lag_on_failover: 1000,
-                maximum_lag_on_syncnode: None,
-                primary_start_timeout: Duration::from_secs(300),
-                primary_stop_timeout: Duration::ZERO,
-                primary_answer_timeout: Duration::from_secs(120),
-                disk_timeout: Some(Duration::from_secs(15)),
-                primary_race_backoff: Duration::ZERO,
-                check_timeline: false,
-                pause: false,
-                synchronous: Synchronous::Off,
-                failsafe: false,
-                isolation_hold: true,
-                max_timelines_history: 0,
-                site: None,
-                cross_site: CrossSite::Any,
-                standby_cluster: None,
-                may_bootstrap: true,
+                tunables: Tunables {
+                    maximum_lag_on_failover: 1000,
+                    ..Tunables::default()
+                },
                 may_rewind: true,
-                may_remove_diverged: false,
-                may_remove_after_failed_rewind: false,
-                may_set_aside: false,
-                may_clone_without_leader: false,
-                watchdog_required: false,
-                use_slots: true,
-                restores_if_lost: false,
-                has_own_store: false,
-                hand_over: true,
-                stop_margin: Duration::from_secs(5),
-                reset_margin: Duration::ZERO,
-                synchronous_commit: true,
-                fast_failover: true,
-                fast_failover_timeout: Some(Duration::from_millis(1200)),
-                silence_failover_timeout: None,
+                ..Settings::default()
             },
             tags: Tags::default(),
             store: StoreView::Fresh(Arc::new(cluster.clone())),
@@ -729,7 +700,7 @@ impl Picture {
                     restore_command: None,
                 });
             }
-            ["failsafe", on] => settings.failsafe = *on == "on",
+            ["failsafe", on] => settings.failsafe_mode = *on == "on",
             ["no-isolation-hold"] => settings.isolation_hold = false,
             ["no-rewind"] => settings.may_rewind = false,
             ["aside"] => settings.may_set_aside = true,

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use crate::cluster::{Cluster, CrossSite, Grant, Tags, WalLink, Waypoint};
 use crate::holdings::{self, Database, RollCall};
+use crate::tunables::Tunables;
 use crate::types::{
     Lsn, MemberName, Moment, PgState, PgVersion, ReplicationState, Revision, Role, SystemId,
     Timeline, WallTime,
@@ -175,40 +176,13 @@ impl Observation {
 /// Settings in the core's own units (spec/ha.md §1.3).
 #[derive(Debug, Clone, PartialEq)]
 pub struct Settings {
-    /// Lifetime of the leader key.
-    pub ttl: Duration,
-    /// The longest time between turns. A third of `ttl` applies if that is shorter.
-    pub loop_wait: Duration,
-    /// The timeout of a store operation.
-    pub retry_timeout: Duration,
-    /// Bytes a candidate may lag behind the last published position.
-    pub maximum_lag_on_failover: u64,
-    /// Bytes a synchronous standby may lag, or `None` for no limit.
-    pub maximum_lag_on_syncnode: Option<u64>,
-    /// How much time clients may lose to crashes of the primary before it gives up the leader key. With zero it gives the key up at once.
-    pub primary_start_timeout: Duration,
-    /// The timeout of a primary's stop in the synchronous modes. Zero means no limit.
-    pub primary_stop_timeout: Duration,
-    /// How long a running server may fail its clients before it is stopped. Zero means no limit.
-    pub primary_answer_timeout: Duration,
-    /// How long the disk may hang before it counts as failed, or `None` for no limit.
-    pub disk_timeout: Option<Duration>,
-    /// How long the election is delayed while WAL is still arriving. Zero means no delay.
-    pub primary_race_backoff: Duration,
-    /// Refuse candidates behind the cluster's timeline.
-    pub check_timeline: bool,
-    /// The cluster is paused (maintenance mode).
-    pub pause: bool,
+    /// The two timeouts of a fast failover are `None` here if `fast_failover` is off, or the store does not allow one.
+    pub tunables: Tunables,
     pub synchronous: Synchronous,
     /// Where this member runs.
     pub site: Option<String>,
     /// From which sites the synchronous standbys are taken.
     pub cross_site: CrossSite,
-    pub failsafe: bool,
-    /// A leader that can reach neither the store nor a member makes its commits wait.
-    pub isolation_hold: bool,
-    /// How many entries the history document keeps. Zero means all.
-    pub max_timelines_history: usize,
     /// The upstream from `standby_cluster`. If it is set, the leader follows it and never promotes.
     pub standby_cluster: Option<Upstream>,
     /// A `bootstrap` section (or its default) allows this node to create the cluster.
@@ -239,13 +213,48 @@ pub struct Settings {
     pub reset_margin: Duration,
     /// Whether `synchronous_commit` lets commits wait for standbys, which `local` and `off` do not.
     pub synchronous_commit: bool,
-    /// The setting `fast_failover`. Here it decides whether an asynchronous leader whose container has ended is replaced before its lease ends. It also
-    /// switches the two timeouts below.
-    pub fast_failover: bool,
-    /// How long a leader may be silent in the synchronous modes. With `None` it is not replaced before its lease ends.
-    pub fast_failover_timeout: Option<Duration>,
-    /// How long this member may be silent as the leader in the asynchronous mode. With `None` it is not replaced before its lease ends.
-    pub silence_failover_timeout: Option<Duration>,
+}
+
+impl std::ops::Deref for Settings {
+    type Target = Tunables;
+
+    fn deref(&self) -> &Tunables {
+        &self.tunables
+    }
+}
+
+impl std::ops::DerefMut for Settings {
+    fn deref_mut(&mut self) -> &mut Tunables {
+        &mut self.tunables
+    }
+}
+
+impl Default for Settings {
+    /// An asynchronous member that may create the cluster, and repairs nothing.
+    fn default() -> Self {
+        let tunables = Tunables::default();
+        Settings {
+            stop_margin: crate::lease::stop_margin(tunables.ttl),
+            tunables,
+            synchronous: Synchronous::Off,
+            site: None,
+            cross_site: CrossSite::Any,
+            standby_cluster: None,
+            may_bootstrap: true,
+            restores_if_lost: false,
+            has_own_store: false,
+            may_rewind: false,
+            may_remove_diverged: false,
+            may_remove_after_failed_rewind: false,
+            may_set_aside: false,
+            may_clone_without_leader: false,
+            watchdog_required: false,
+            use_slots: true,
+            hand_over: true,
+            reset_margin: Duration::ZERO,
+            synchronous_commit: true,
+        }
+    }
 }
 
 impl Settings {

@@ -238,7 +238,7 @@ impl Agent {
         let mut standing = lock(&self.failsafe.standing);
         standing.tags.clone_from(&self.tags);
         standing.role = self.published_role(obs.postgres.role);
-        standing.failsafe_mode = self.settings.failsafe;
+        standing.failsafe_mode = self.settings.failsafe_mode;
         standing.is_quorum_mode = matches!(
             self.settings.synchronous,
             ha::observation::Synchronous::Quorum { .. }

@@ -10,9 +10,7 @@ use std::time::Duration;
 use self::world::*;
 use super::plan::{Change, Node, Nodes, PlanInput, State, Style, next};
 use super::*;
-use crate::cluster::{
-    ConfigDocument, CrossSite, FailoverRequest, Initialize, Leader, Member, Tags, WalLink,
-};
+use crate::cluster::{ConfigDocument, FailoverRequest, Initialize, Leader, Member, Tags, WalLink};
 use crate::ha::decision::Job;
 use crate::ha::observation::*;
 use crate::ha::{Decision, Memory, decide};

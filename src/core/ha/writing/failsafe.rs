@@ -65,7 +65,7 @@ pub(in crate::ha) fn publish(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
         .failsafe_doubt
         .retain(|_, (_, since)| now.since(*since) <= ttl * 2);
     turn.memory.writing.failsafe.uses_full_timeout = false;
-    if !turn.obs.settings.failsafe {
+    if !turn.obs.settings.failsafe_mode {
         return withdraw(turn, cluster);
     }
     // This member's address comes from its member document, which every turn writes.
@@ -218,7 +218,7 @@ pub(in crate::ha) fn release_promises(turn: &Turn<'_>) -> Choice {
 /// The other members of the topology, or `None` if failsafe mode does not apply at the moment.
 fn members_to_ping(turn: &Turn<'_>) -> Option<Vec<PeerTarget>> {
     let obs = turn.obs;
-    let applies = obs.settings.failsafe
+    let applies = obs.settings.failsafe_mode
         && turn.memory.writing.current_lease.failsafe_published
         && obs.settings.standby_cluster.is_none()
         && obs.lease.is_some()
@@ -380,7 +380,7 @@ fn note_mode(turn: &mut Turn<'_>) {
     let (now, ttl) = (turn.obs.now, turn.obs.settings.ttl);
     let off = &mut turn.memory.writing.failsafe.off;
     *off = match (&turn.obs.store, *off) {
-        _ if turn.obs.settings.failsafe => FailsafeOff::NotSeenByLeader,
+        _ if turn.obs.settings.failsafe_mode => FailsafeOff::NotSeenByLeader,
         (_, FailsafeOff::SeenByLeader) => FailsafeOff::SeenByLeader,
         (StoreView::Silent { .. }, _) => FailsafeOff::NotSeenByLeader,
         (StoreView::Fresh(_), FailsafeOff::NotSeenByLeader) => FailsafeOff::Since(now),
@@ -395,7 +395,7 @@ fn note_mode(turn: &mut Turn<'_>) {
 
 /// The topology under which a leader may continue without the store. It still applies after the mode is turned off, until a leader has seen that.
 fn in_force<'a>(turn: &Turn<'_>, cluster: &'a Cluster) -> Option<&'a Topology> {
-    let over = !turn.obs.settings.failsafe
+    let over = !turn.obs.settings.failsafe_mode
         && turn.memory.writing.failsafe.off == FailsafeOff::SeenByLeader;
     topology(cluster).filter(|_| !over)
 }
@@ -431,7 +431,7 @@ pub(super) fn must_hear_all(turn: &Turn<'_>, cluster: &Cluster) -> bool {
 /// Whether this member is outside the topology and no operator has overridden that. With the mode off, an operator who names this member in a
 /// failover vouches that none of the silent members leads without the store.
 fn was_not_asked(turn: &Turn<'_>, cluster: &Cluster) -> bool {
-    let vouched = !turn.obs.settings.failsafe && histories::is_forced(turn, cluster);
+    let vouched = !turn.obs.settings.failsafe_mode && histories::is_forced(turn, cluster);
     is_outside_topology(turn, cluster, &turn.obs.me) && !vouched
 }
 

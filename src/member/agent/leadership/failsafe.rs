@@ -387,7 +387,7 @@ impl Agent {
             .as_ref()
             .and_then(|cluster| cluster.failsafe.as_ref())
             .is_some_and(|topology| topology.contains_key(&self.me));
-        self.settings.failsafe && !self.settings.pause && self.lead.is_held() && listed
+        self.settings.failsafe_mode && !self.settings.pause && self.lead.is_held() && listed
     }
 
     /// Asks all members to agree, and retries a silent store meanwhile. If all agree, the lease holds for another `ttl` from when they were asked.

@@ -1,6 +1,7 @@
 //! A model of a synchronous cluster whose members call `decide`.
 
 use super::*;
+use crate::tunables::Tunables;
 
 /// A small seeded random number generator (xorshift64*).
 pub(super) struct Random(u64);
@@ -518,42 +519,16 @@ pub(super) fn base_observation(me: usize, cluster: Cluster) -> Observation {
         now: Moment(Duration::from_secs(1000)),
         wall: WallTime(0),
         settings: Settings {
-            silence_failover_timeout: None,
-            ttl: Duration::from_secs(30),
-            loop_wait: Duration::from_secs(10),
-            retry_timeout: Duration::from_secs(10),
-            maximum_lag_on_failover: 1 << 40,
-            maximum_lag_on_syncnode: None,
-            primary_start_timeout: Duration::from_secs(300),
-            primary_stop_timeout: Duration::ZERO,
-            primary_answer_timeout: Duration::from_secs(120),
-            disk_timeout: None,
-            primary_race_backoff: Duration::ZERO,
-            check_timeline: false,
-            pause: false,
-            synchronous: Synchronous::Off,
-            failsafe: false,
-            isolation_hold: false,
-            max_timelines_history: 0,
-            site: None,
-            cross_site: CrossSite::Any,
-            standby_cluster: None,
-            may_bootstrap: true,
+            tunables: Tunables {
+                maximum_lag_on_failover: 1 << 40,
+                disk_timeout: None,
+                isolation_hold: false,
+                fast_failover: false,
+                fast_failover_timeout: None,
+                ..Tunables::default()
+            },
             may_rewind: true,
-            may_remove_diverged: false,
-            may_remove_after_failed_rewind: false,
-            may_set_aside: false,
-            may_clone_without_leader: false,
-            watchdog_required: false,
-            use_slots: true,
-            restores_if_lost: false,
-            has_own_store: false,
-            hand_over: true,
-            stop_margin: Duration::from_secs(5),
-            reset_margin: Duration::ZERO,
-            synchronous_commit: true,
-            fast_failover: false,
-            fast_failover_timeout: None,
+            ..Settings::default()
         },
         tags: Tags::default(),
         store: StoreView::Fresh(Arc::new(cluster)),

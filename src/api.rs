@@ -30,13 +30,13 @@ mod members_lease;
 mod metrics;
 mod moving;
 mod pending;
-mod permits;
 mod prewarm;
 mod production;
 mod replication;
 mod routing;
 mod settings;
 pub mod status;
+mod tickets;
 mod tls;
 mod upgrade;
 pub mod values;
@@ -81,8 +81,8 @@ use actions::Answer;
 use connections::{Busy, CLIENT_TIMEOUT, ConnectionState};
 use health::Query;
 use listener::{ConnectionLimits, Listener};
-use permits::{Permits, Waiting};
 pub use settings::{Settings, StoreSlot, TlsSettings};
+use tickets::{Tickets, Waiting};
 use tls::Tls;
 
 /// The limit on connections that have sent data. Each holds up to 20 kB, so together they stay below 25 MB.
@@ -148,11 +148,11 @@ pub async fn bind(
         long_calls: Semaphore::new(MAX_LONG_CALLS),
         polls: Semaphore::new(MAX_CONCURRENT_POLLS),
         // Together with the long calls, these limits leave some connections for requests that are answered at once.
-        requests: Permits::new(room / 4),
-        peers: Permits::new(room / 8),
-        heartbeats: Permits::new(room / 4),
-        pages: Permits::new(dashboard::MAX_OPEN_PAGES.min(room / 8)),
-        routers: Permits::new(routing::MAX_ROUTER_STREAMS.min(room / 8)),
+        requests: Tickets::new(room / 4),
+        peers: Tickets::new(room / 8),
+        heartbeats: Tickets::new(room / 4),
+        pages: Tickets::new(dashboard::MAX_OPEN_PAGES.min(room / 8)),
+        routers: Tickets::new(routing::MAX_ROUTER_STREAMS.min(room / 8)),
         router_counters: Mutex::new(None),
         router: OnceLock::new(),
     });
@@ -269,14 +269,14 @@ pub(crate) struct Api {
     rendered: Mutex<Option<CachedStatus>>,
     long_calls: Semaphore,
     polls: Semaphore,
-    /// Permits for requests that may wait for the store or the agent.
-    requests: Permits,
-    /// Permits for requests between members.
-    peers: Permits,
-    /// Permits for members that listen to this one's heartbeat.
-    heartbeats: Permits,
-    pages: Permits,
-    routers: Permits,
+    /// Tickets for requests that may wait for the store or the agent.
+    requests: Tickets,
+    /// Tickets for requests between members.
+    peers: Tickets,
+    /// Tickets for members that listen to this one's heartbeat.
+    heartbeats: Tickets,
+    pages: Tickets,
+    routers: Tickets,
     /// The counters that this node's router last reported, and when.
     router_counters: Mutex<Option<(Moment, RouterCounters)>>,
     router: OnceLock<Router>,
@@ -470,12 +470,12 @@ impl Api {
         if safe && matches!(segment, "liveness" | "readiness") {
             let query = Query::parse(request.uri().query());
             let probed = self.probe(segment, &query, now);
-            // If no heartbeat permit is free, the caller gets a plain answer and keeps polling.
+            // If no heartbeat ticket is free, the caller gets a plain answer and keeps polling.
             return if segment == "liveness"
                 && heartbeat::is_wanted(&request)
-                && let Some(permit) = self.heartbeats.take_free()
+                && let Some(ticket) = self.heartbeats.take_free()
             {
-                let listener = self.departures.listener(mark, permit);
+                let listener = self.departures.listener(mark, ticket);
                 heartbeat::answer(probed.status(), heartbeat::interval(&query), listener)
             } else {
                 probed
@@ -498,7 +498,7 @@ impl Api {
                 status_only(status)
             };
         }
-        let permits = if PEER_ROUTES.contains(&segment) {
+        let tickets = if PEER_ROUTES.contains(&segment) {
             &self.peers
         } else {
             &self.requests
@@ -526,7 +526,7 @@ impl Api {
             )
         };
         let is_known = self.live().rules.knows(caller, request.headers());
-        let Some(permit) = permits.wait(is_known) else {
+        let Some(ticket) = tickets.wait(is_known) else {
             return crowded();
         };
         let service = hyper_util::service::TowerToHyperService::new(router.clone());
@@ -540,7 +540,7 @@ impl Api {
                 503,
                 "The node or its store did not answer in time; the request may still take effect",
             ),
-            () = evicted(&mark, &permit) => crowded(),
+            () = evicted(&mark, &ticket) => crowded(),
             // The client has gone, so this response is never read.
             () = abandoned(&mark, safe) => status_only(StatusCode::SERVICE_UNAVAILABLE),
         }
@@ -638,9 +638,9 @@ async fn overdue(mark: &ConnectionState, time_limit: Duration) {
     }
 }
 
-/// Resolves when another request has taken this one's permit, unless this one is a long call.
-async fn evicted(mark: &ConnectionState, permit: &Waiting) {
-    permit.lost().await;
+/// Resolves when another request has taken this one's ticket, unless this one is a long call.
+async fn evicted(mark: &ConnectionState, ticket: &Waiting) {
+    ticket.lost().await;
     // Long calls have a limit of their own.
     if mark.answering_since().is_none() {
         std::future::pending::<()>().await;

@@ -4,7 +4,7 @@
 //! A connection is *beginning* until its first request is complete. After that it alternates between *answering* and *idle*. To make room, the
 //! longest-waiting connection is closed, from the beginning or the idle ones, whichever group is larger. So neither a flood of unfinished
 //! handshakes nor a flood of idle connections keeps other clients out. A connection that is being answered is never closed to make room, so
-//! everything that can delay an answer has its own limit in `permits`.
+//! everything that can delay an answer has its own limit in `tickets`.
 //!
 //! Clients that send request after request on persistent connections are answered a few at a time. Everything else on this thread runs in
 //! between: health checks, which mostly use a new connection, and the member's own work.

@@ -17,7 +17,7 @@ use crate::types::Moment;
 use crate::view::node::{NodeView, ViewReceiver};
 
 use super::connections::{Busy, ConnectionState};
-use super::permits::{Permit, Permits};
+use super::tickets::{Ticket, Tickets};
 use super::{Api, Context};
 
 /// The time between two keepalives. They let the node notice that a reader has gone, and the reader that the node has gone.
@@ -37,14 +37,14 @@ struct Feed {
     has_begun: bool,
     shown: Option<String>,
     _busy: Option<Busy>,
-    _permit: Permit,
+    _ticket: Ticket,
 }
 
-/// Opens a stream. Responds with 503 if the client is anonymous and authenticated clients hold all permits.
+/// Opens a stream. Responds with 503 if the client is anonymous and authenticated clients hold all tickets.
 pub(super) fn answer(
     api: &Arc<Api>,
     request: &Request,
-    permits: &Permits,
+    tickets: &Tickets,
     pause: Duration,
     contents: EventBuilder,
 ) -> Response<Body> {
@@ -54,7 +54,7 @@ pub(super) fn answer(
     let is_known = api.live().rules.knows(context.caller, request.headers());
     let open = context.mark.clone();
     // On eviction, close the connection. Ending the stream would have no effect on a client that does not read.
-    let Some(permit) = permits.take(is_known, move || open.close()) else {
+    let Some(ticket) = tickets.take(is_known, move || open.close()) else {
         return api.text(503, "Too many such streams are open on this node");
     };
     let feed = Feed {
@@ -66,7 +66,7 @@ pub(super) fn answer(
         has_begun: false,
         shown: None,
         _busy: None,
-        _permit: permit,
+        _ticket: ticket,
     };
     let events = stream::unfold(feed, |mut feed| async move {
         let event = feed.next().await?;

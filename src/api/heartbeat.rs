@@ -18,7 +18,7 @@ use tokio::runtime::Handle;
 
 use super::connections::{Busy, ConnectionState, IDLE_TIMEOUT};
 use super::health::Query;
-use super::permits::Permit;
+use super::tickets::Ticket;
 use crate::clock;
 use crate::view::node::{Command, CommandSender};
 use crate::view::page;
@@ -58,11 +58,11 @@ impl DisconnectNotifier {
         }
     }
 
-    pub(super) fn listener(&self, mark: Arc<ConnectionState>, permit: Permit) -> Listener {
+    pub(super) fn listener(&self, mark: Arc<ConnectionState>, ticket: Ticket) -> Listener {
         Listener {
             mark,
             busy: None,
-            _permit: permit,
+            _ticket: ticket,
             commands: self.commands.clone(),
             due: self.due.clone(),
             left: 0,
@@ -75,7 +75,7 @@ pub(super) struct Listener {
     mark: Arc<ConnectionState>,
     /// Marks the connection as a long call from the first line on.
     busy: Option<Busy>,
-    _permit: Permit,
+    _ticket: Ticket,
     commands: CommandSender,
     due: Arc<AtomicBool>,
     /// The number of lines still to be sent.

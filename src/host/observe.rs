@@ -263,7 +263,7 @@ impl Host {
             reserved: (obs.postgres.position.as_ref())
                 .and_then(Position::timeline)
                 .zip(agent.memory.reserved_timeline()),
-            archives_on: self.custody.ledger.timeline(),
+            archives_on: self.custody.keeper.timeline(),
             sent_to_standbys: agent.memory.sent_to_standbys(),
             last_replayed: self.instance.wal.last_replayed.clone(),
             leader: obs
@@ -314,7 +314,7 @@ impl Host {
         self.instance.missing_wal = ended.missing_wal.clone();
         self.instance.is_astray = ended.is_astray;
         if let Some(left) = ended.unarchived.clone() {
-            self.custody.ledger.note_stop(left);
+            self.custody.keeper.note_stop(left);
         }
         if let Some(follows) = ended.follows.clone() {
             self.instance.follows = Some(follows);

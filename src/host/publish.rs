@@ -48,7 +48,7 @@ impl Host {
         );
         status.unarchived = self
             .custody
-            .ledger
+            .keeper
             .status(primary, last)
             .filter(|_| archives);
     }

@@ -239,7 +239,7 @@ impl Server for Host {
             data_problem: self.data_problem(),
             slot: (slot != agent.me.slot_name()).then_some(slot),
             certificate: self.certificate(),
-            unarchived: self.custody.ledger.left().cloned(),
+            unarchived: self.custody.keeper.left().cloned(),
             ..Member::unknown(agent.me.clone())
         }
     }

@@ -1,7 +1,7 @@
 //! Decides who holds, copies, fetches, offers or drops each segment that the archive may lack. **Every segment that a surviving member has reaches
 //! the archive, or is reported as a gap.**
 //!
-//! 1. The leader publishes where its unarchived WAL begins ([`Ledger`]). Standbys hold their WAL from there on, and copy what no slot holds.
+//! 1. The leader publishes where its unarchived WAL begins ([`Keeper`]). Standbys hold their WAL from there on, and copy what no slot holds.
 //! 2. PostgreSQL marks all WAL that a standby receives as archived. So a new leader [inherits](inherit) the segments from that position on,
 //!    fetches those that it lacks from the other members, and offers them to the archive ([`Planner`]).
 //! 3. A leader that stops in order archives its last segments after it has given up the key. It then says how far it got, and its successor
@@ -293,7 +293,7 @@ pub struct Primary {
 
 /// What a member knows at the end of a turn.
 #[derive(Clone, Copy)]
-pub struct Turn<'a> {
+pub struct Situation<'a> {
     pub obs: &'a Observation,
     pub memory: &'a ha::Memory,
     pub cluster: &'a Cluster,
@@ -306,7 +306,7 @@ pub struct Turn<'a> {
 
 /// What a member publishes and holds. The loop updates it in each turn, before a checkpoint can remove WAL.
 #[derive(Debug, Default)]
-pub struct Ledger {
+pub struct Keeper {
     /// What this primary has found last.
     own: Option<Unarchived>,
     /// The primary has stopped since, so `own` is its last word.
@@ -325,37 +325,39 @@ struct Succession {
     left: Option<Unarchived>,
 }
 
-impl Ledger {
-    /// The timeline whose [`Stock`] this turn needs for [`Ledger::note`], and whether to [`inherit`] first. Without one, the duty is to keep
+impl Keeper {
+    /// The timeline whose [`Stock`] this turn needs for [`Keeper::note`], and whether to [`inherit`] first. Without one, the duty is to keep
     /// nothing if the server does not archive.
-    pub fn survey(&mut self, turn: Turn<'_>) -> Option<(Timeline, bool)> {
-        let is_published = turn.cluster.status.unarchived.is_some();
-        match *turn.obs.postgres.position.as_ref()? {
-            Position::Primary { timeline, .. } if turn.leads && turn.archives => {
+    pub fn survey(&mut self, situation: Situation<'_>) -> Option<(Timeline, bool)> {
+        let is_published = situation.cluster.status.unarchived.is_some();
+        match *situation.obs.postgres.position.as_ref()? {
+            Position::Primary { timeline, .. } if situation.leads && situation.archives => {
                 let is_new = self.own.as_ref().is_none_or(|it| it.timeline != timeline);
                 Some((timeline, is_new))
             }
             Position::Standby { timeline, .. }
-                if !turn.leads && (turn.archives || is_published) =>
+                if !situation.leads && (situation.archives || is_published) =>
             {
                 Some((timeline?, false))
             }
             Position::Primary { .. } | Position::Standby { .. } => {
-                if !turn.archives {
-                    *self = Ledger::default();
+                if !situation.archives {
+                    *self = Keeper::default();
                 }
                 None
             }
         }
     }
 
-    /// Takes in the stock that [`Ledger::survey`] has asked for.
-    pub fn note(&mut self, turn: Turn<'_>, layout: Layout, stock: &Stock) -> Duty {
-        match turn.obs.postgres.position {
+    /// Takes in the stock that [`Keeper::survey`] has asked for.
+    pub fn note(&mut self, situation: Situation<'_>, layout: Layout, stock: &Stock) -> Duty {
+        match situation.obs.postgres.position {
             Some(Position::Primary { lsn, .. }) => {
-                Duty::Archive(self.lead(turn, layout, stock, lsn))
+                Duty::Archive(self.lead(situation, layout, stock, lsn))
             }
-            Some(Position::Standby { replayed, .. }) => self.follow(turn, layout, stock, replayed),
+            Some(Position::Standby { replayed, .. }) => {
+                self.follow(situation, layout, stock, replayed)
+            }
             None => Duty::KeepNothing,
         }
     }
@@ -392,8 +394,14 @@ impl Ledger {
         (self.own.clone().filter(|it| Some(it.timeline) == timeline)).or(published)
     }
 
-    fn lead(&mut self, turn: Turn<'_>, layout: Layout, stock: &Stock, flushed: Lsn) -> Primary {
-        let (me, now, cluster) = (&turn.obs.me, turn.obs.now, turn.cluster);
+    fn lead(
+        &mut self,
+        situation: Situation<'_>,
+        layout: Layout,
+        stock: &Stock,
+        flushed: Lsn,
+    ) -> Primary {
+        let (me, now, cluster) = (&situation.obs.me, situation.obs.now, situation.cluster);
         let timeline = layout.lineage.timeline();
         if self.timeline() != Some(timeline) {
             self.succession = None;
@@ -436,8 +444,14 @@ impl Ledger {
         }
     }
 
-    fn follow(&mut self, turn: Turn<'_>, layout: Layout, stock: &Stock, replayed: Lsn) -> Duty {
-        let (obs, cluster) = (turn.obs, turn.cluster);
+    fn follow(
+        &mut self,
+        situation: Situation<'_>,
+        layout: Layout,
+        stock: &Stock,
+        replayed: Lsn,
+    ) -> Duty {
+        let (obs, cluster) = (situation.obs, situation.cluster);
         let (last, end) = (cluster.status.unarchived.as_ref(), cluster.status.optime);
         let is_news = |own: &Unarchived| {
             last.is_some_and(|it| {
@@ -446,7 +460,7 @@ impl Ledger {
         };
         self.own = self.own.take().filter(|own| self.is_final && is_news(own));
         let copies =
-            turn.archives && obs.settings.standby_cluster.is_none() && !obs.tags.never_leads();
+            situation.archives && obs.settings.standby_cluster.is_none() && !obs.tags.never_leads();
         let wanted = last.map(|last| {
             // A refused segment is held until this member has set it aside too.
             let unsaved = (last.refused.keys())
@@ -467,12 +481,13 @@ impl Ledger {
             // A new leader has taken stock of its inheritance by the time of its first checkpoint.
             .filter(|it| it.role == Some(Role::Primary) && it.checkpoint_after_promote)
             .filter(|it| {
-                it.state == Some(PgState::Running) && ha::shares_history(obs, turn.memory, cluster)
+                it.state == Some(PgState::Running)
+                    && ha::shares_history(obs, situation.memory, cluster)
             });
         Duty::Keep(Standby {
             layout,
             replayed,
-            held_from: turn.held_from,
+            held_from: situation.held_from,
             // On Kubernetes, the value outlives a change to a leader that publishes none.
             published: (last.filter(|it| leader.is_none_or(|leader| *leader == it.by)))
                 .map(|it| it.lsn..end),

@@ -26,8 +26,8 @@ use crate::support::causes;
 use crate::types::{MemberName, PgState, PgVersion, Segment};
 use crate::view::node::NodeView;
 use crate::wal::custody::{
-    self, Action, Archived, Change, Duty, Ledger, Outcome, Place, Planner, Question, Report, Stock,
-    Turn,
+    self, Action, Archived, Change, Duty, Keeper, Outcome, Place, Planner, Question, Report,
+    Situation, Stock,
 };
 
 /// How long a command may take for one segment.
@@ -43,7 +43,7 @@ const LIMIT_QUERY: &str = "SELECT max(setting::bigint) * 1048576 FROM pg_catalog
 
 /// The loop's end of the task.
 pub(in crate::host) struct Custody {
-    pub(in crate::host) ledger: Ledger,
+    pub(in crate::host) keeper: Keeper,
     orders: watch::Sender<Option<Order>>,
 }
 
@@ -59,8 +59,8 @@ struct Order {
 pub(in crate::host) fn start(context: Context) -> Custody {
     let (orders, received) = watch::channel(None);
     tokio::task::spawn_local(run(received, context));
-    let ledger = Ledger::default();
-    Custody { ledger, orders }
+    let keeper = Keeper::default();
+    Custody { keeper, orders }
 }
 
 impl Host {
@@ -73,7 +73,7 @@ impl Host {
         let (Some(cluster), Some(sample)) = (obs.cluster(), &self.instance.sample) else {
             return;
         };
-        let turn = Turn {
+        let situation = Situation {
             obs,
             memory: &agent.memory,
             cluster,
@@ -89,8 +89,8 @@ impl Host {
             version,
             restore_command: None,
         };
-        let Some((timeline, inherits)) = self.custody.ledger.survey(turn) else {
-            if !turn.archives {
+        let Some((timeline, inherits)) = self.custody.keeper.survey(situation) else {
+            if !situation.archives {
                 self.custody.orders.send_replace(Some(order));
             }
             return;
@@ -112,10 +112,10 @@ impl Host {
             }
             None => return,
         };
-        let (ledger, leads) = (&mut self.custody.ledger, turn.leads);
-        let was_short = ledger.is_short;
-        order.duty = ledger.note(turn, layout, &stock);
-        if let Some(last) = last.filter(|_| ledger.is_short && !was_short) {
+        let (keeper, leads) = (&mut self.custody.keeper, situation.leads);
+        let was_short = keeper.is_short;
+        order.duty = keeper.note(situation, layout, &stock);
+        if let Some(last) = last.filter(|_| keeper.is_short && !was_short) {
             tracing::warn!(
                 "the leader's WAL from {} on is not archived, and this standby has no room to keep all of it: a failover would leave a gap in the archive",
                 last.lsn

@@ -6,8 +6,8 @@ use std::time::Duration;
 use howdah::ha::Observation;
 use howdah::types::{Lsn, Segment};
 use howdah::wal::custody::{
-    Action, Archived, Change, Duty, HistoryFile, Ledger, Outcome, Place, Planner, Question, Report,
-    Stock, Turn, inherit,
+    Action, Archived, Change, Duty, HistoryFile, Keeper, Outcome, Place, Planner, Question, Report,
+    Situation, Stock, inherit,
 };
 use howdah::wal::history::Layout;
 use member::agent::Agent;
@@ -318,7 +318,7 @@ impl World {
 /// The loop's end of the task.
 pub(super) struct Custodian {
     host: Host,
-    pub(super) ledger: Ledger,
+    pub(super) keeper: Keeper,
     duties: watch::Sender<Duty>,
 }
 
@@ -327,10 +327,10 @@ impl Custodian {
         with(|world| world.wal_archive.as_ref().map(drop))?;
         let (duties, received) = watch::channel(Duty::KeepNothing);
         tokio::task::spawn_local(work(host, received));
-        let ledger = Ledger::default();
+        let keeper = Keeper::default();
         Some(Custodian {
             host,
-            ledger,
+            keeper,
             duties,
         })
     }
@@ -340,7 +340,7 @@ impl Custodian {
         let Some(cluster) = obs.cluster() else {
             return false;
         };
-        let turn = Turn {
+        let situation = Situation {
             obs,
             memory: &agent.memory,
             cluster,
@@ -348,10 +348,10 @@ impl Custodian {
             archives: true,
             held_from: self.host.node(|n| n.pg.spool.slot),
         };
-        let Some((timeline, inherits)) = self.ledger.survey(turn) else {
+        let Some((timeline, inherits)) = self.keeper.survey(situation) else {
             return false;
         };
-        let (leads, mut last) = (turn.leads, cluster.status.unarchived.clone());
+        let (leads, mut last) = (situation.leads, cluster.status.unarchived.clone());
         let is_waiting = with(|world| {
             world.close_segments(self.host.0);
             if let (Some(last), Some(Planted::ForgetsRefusedSegments)) = (&mut last, world.planted)
@@ -370,10 +370,10 @@ impl Custodian {
                     pg.spool.apply(&change);
                 }
             }
-            let duty = self.ledger.note(turn, layout, &pg.spool.stock);
+            let duty = self.keeper.note(situation, layout, &pg.spool.stock);
             // A new slot begins where the server is, and no slot moves back.
             let wanted = self
-                .ledger
+                .keeper
                 .holds_from
                 .map_or(Lsn(pg.end), |it| it.min(Lsn(pg.end)));
             pg.spool.slot = (has_slots && !leads)
@@ -405,7 +405,7 @@ impl Custodian {
             {
                 spool.apply(&Change::Release(first));
             }
-            self.ledger
+            self.keeper
                 .note_stop(spool.stock.unarchived(&n.name, &layout, end));
             Some(())
         });

@@ -690,14 +690,14 @@ impl Server for Instance {
         status.slots.insert(agent.me.slot_name(), status.optime);
         if let Some(custodian) = &self.custodian {
             status.unarchived =
-                (custodian.ledger).status(self.primary_timeline(), status.unarchived.take());
+                (custodian.keeper).status(self.primary_timeline(), status.unarchived.take());
         }
     }
 
     fn document(&self, agent: &Agent) -> Member {
         Member {
             checkpoint_after_promote: true,
-            unarchived: (self.custodian.as_ref()).and_then(|it| it.ledger.left().cloned()),
+            unarchived: (self.custodian.as_ref()).and_then(|it| it.keeper.left().cloned()),
             ..Member::unknown(agent.me.clone())
         }
     }

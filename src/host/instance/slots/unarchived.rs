@@ -16,7 +16,7 @@ impl Host {
         desired: &mut DesiredSlots,
         leaders: Option<(String, Option<Lsn>)>,
     ) {
-        let keeps_from = self.custody.ledger.holds_from;
+        let keeps_from = self.custody.keeper.holds_from;
         let Some(from) = keeps_from.filter(|_| agent.settings.standby_cluster.is_none()) else {
             return;
         };

@@ -1,5 +1,5 @@
 //! Limits the requests that wait for something slow: the store, the agent, PostgreSQL, or a stream of events. Each kind has a fixed number
-//! of permits. When none is free, a new request evicts the one that has waited longest, and anonymous clients are evicted before
+//! of tickets. When none is free, a new request evicts the one that has waited longest, and anonymous clients are evicted before
 //! authenticated ones. So a flood of requests leaves connections for the health checks, and no kind blocks another.
 
 use std::collections::BTreeMap;
@@ -9,15 +9,15 @@ use tokio::sync::Semaphore;
 
 use crate::mutex::lock;
 
-/// Called when a request loses its permit.
+/// Called when a request loses its ticket.
 type OnEviction = Box<dyn FnOnce() + Send>;
 
-/// Whether the client is authenticated, and an increasing ticket. The lowest key is evicted first.
+/// Whether the client is authenticated, and an increasing number. The lowest key is evicted first.
 type Key = (bool, u64);
 
-/// The permits of one kind.
+/// The tickets of one kind.
 #[derive(Clone)]
-pub(super) struct Permits(Arc<Shared>);
+pub(super) struct Tickets(Arc<Shared>);
 
 struct Shared {
     limit: usize,
@@ -26,67 +26,67 @@ struct Shared {
 
 #[derive(Default)]
 struct HeldPermits {
-    tickets: u64,
-    permits: BTreeMap<Key, OnEviction>,
+    issued: u64,
+    tickets: BTreeMap<Key, OnEviction>,
 }
 
-impl Permits {
-    pub(super) fn new(limit: usize) -> Permits {
-        Permits(Arc::new(Shared {
+impl Tickets {
+    pub(super) fn new(limit: usize) -> Tickets {
+        Tickets(Arc::new(Shared {
             limit: limit.max(1),
             taken: Mutex::default(),
         }))
     }
 
-    /// Takes a permit, evicting another request if none is free. Returns `None` if the client is anonymous and authenticated clients hold all
-    /// permits. `on_eviction` is called if this permit is evicted before it is dropped.
+    /// Takes a ticket, evicting another request if none is free. Returns `None` if the client is anonymous and authenticated clients hold all
+    /// tickets. `on_eviction` is called if this ticket is evicted before it is dropped.
     pub(super) fn take(
         &self,
         is_known: bool,
         on_eviction: impl FnOnce() + Send + 'static,
-    ) -> Option<Permit> {
+    ) -> Option<Ticket> {
         let mut taken = self.0.taken();
-        taken.tickets += 1;
-        let key = (is_known, taken.tickets);
-        taken.permits.insert(key, Box::new(on_eviction));
-        let (lost, on_eviction) = if taken.permits.len() > self.0.limit {
-            taken.permits.pop_first()?
+        taken.issued += 1;
+        let key = (is_known, taken.issued);
+        taken.tickets.insert(key, Box::new(on_eviction));
+        let (lost, on_eviction) = if taken.tickets.len() > self.0.limit {
+            taken.tickets.pop_first()?
         } else {
-            return Some(self.permit(key));
+            return Some(self.ticket(key));
         };
         drop(taken);
         if lost == key {
             return None;
         }
         on_eviction();
-        Some(self.permit(key))
+        Some(self.ticket(key))
     }
 
-    /// Takes a permit only if one is free, without evicting another request.
-    pub(super) fn take_free(&self) -> Option<Permit> {
+    /// Takes a ticket only if one is free, without evicting another request.
+    pub(super) fn take_free(&self) -> Option<Ticket> {
         let mut taken = self.0.taken();
-        if taken.permits.len() >= self.0.limit {
+        if taken.tickets.len() >= self.0.limit {
             return None;
         }
-        taken.tickets += 1;
-        let key = (true, taken.tickets);
-        taken.permits.insert(key, Box::new(|| ()));
-        Some(self.permit(key))
+        taken.issued += 1;
+        let key = (true, taken.issued);
+        taken.tickets.insert(key, Box::new(|| ()));
+        Some(self.ticket(key))
     }
 
-    /// Takes a permit whose eviction can be awaited with [`Waiting::lost`].
+    /// Takes a ticket whose eviction can be awaited with [`Waiting::lost`].
     pub(super) fn wait(&self, is_known: bool) -> Option<Waiting> {
         let lost = Arc::new(Semaphore::new(0));
         let notified = lost.clone();
-        let permit = self.take(is_known, move || notified.close())?;
+        let ticket = self.take(is_known, move || notified.close())?;
         Some(Waiting {
             lost,
-            _permit: permit,
+            _ticket: ticket,
         })
     }
 
-    fn permit(&self, key: Key) -> Permit {
-        Permit {
+    fn ticket(&self, key: Key) -> Ticket {
+        Ticket {
             key,
             shared: self.0.clone(),
         }
@@ -99,28 +99,28 @@ impl Shared {
     }
 }
 
-/// A permit, which is released when it is dropped.
-pub(super) struct Permit {
+/// A ticket, which is released when it is dropped.
+pub(super) struct Ticket {
     key: Key,
     shared: Arc<Shared>,
 }
 
-impl Drop for Permit {
+impl Drop for Ticket {
     fn drop(&mut self) {
-        let on_eviction = self.shared.taken().permits.remove(&self.key);
+        let on_eviction = self.shared.taken().tickets.remove(&self.key);
         // Drop the callback outside the lock, because it may hold the last handle of something.
         drop(on_eviction);
     }
 }
 
-/// See [`Permits::wait`].
+/// See [`Tickets::wait`].
 pub(super) struct Waiting {
     lost: Arc<Semaphore>,
-    _permit: Permit,
+    _ticket: Ticket,
 }
 
 impl Waiting {
-    /// Resolves when the permit has been evicted.
+    /// Resolves when the ticket has been evicted.
     pub(super) async fn lost(&self) {
         // There are no permits: this ends when the semaphore is closed.
         let _closed = self.lost.acquire().await;
@@ -135,11 +135,11 @@ mod tests {
 
     #[test]
     fn strangers_give_way_first_and_the_oldest_of_them() {
-        let permits = Permits::new(3);
+        let tickets = Tickets::new(3);
         let (sender, lost) = mpsc::channel();
         let take = |name: &'static str, is_known| {
             let sender = sender.clone();
-            permits.take(is_known, move || sender.send(name).unwrap())
+            tickets.take(is_known, move || sender.send(name).unwrap())
         };
         let lost = || lost.try_iter().collect::<Vec<_>>();
         let _known = take("known", true).unwrap();
@@ -151,7 +151,7 @@ mod tests {
         drop(second);
         let _fourth = take("fourth", false).unwrap();
         assert!(lost().is_empty(), "a place had become free");
-        assert!(permits.take_free().is_none());
+        assert!(tickets.take_free().is_none());
         let _more = [take("a", true).unwrap(), take("b", true).unwrap()];
         assert_eq!(lost(), ["third", "fourth"]);
         assert!(take("stranger", false).is_none(), "all are known");
@@ -162,13 +162,13 @@ mod tests {
 
     #[tokio::test]
     async fn who_has_lost_a_place_is_told() {
-        let permits = Permits::new(1);
-        let first = permits.wait(false).unwrap();
-        let second = permits.wait(false).unwrap();
+        let tickets = Tickets::new(1);
+        let first = tickets.wait(false).unwrap();
+        let second = tickets.wait(false).unwrap();
         first.lost().await;
         drop(first);
-        assert!(permits.take_free().is_none(), "the second has it");
+        assert!(tickets.take_free().is_none(), "the second has it");
         drop(second);
-        assert!(permits.take_free().is_some());
+        assert!(tickets.take_free().is_some());
     }
 }

@@ -120,7 +120,7 @@ fn effects(reason: Reason) -> [Effect; Route::RollCall as usize + 1] {
         //                         elec  take  fail  swit  lone  boot  paus  stby  resu  prom  hand  requ  roll
         Reason::FailedRecently => [Bars, Bars, Bars, Bars, Bars, ____, ____, ____, ____, ____, ____, ____, ____],
         Reason::NoFailover     => [Bars, Bars, Bars, Bars, Bars, Bars, Bars, Bars, ____, ____, Bars, Bars, Bars],
-        Reason::HungDisk       => [Bars, ____, Bars, Bars, Bars, Bars, ____, ____, ____, ____, Bars, ____, Bars],
+        Reason::HungDisk       => [Bars, Bars, Bars, Bars, Bars, Bars, ____, ____, ____, ____, Bars, ____, Bars],
         Reason::Unusable       => [Bars, Bars, Bars, Bars, Bars, ____, Bars, ____, ____, Bars, ____, ____, Bars],
         Reason::Unidentified   => [Bars, Bars, Bars, Bars, Bars, ____, Bars, ____, ____, Bars, ____, ____, ____],
         Reason::LeftBehind     => [Bars, Bars, ____, Bars, Bars, ____, Bars, ____, ____, Bars, Bars, ____, Bars],

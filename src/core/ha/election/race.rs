@@ -256,18 +256,15 @@ pub fn passed_over(obs: &Observation, before: &Cluster) -> Option<Why> {
 /// Decides for the named candidate in a paused cluster. As in any cluster, a switchover in a synchronous mode needs an up-to-date synchronous
 /// standby.
 pub(in crate::ha) fn as_named(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
-    if let Some(why) = turn.eligibility.bar(Route::Promotion) {
-        return (Step::Rest, why);
-    }
-    if let Some(choice) = unleased::await_end(turn, cluster) {
+    if let Some(choice) = barred(turn, Route::Pause).or_else(|| unleased::await_end(turn, cluster))
+    {
         return choice;
     }
     let planned =
         election::request_in_force(turn, cluster).is_some_and(|request| request.leader.is_some());
     match election::electorate(turn, cluster).filter(|_| planned) {
         None => as_candidate(turn, cluster, Route::Pause),
-        Some(_) => barred(turn, Route::Pause)
-            .unwrap_or_else(|| elect(turn, cluster, &Vacancy::Free, Route::Pause)),
+        Some(_) => elect(turn, cluster, &Vacancy::Free, Route::Pause),
     }
 }
 

@@ -124,11 +124,7 @@ fn standby(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
         }
         Some(leader) if leader.name != turn.obs.me => replica::follow(turn, cluster, &leader.name),
         Some(_) => (Step::Rest, Why::KeyNotConfirmed),
-        None if named
-            && !turn.obs.tags.never_leads()
-            && turn.obs.tried.acquire.is_none()
-            && turn.obs.tried.release.is_none() =>
-        {
+        None if named && turn.obs.tried.acquire.is_none() && turn.obs.tried.release.is_none() => {
             race::as_named(turn, cluster)
         }
         None => race::as_standby_leader(turn, cluster).unwrap_or((Step::Rest, Why::Paused)),

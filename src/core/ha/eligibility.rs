@@ -111,8 +111,8 @@ pub enum Effect {
 /// - `Promotion` checks the data again, because a key that was found or handed over has not been claimed on another route.
 /// - `HandOver` sees only what a peer's answer shows.
 /// - `Request` makes Patroni's checks. A problem may be over when the request is due, and the operator is assumed to know of it.
-/// - `RollCall` comes before the store, which may be as old as the disks. Only an election asks for it, because the member on every other route has
-///   followed a leader or was named by an operator.
+/// - `RollCall` comes before the store, which may be as old as the disks. A member that has not served since its start asks for it before an
+///   election, a take-over or a start under its old key.
 #[rustfmt::skip]
 fn effects(reason: Reason) -> [Effect; Route::RollCall as usize + 1] {
     use Effect::{Bars, GoesLast as Last, Ignored as ____};

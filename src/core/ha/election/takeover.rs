@@ -22,6 +22,8 @@ use crate::ha::turn::{Choice, PASS, Turn, Vacancy};
 use crate::ha::writing::death;
 use crate::types::{Lsn, MemberName, PgVersion, Role};
 
+use super::best_copy;
+
 /// The timeout for a member's answer. Members that take longer are not counted.
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(300);
 /// How soon to check again while the other standbys are about to notice the silence too, or to cut themselves off.
@@ -380,6 +382,9 @@ fn decide_takeover(
     }
     if let Some(why) = turn.eligibility.bar(Route::TakeOver) {
         return (Step::Rest, why);
+    }
+    if let Some(choice) = best_copy::before_election(turn, cluster) {
+        return choice;
     }
     let now = turn.obs.now;
     let since = *turn

@@ -236,7 +236,7 @@ impl Agent {
 
     fn publish_standing(&self, obs: &Observation) {
         let mut standing = lock(&self.failsafe.standing);
-        standing.tags.clone_from(&self.tags);
+        standing.eligibility = ha::Eligibility::local(obs, &self.memory);
         standing.role = self.published_role(obs.postgres.role);
         standing.failsafe_mode = self.settings.failsafe_mode;
         standing.is_quorum_mode = matches!(

@@ -6,7 +6,7 @@
 //! store that shows this to a member can also make another member the leader. Nor does a leader keep its place that fails its clients, or that an
 //! operator wants replaced. It would step down if it had the store.
 
-use crate::cluster::{Cluster, Tags};
+use crate::cluster::Cluster;
 use crate::ha::decision::Why;
 use crate::ha::eligibility::{Eligibility, Reason, Route};
 use crate::types::{MemberName, PgState};
@@ -27,7 +27,8 @@ pub struct FailsafeRequest<'a> {
 #[derive(Debug, Clone, Copy)]
 pub struct Recipient<'a> {
     pub me: &'a MemberName,
-    pub tags: &'a Tags,
+    /// This member's reasons that do not depend on the store ([`Eligibility::local`]).
+    pub eligibility: &'a Eligibility,
     /// The cluster as the store has shown it within the last ttl.
     pub cluster: &'a Cluster,
     /// The store has answered this member since the leader asked.
@@ -76,7 +77,10 @@ pub fn objection(request: &FailsafeRequest<'_>, recipient: &Recipient<'_>) -> Op
     if !recipient.answers {
         return None;
     }
-    if is_failover_requested(cluster, recipient.me) && could_serve(recipient) {
+    if is_failover_requested(cluster, recipient.me)
+        && could_serve(recipient)
+        && recipient.eligibility.is_clear(Route::Failover)
+    {
         return Some(Objection::FailoverRequested);
     }
     if request.cannot_serve && could_serve(recipient) && may_lead(recipient) {
@@ -96,9 +100,7 @@ pub fn is_failover_requested(cluster: &Cluster, to: &MemberName) -> bool {
 fn could_serve(recipient: &Recipient<'_>) -> bool {
     let mine = recipient.cluster.members.get(recipient.me);
     mine.is_some_and(|it| {
-        let eligibility = Eligibility::of_tags(recipient.tags)
-            .with_impairment(Reason::CannotServe, it.cannot_serve.clone());
-        it.state == Some(PgState::Running) && eligibility.is_clear(Route::Election)
+        it.state == Some(PgState::Running) && Eligibility::of_document(it).is_clear(Route::Election)
     })
 }
 
@@ -108,7 +110,7 @@ fn may_lead(recipient: &Recipient<'_>) -> bool {
     let is_electable = sync.leader.is_none()
         || sync.standbys.contains(recipient.me)
         || (recipient.is_quorum_mode && !sync.standbys.is_empty());
-    let eligibility = Eligibility::of_tags(recipient.tags).with(
+    let eligibility = recipient.eligibility.clone().with(
         Reason::NotSynchronous,
         (!is_electable).then_some(Why::NotSynchronous),
     );
@@ -142,7 +144,7 @@ mod tests {
         refused: bool,
         change: impl Fn(&mut Recipient<'_>),
     ) -> Option<Objection> {
-        let (leader, me, tags) = (name("a"), name("b"), Tags::default());
+        let (leader, me, eligibility) = (name("a"), name("b"), Eligibility::default());
         let request = FailsafeRequest {
             cannot_serve: false,
             leader: &leader,
@@ -151,7 +153,7 @@ mod tests {
         };
         let mut recipient = Recipient {
             me: &me,
-            tags: &tags,
+            eligibility: &eligibility,
             cluster,
             answers: true,
             lists_silent_members: false,
@@ -176,7 +178,7 @@ mod tests {
 
     #[test]
     fn a_leader_that_fails_its_clients_is_refused_only_by_a_member_that_could_serve_them() {
-        let (leader, me, tags) = (name("a"), name("b"), Tags::default());
+        let (leader, me, eligibility) = (name("a"), name("b"), Eligibility::default());
         let said = |answers, cannot_serve: Option<&str>| {
             let mine = Member {
                 state: Some(PgState::Running),
@@ -197,7 +199,7 @@ mod tests {
                 &request,
                 &Recipient {
                     me: &me,
-                    tags: &tags,
+                    eligibility: &eligibility,
                     cluster: &cluster,
                     answers,
                     lists_silent_members: false,
@@ -239,10 +241,7 @@ mod tests {
 
     #[test]
     fn who_cannot_take_its_place_does_not_object() {
-        let never = Tags {
-            failover_priority: Some(0),
-            ..Tags::default()
-        };
+        let never = Eligibility::default().with(Reason::NoWatchdog, Some(Why::WatchdogUnusable));
         let (me, cluster) = (name("b"), led_by("a"));
         let leader = name("a");
         let request = FailsafeRequest {
@@ -253,7 +252,7 @@ mod tests {
         };
         let recipient = Recipient {
             me: &me,
-            tags: &never,
+            eligibility: &never,
             cluster: &cluster,
             answers: true,
             lists_silent_members: false,

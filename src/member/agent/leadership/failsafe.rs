@@ -9,12 +9,12 @@ use std::time::Duration;
 
 use crate::agent::server::{LeftServer, Notice, Server};
 use crate::clock;
-use crate::cluster::{Cluster, Tags};
+use crate::cluster::Cluster;
 use crate::dcs::{Freshness, Store};
 use crate::ha::decision::PeerTarget;
 use crate::ha::observation::{FailsafeView, Observation, Outcome, Promise, StoreView};
 use crate::ha::{
-    ATTEMPTS, FailsafeRequest, Objection, Recipient, is_failover_requested, objection,
+    ATTEMPTS, Eligibility, FailsafeRequest, Objection, Recipient, is_failover_requested, objection,
 };
 use crate::mutex::lock;
 use crate::node::Snapshot;
@@ -133,7 +133,7 @@ impl PromiseLock {
 #[derive(Debug, Clone)]
 pub(crate) struct Standing {
     name: MemberName,
-    pub(crate) tags: Tags,
+    pub(crate) eligibility: Eligibility,
     pub(crate) role: Role,
     pub(crate) failsafe_mode: bool,
     pub(crate) is_quorum_mode: bool,
@@ -146,7 +146,7 @@ impl Standing {
     fn starting(name: MemberName) -> Standing {
         Standing {
             name,
-            tags: Tags::default(),
+            eligibility: Eligibility::default(),
             role: Role::Uninitialized,
             failsafe_mode: false,
             is_quorum_mode: false,
@@ -283,7 +283,7 @@ fn answer(
     let objection = recent.and_then(|(cluster, _)| {
         let recipient = Recipient {
             me: &view.name,
-            tags: &view.tags,
+            eligibility: &view.eligibility,
             cluster,
             answers: heard.answers,
             lists_silent_members: heard.lists_silent_members,

@@ -101,3 +101,24 @@ fn scripts_hear_of_the_start_and_then_of_the_role() {
     restart(&mut cluster, |_| {});
     await_calls("on_start primary\non_start primary\non_role_change primary\n");
 }
+
+#[test]
+fn an_earlier_copy_of_its_data_takes_writes() {
+    let (mut cluster, copies) = (Cluster::start(1), repository());
+    let copy = copies.path().join("data");
+    cluster.nodes[0].query("CREATE UNLOGGED TABLE cache AS SELECT 1 AS v");
+    restart(&mut cluster, |node| {
+        run(Command::new("cp").arg("-a").args([&node.data(), &copy]));
+    });
+    let finding = "but the server had reached";
+    assert!(!cluster.nodes[0].log().contains(finding));
+    cluster.nodes[0].query("CREATE TABLE later AS SELECT generate_series(1, 100000)");
+    restart(&mut cluster, |node| {
+        fs::remove_dir_all(node.data()).unwrap();
+        run(Command::new("cp").arg("-a").args([&copy, &node.data()]));
+    });
+    let node = &cluster.nodes[0];
+    node.query("CREATE TABLE later AS TABLE cache");
+    assert_eq!(node.query("TABLE later"), "1");
+    assert!(node.log().contains(finding), "{}", node.log());
+}

@@ -70,7 +70,7 @@ pub enum Route {
     Failover,
     /// The candidate of a switchover takes the free key. In a synchronous mode it needs an election.
     Switchover,
-    /// The only member takes the key in order to start its primary again.
+    /// The only member takes the key in order to start its primary again. With a store of its own, it also does so as a standby.
     LoneStart,
     /// A member without data claims the creation of the cluster.
     Bootstrap,

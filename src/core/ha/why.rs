@@ -500,6 +500,11 @@ pub enum Why {
     PrimaryTakesFreeKey,
     /// The only member takes the free key before it starts its primary again.
     LoneMemberTakesFreeKey,
+    /// The only member takes the free key although its data ends before the position that it has published.
+    LeadingWithOlderData {
+        found: Lsn,
+        published: Lsn,
+    },
     /// In a paused standby cluster, the standby that follows the remote primary takes the free key.
     StandbyLeaderTakesFreeKey,
     /// Another member took the key first.

@@ -532,6 +532,10 @@ impl Why {
             Why::LoneMemberTakesFreeKey => {
                 says("trying to acquire the leader lock: the only member was shut down as the primary").waits_for(STORE_RESPONSE)
             }
+            Why::LeadingWithOlderData { found, published } => says(format!(
+                "this data ends at {found}, but the server had reached {published}; leading with it, because there is no other member. If you have not put an earlier copy back, check the volume"
+            ))
+            .waits_for(STORE_RESPONSE),
             Why::StandbyLeaderTakesFreeKey => {
                 says("trying to acquire the leader lock: receiving from the remote primary and nobody leads").waits_for(STORE_RESPONSE)
             }

@@ -575,7 +575,9 @@ fn acquisition_message(why: &Why) -> Option<String> {
         Why::PrimaryTakesFreeKey | Why::LoneMemberTakesFreeKey => {
             Some("acquired session lock as a leader".to_owned())
         }
-        Why::InitializedCluster | Why::Overruling { .. } => Some(why.to_string()),
+        Why::InitializedCluster | Why::Overruling { .. } | Why::LeadingWithOlderData { .. } => {
+            Some(why.to_string())
+        }
         _ => None,
     }
 }

@@ -17,7 +17,11 @@ pub(in crate::ha) fn take_key(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice 
     let obs = turn.obs;
     let claim = turn
         .eligibility
-        .claim(Route::LoneStart, Key::Free, Why::LoneMemberTakesFreeKey)
+        .claim(
+            Route::LoneStart,
+            Key::Free,
+            older_data(turn, cluster).unwrap_or(Why::LoneMemberTakesFreeKey),
+        )
         .ok()?;
     let has_left = obs.tried.release.is_some() || obs.tried.hand_over.is_some();
     if has_left || !may_resume(turn, cluster) {
@@ -41,7 +45,7 @@ pub(in crate::ha) fn may_resume(turn: &Turn<'_>, cluster: &Cluster) -> bool {
         && !fork::needs_promotion(turn, cluster)
 }
 
-/// Whether this member's primary was shut down cleanly, and the store knows of nothing later.
+/// Whether this member's primary was shut down cleanly, and no other member can have anything later.
 fn has_the_end(turn: &Turn<'_>, cluster: &Cluster) -> bool {
     let (postgres, history) = (&turn.obs.postgres, &turn.memory.history);
     let Some(control) = turn.control() else {
@@ -64,7 +68,22 @@ fn has_the_end(turn: &Turn<'_>, cluster: &Cluster) -> bool {
         && is_own
         && !is_succeeded
         && newest <= Some(timeline)
-        && control.checkpoint >= cluster.status.optime
+        && (control.checkpoint >= cluster.status.optime || has_no_rival(turn, cluster))
+}
+
+/// Whether no other member can have a copy. A shared store forgets members that stay away, so only one of this member's own shows that.
+pub(super) fn has_no_rival(turn: &Turn<'_>, cluster: &Cluster) -> bool {
+    turn.obs.settings.has_own_store && is_only_member(turn, cluster)
+}
+
+/// What a member without a rival reports when it leads with less than it once had.
+pub(super) fn older_data(turn: &Turn<'_>, cluster: &Cluster) -> Option<Why> {
+    let (found, published) = (
+        turn.my_lsn().max(turn.control()?.checkpoint),
+        cluster.status.optime,
+    );
+    (found < published && has_no_rival(turn, cluster))
+        .then_some(Why::LeadingWithOlderData { found, published })
 }
 
 fn is_only_member(turn: &Turn<'_>, cluster: &Cluster) -> bool {

@@ -16,7 +16,7 @@ use crate::ha::turn::{Choice, PASS, Turn, Vacancy};
 use crate::ha::writing::{death, failsafe, unleased};
 use crate::types::{Lsn, MemberName, Moment};
 
-use super::{best_copy, catch_up};
+use super::{best_copy, catch_up, lone};
 
 /// How long the election waits for the last leader's answer.
 const LAST_LEADER_TIMEOUT: Duration = Duration::from_millis(300);
@@ -40,6 +40,10 @@ pub(in crate::ha) fn as_standby(
         true => Route::Failover,
         false => Route::Switchover,
     };
+    let route = match lone::has_no_rival(turn, cluster) {
+        true => Route::LoneStart,
+        false => Route::Election,
+    };
     let outcome = match turn.obs.tried.acquire {
         Some(outcome) => Some(lost(turn, outcome)),
         None if turn.obs.tried.release.is_some() || turn.obs.tried.hand_over.is_some() => {
@@ -51,11 +55,11 @@ pub(in crate::ha) fn as_standby(
             .or_else(|| unleased::await_end(turn, cluster))
             .or_else(|| take_if_named(turn, cluster, named))
             .or_else(|| best_copy::before_election(turn, cluster))
-            .or_else(|| barred(turn, Route::Election))
+            .or_else(|| barred(turn, route))
             .or_else(|| await_members(turn, cluster)),
     };
     let previous = turn.my_lsn();
-    let verdict = outcome.unwrap_or_else(|| elect(turn, cluster, vacancy, Route::Election));
+    let verdict = outcome.unwrap_or_else(|| elect(turn, cluster, vacancy, route));
     turn.memory.election.previous_lsn = Some((turn.obs.now, previous));
     if verdict.0 != Step::Rest {
         return verdict;
@@ -157,7 +161,11 @@ fn await_members(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let lag = histories::lag(turn, cluster);
     let has_other_rules = election::request_in_force(turn, cluster).is_some()
         || election::electorate(turn, cluster).is_some();
-    if lag == 0 || has_other_rules || turn.memory.facts.last_leader().is_some() {
+    if lag == 0
+        || has_other_rules
+        || lone::has_no_rival(turn, cluster)
+        || turn.memory.facts.last_leader().is_some()
+    {
         return PASS;
     }
     let now = turn.obs.now;

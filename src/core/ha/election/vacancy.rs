@@ -8,6 +8,8 @@ use crate::ha::eligibility::{Key, Route};
 use crate::ha::turn::{Turn, Vacancy};
 use crate::ha::writing::{death, failsafe, members_lease, unleased};
 
+use super::lone;
+
 impl Vacancy {
     /// The vacancy that the observation proves, if any.
     pub(in crate::ha) fn of(turn: &Turn<'_>) -> Option<Vacancy> {
@@ -34,9 +36,8 @@ impl Vacancy {
     pub(super) fn fill(&self, turn: &mut Turn<'_>, cluster: &Cluster, route: Route) -> (Step, Why) {
         turn.memory.sync.note_elected(cluster.sync.revision);
         let Some(leader) = self.holder().cloned() else {
-            return turn
-                .eligibility
-                .claim_or_rest(route, Key::Free, Why::Racing);
+            let why = lone::older_data(turn, cluster).unwrap_or(Why::Racing);
+            return turn.eligibility.claim_or_rest(route, Key::Free, why);
         };
         // That member may not know that the pause is over, which matters unless it is cut off.
         let is_cut_off = matches!(self, Vacancy::CutOff(_))

@@ -100,8 +100,17 @@ pub(in crate::ha) fn note(turn: &mut Turn<'_>) {
         turn.memory.history.void_waypoint = Some(published.clone());
     }
     let is_standby = matches!(turn.obs.postgres.position, Some(Position::Standby { .. }));
+    // Without other members, whatever data the owner has put here is the cluster's.
+    let is_alone = turn.obs.settings.has_own_store
+        && turn
+            .obs
+            .last_known()
+            .is_some_and(|it| others(turn, it).is_empty());
     let is_passed = |it: &&Waypoint| {
-        is_standby && turn.my_timeline() == Some(it.timeline) && turn.my_lsn() >= it.lsn
+        is_standby
+            && !is_alone
+            && turn.my_timeline() == Some(it.timeline)
+            && turn.my_lsn() >= it.lsn
     };
     turn.memory.history.data.differs_from = lacked(turn).filter(is_passed).map(|it| it.by.clone());
 }

@@ -14,6 +14,7 @@ use tokio::task::{JoinHandle, spawn_blocking, spawn_local};
 
 use super::instance::files::inspect_directory;
 use crate::api::StoreSlot;
+use crate::clock;
 use crate::config::Config;
 use crate::ha::{Eligibility, Reason, Route, Why};
 use crate::holdings::opening::Hindrance;
@@ -25,11 +26,15 @@ use crate::postgres::upgrade::marks;
 use crate::postgres::wal::records;
 use crate::postgres::{Settings, comparison, control};
 use crate::stores::StoreDisk;
+use crate::support::obstacle::retry_while_transient;
 use crate::types::{Lsn, WallTime};
 use crate::view::node::ViewSender;
 
 /// How long a contradicted member's server may take to stop cleanly.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A start has failed once its attempts have done so for this long. A port or a lock that a predecessor holds is free sooner.
+const START_FAILURE_TIME: Duration = Duration::from_secs(10);
 
 struct Members {
     caller: Caller,
@@ -95,6 +100,39 @@ pub(super) async fn begin(
         roll.await_opening().await.map_err(anyhow::Error::msg)?;
     }
     Ok(has_others.then(|| Rc::new(roll)))
+}
+
+/// Retries a step of the start. While it keeps failing, the listed members are told not to wait for this one. A step that is only slow does not count.
+///
+/// # Errors
+/// Returns the first error that waiting cannot fix.
+pub(super) async fn retry_start<T>(
+    view: &ViewSender,
+    attempt: impl AsyncFn() -> anyhow::Result<T>,
+) -> anyhow::Result<T> {
+    let before = view
+        .borrow()
+        .holdings
+        .database()
+        .is_some_and(|it| it.may_lead);
+    let failing_since = Cell::new(None);
+    retry_while_transient(|| async {
+        let (result, now) = (attempt().await, clock::now());
+        let since = failing_since.get().unwrap_or(now);
+        failing_since.set(Some(since));
+        let has_failed = result.is_err() && now.since(since) >= START_FAILURE_TIME;
+        let eligibility = Eligibility::default().with(
+            Reason::StartFailed,
+            has_failed.then_some(Why::FailedToStartLeading),
+        );
+        publish(view, |it| {
+            if let Data::Present(database) = &mut it.data {
+                database.may_lead = before && eligibility.is_clear(Route::RollCall);
+            }
+        });
+        result
+    })
+    .await
 }
 
 /// Resolves when the listed members show that this running member must stop, and tells the loop through `stop`. The next start deals with it.

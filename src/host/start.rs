@@ -142,7 +142,7 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
         () = signals.stop() => return Ok(End::Clean),
     };
     let store = tokio::select! {
-        store = retry_while_transient(|| stores::open(&config, identity.clone())) => store?,
+        store = roll_call::retry_start(&view, async || stores::open(&config, identity.clone()).await) => store?,
         () = signals.stop() => return Ok(End::Clean),
     };
     if slot.set(Arc::clone(&store)).is_err() {

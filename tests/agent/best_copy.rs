@@ -345,3 +345,19 @@ fn the_survivor_continues_alone_and_the_lost_hosts_do_not_lead_when_they_return(
         ctl(&cluster.nodes[survivor], &["voters"]).is_ok_and(|it| it.contains("3 of 3"))
     });
 }
+
+#[test]
+fn a_better_copy_whose_agent_cannot_start_is_not_waited_for() {
+    let (mut cluster, [leader, first, second]) = start();
+    insert(&cluster.nodes[leader]);
+    for at in [first, second] {
+        cluster.nodes[at].kill();
+    }
+    let unconfirmed = "SET synchronous_commit = local; INSERT INTO t VALUES (0)";
+    app(&cluster.nodes[leader], unconfirmed).unwrap();
+    cluster.nodes[leader].kill();
+    let _taken = std::net::TcpListener::bind(("127.0.0.1", cluster.nodes[leader].raft)).unwrap();
+    cluster.nodes.iter_mut().for_each(Node::start);
+    await_leader(&cluster, &[first, second]);
+    await_rows(&cluster, &[first, second], "100");
+}

@@ -55,7 +55,7 @@ pub enum Reason {
     Lags,
     /// It is behind the cluster's timeline, and `check_timeline` is on.
     TimelineCheck,
-    /// The start of its server has failed.
+    /// The start of its server or its agent has failed.
     StartFailed,
 }
 

@@ -13,6 +13,7 @@
 
 mod case;
 mod data;
+mod eligibility;
 mod moving;
 mod scenes;
 #[path = "../stories"]
@@ -71,7 +72,11 @@ fn check(story: &[Scene], applied: &mut BTreeMap<&'static str, u32>) -> Result<(
                 decision: &decision,
                 has_set_names,
             };
-            for (name, property) in writer::PROPERTIES.iter().chain(data::PROPERTIES) {
+            for (name, property) in writer::PROPERTIES
+                .iter()
+                .chain(data::PROPERTIES)
+                .chain(eligibility::PROPERTIES)
+            {
                 match property(&case) {
                     Some(true) => *applied.entry(name).or_default() += 1,
                     Some(false) => {
@@ -116,7 +121,10 @@ fn every_decision_has_the_properties() {
         result => result.unwrap(),
     }
     let applied = applied.into_inner();
-    let properties = writer::PROPERTIES.iter().chain(data::PROPERTIES);
+    let properties = writer::PROPERTIES
+        .iter()
+        .chain(data::PROPERTIES)
+        .chain(eligibility::PROPERTIES);
     let exceptions = writer::EXCEPTIONS.iter().map(|(name, _)| name);
     for name in properties.map(|(name, _)| name).chain(exceptions) {
         assert!(

@@ -87,6 +87,27 @@ fn the_core_is_pure() {
     assert!(offences.is_empty(), "{}", offences.join("\n"));
 }
 
+#[test]
+fn only_eligibility_builds_a_step_that_takes_the_key() {
+    let mut core = module("core/ha");
+    // `causes` only matches on such a step.
+    core.retain(|(path, _)| {
+        !["/eligibility.rs", "/causes.rs", "/tests"]
+            .iter()
+            .any(|it| path.contains(it))
+    });
+    let offences = offences(
+        &core,
+        &[
+            "Step::Acquire",
+            "Step::Adopt",
+            "Step::Take",
+            "Write::ClaimInitialize",
+        ],
+    );
+    assert!(offences.is_empty(), "{}", offences.join("\n"));
+}
+
 /// The simulator runs the member crate, and must get the same history from the same seed.
 #[test]
 fn the_loop_is_deterministic() {

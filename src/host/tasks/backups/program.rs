@@ -27,6 +27,10 @@ pub(in crate::host) enum ProgramError {
     /// pgBackRest is not installed.
     #[error("this member has no {PROGRAM}, which backups need: install the package pgbackrest")]
     Missing,
+    #[error(
+        "this pgBackRest has no command repo-put: install an earlier release, such as 2.55, as {PUT_PROGRAM}"
+    )]
+    NoPut,
     /// pgBackRest could not be started.
     #[error(transparent)]
     NotRun(#[from] ToolError),
@@ -43,6 +47,9 @@ pub(in crate::host) enum ProgramError {
 
 /// The beginning of the message about a failure that pgBackRest has not explained.
 const NO_REASON: &str = "pgbackrest ended with";
+
+/// An earlier release that runs `repo-put`, which pgBackRest 2.60 lacks.
+const PUT_PROGRAM: &str = "/usr/local/bin/pgbackrest-repo-put";
 
 /// The timeout of commands that only read, such as `info`.
 const READ_COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
@@ -163,8 +170,12 @@ pub(super) struct OwnFile<'a> {
 
 impl OwnFile<'_> {
     fn command(&self, address: &Address, action: &str) -> Command {
+        let program = match action == "repo-put" && Path::new(PUT_PROGRAM).exists() {
+            true => PUT_PROGRAM,
+            false => PROGRAM,
+        };
         // An owner that is slow to answer a claim loses its stanza, so a busy server must not delay this.
-        let mut command = quick(with_niceness(address, "0"));
+        let mut command = quick(program_with_niceness(program, address, "0"));
         match self.key {
             Some(key) => command.env("PGBACKREST_CIPHER_PASS", key),
             None => command.arg("--raw"),
@@ -189,7 +200,12 @@ impl OwnFile<'_> {
     pub(super) async fn put(&self, address: &Address, text: &str) -> Result<(), ProgramError> {
         let mut command = self.command(address, "repo-put");
         command.stdin(in_memory(text).map_err(not_run)?);
-        run(command, Some(READ_COMMAND_TIMEOUT)).await.map(drop)
+        match run(command, Some(READ_COMMAND_TIMEOUT)).await {
+            Err(ProgramError::Failed(reason)) if reason.contains("invalid command") => {
+                Err(ProgramError::NoPut)
+            }
+            result => result.map(drop),
+        }
     }
 }
 
@@ -480,9 +496,13 @@ fn command(address: &Address) -> Command {
 }
 
 fn with_niceness(address: &Address, niceness: &str) -> Command {
+    program_with_niceness(PROGRAM, address, niceness)
+}
+
+fn program_with_niceness(program: &str, address: &Address, niceness: &str) -> Command {
     let mut command = binaries::command("nice", ChildKind::Tool);
     command
-        .args(["-n", niceness, PROGRAM])
+        .args(["-n", niceness, program])
         .args(address.words())
         .args(["--log-level-console=off", "--log-level-stderr=warn"])
         .env("LC_ALL", "C")

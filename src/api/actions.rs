@@ -16,7 +16,6 @@ use tokio::sync::oneshot;
 use crate::clock;
 use crate::cluster::Cluster;
 use crate::config::value;
-use crate::ha::{Eligibility, Route};
 use crate::stores::{Document, Expect, Write};
 use crate::timestamps::{self, Parsed};
 use crate::types::{Lsn, MemberName};
@@ -293,10 +292,7 @@ async fn precheck(
         .filter_map(|member| Some((member.name.clone(), member.api_url.clone()?)));
     let mut answers = api.peers(cluster).poll(urls, PEER_STATUS_TIMEOUT);
     while let Some(peer) = answers.recv().await {
-        if peer
-            .answer
-            .is_some_and(|answer| Eligibility::of_answer(&answer).is_clear(Route::Request))
-        {
+        if peer.answer.is_some_and(|answer| answer.may_be_requested()) {
             return Ok(());
         }
     }

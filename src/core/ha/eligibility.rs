@@ -277,3 +277,11 @@ impl Eligibility {
             .unwrap_or_else(|bar| (Step::Rest, bar))
     }
 }
+
+impl PeerAnswer {
+    /// Whether the API accepts this member as the candidate of a switchover or a failover.
+    #[must_use]
+    pub fn may_be_requested(&self) -> bool {
+        Eligibility::of_answer(self).is_clear(Route::Request)
+    }
+}

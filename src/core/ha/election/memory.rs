@@ -95,7 +95,7 @@ impl ElectionMemory {
         self.best_copy.is_best
     }
 
-    pub(in crate::ha) fn awaits_previous_lease(&self) -> bool {
+    pub(in crate::ha) fn has_previous_lease(&self) -> bool {
         self.takeover.previous_lease.is_some()
     }
 

@@ -66,7 +66,7 @@ pub(in crate::ha) fn point(
     steady: Why,
 ) -> (Step, Why) {
     let words = named(&upstream);
-    if let Some(at) = turn.memory.history.awaited_since(&upstream)
+    if let Some(at) = turn.memory.history.expected_since(&upstream)
         && turn.obs.now.since(at) < turn.obs.settings.loop_wait
     {
         return (Step::Rest, steady);

@@ -26,7 +26,7 @@ pub(in crate::ha) fn fail_over_if_sooner(turn: &mut Turn<'_>, cluster: &Cluster)
     // A request has its own rules, and no member may take the key while a promise or the previous leader's lease lasts.
     let is_delayed = cluster.failover.is_some()
         || obs.failsafe.bound_until.is_some()
-        || turn.memory.election.awaits_previous_lease();
+        || turn.memory.election.has_previous_lease();
     let is_allowed = obs.settings.fast_failover
         && obs.settings.standby_cluster.is_none()
         && cluster.sync.leader.as_ref() == Some(&obs.me);

@@ -212,18 +212,18 @@ impl HistoryMemory {
     }
 
     /// When `upstream` was set or last compared, if this standby is waiting to stream from it.
-    pub(in crate::ha) fn awaited_since(&self, upstream: &Upstream) -> Option<Moment> {
+    pub(in crate::ha) fn expected_since(&self, upstream: &Upstream) -> Option<Moment> {
         let (awaited, since) = self.following.upstream_awaited.as_ref()?;
         (awaited == upstream).then_some(*since)
     }
 
-    pub(in crate::ha) fn await_upstream(&mut self, upstream: Upstream, now: Moment) {
+    pub(in crate::ha) fn expect_upstream(&mut self, upstream: Upstream, now: Moment) {
         self.following.upstream_awaited = Some((upstream, now));
         self.following.compared_again = 0;
     }
 
     pub(in crate::ha) fn change_upstream(&mut self, upstream: Upstream, now: Moment) {
-        self.await_upstream(upstream, now);
+        self.expect_upstream(upstream, now);
         self.received = None;
     }
 

@@ -214,13 +214,13 @@ fn wait_or_compare_again(
     let waited = turn
         .memory
         .history
-        .awaited_since(&upstream)
+        .expected_since(&upstream)
         .map(|since| now.since(since));
     match waited {
         Some(waited) if may_compare && waited >= rejoin::comparison_interval(turn) => {}
         Some(_) => return (Step::Rest, steady),
         None => {
-            turn.memory.history.await_upstream(upstream, now);
+            turn.memory.history.expect_upstream(upstream, now);
             return (Step::Rest, steady);
         }
     }

@@ -105,10 +105,10 @@ fn compare_if_stalled(turn: &mut Turn<'_>, upstream: Upstream) -> Choice {
         return PASS;
     }
     let (now, time_limit) = (turn.obs.now, rejoin::comparison_interval(turn));
-    let since = match turn.memory.history.awaited_since(&upstream) {
+    let since = match turn.memory.history.expected_since(&upstream) {
         Some(since) => since,
         None => {
-            turn.memory.history.await_upstream(upstream.clone(), now);
+            turn.memory.history.expect_upstream(upstream.clone(), now);
             now
         }
     };

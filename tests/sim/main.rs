@@ -537,7 +537,7 @@ fn planted_leader_from_a_snapshot_is_found() {
 
 #[test]
 fn planted_use_of_damaged_data_is_found() {
-    is_found_as("rows", 1896, planted::overlooks_damage, |world| {
+    is_found_as("rows", 2062, planted::overlooks_damage, |world| {
         world.is_skipped = !world.allowed.rewind || world.nodes.len() > 3
     });
 }

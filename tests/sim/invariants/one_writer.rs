@@ -24,7 +24,7 @@ pub(super) fn committed(world: &mut World, node: usize) {
     }
     // Until it has stopped or has the key again after the end of the pause, the store lists it, and no other member is elected.
     let knows = &world.nodes[node].knows;
-    if (knows.is_stopping || knows.why == Some(Why::PrimaryTakesFreeKey))
+    if (knows.is_stopping || matches!(knows.why, Some(Why::PrimaryTakesFreeKey | Why::KeyIsMine)))
         && world
             .store
             .cluster

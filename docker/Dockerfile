@@ -41,23 +41,6 @@ RUN set -eu; \
     mkdir /docker-entrypoint-initdb.d; \
     for name in patroni patronictl patroni_raft_controller patroni_aws patroni_barman patroni_wale_restore docker-entrypoint.sh; do ln -s howdah "/usr/local/bin/$name"; done
 
-# Howdah records a stanza's owner with `repo-put`, which pgBackRest 2.60 lacks. The release in Debian 13 then runs that one command.
-RUN set -eu; \
-    if pgbackrest help repo-put >/dev/null 2>&1; then exit 0; fi; \
-    export DEBIAN_FRONTEND=noninteractive; \
-    apt-get update -qq; \
-    mirror=$(apt-get indextargets --format '$(REPO_URI)' 'Label: Debian' | head -n 1); \
-    echo "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] $mirror trixie main" >/etc/apt/sources.list.d/trixie.list; \
-    apt-get update -qq; \
-    cd /tmp; \
-    apt-get download -qq pgbackrest/trixie 2>/dev/null; \
-    apt-get satisfy -y -qq --no-install-recommends --no-remove "$(dpkg-deb -f pgbackrest_*.deb Depends)" >/dev/null; \
-    dpkg-deb -x pgbackrest_*.deb unpacked; \
-    install unpacked/usr/bin/pgbackrest /usr/local/bin/pgbackrest-repo-put; \
-    pgbackrest-repo-put help repo-put >/dev/null; \
-    apt-get clean; \
-    rm -rf /etc/apt/sources.list.d/trixie.list /var/lib/apt/lists/* /var/cache/* /var/log/* /tmp/*
-
 # A named volume takes its owner from the directory that it is mounted on, so with this placeholder a data volume needs no privileges. Any other user
 # can remove the empty directory and create their own.
 RUN chmod 0777 /var/lib/postgresql && install -d -o postgres -g postgres -m 1777 /var/lib/postgresql/data

@@ -332,6 +332,14 @@ impl Repository {
         self.parts.last()
     }
 
+    /// The IDs of the archives, newest first.
+    pub fn archives(&self) -> impl Iterator<Item = &str> {
+        self.parts
+            .iter()
+            .rev()
+            .filter_map(|it| it.archive.as_deref())
+    }
+
     /// The backups of the current major version, oldest first.
     #[must_use]
     pub fn backups(&self) -> &[BackupInfo] {
@@ -583,7 +591,7 @@ impl<R: Read> Read for Printable<R> {
 
 /// Parts of pgBackRest's messages when it decrypts a file with the wrong passphrase, reads an encrypted file as plain text, or the reverse.
 /// `CryptoError` alone is not enough, because a rejected certificate causes that too.
-const DECRYPTION_ERRORS: [&str; 3] = [
+pub const DECRYPTION_ERRORS: [&str; 3] = [
     "CryptoError: unable to flush",
     "cipher header",
     "key/value found outside of section",

@@ -184,6 +184,19 @@ impl Address {
         }
     }
 
+    #[must_use]
+    pub fn with_configuration(&self, path: &str) -> Address {
+        Address {
+            configuration: path.into(),
+            stanza: self.stanza.clone(),
+        }
+    }
+
+    #[must_use]
+    pub fn configuration(&self) -> &Path {
+        &self.configuration
+    }
+
     /// The cluster's name in the repository.
     #[must_use]
     pub fn stanza(&self) -> &str {

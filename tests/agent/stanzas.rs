@@ -294,3 +294,35 @@ fn only_a_difference_within_the_history_is_a_fork() {
     );
     assert!(across.unwrap_err().contains("was not reached"));
 }
+
+#[test]
+fn a_damaged_record_is_replaced_in_its_own_repository_alone() {
+    let repositories = [repository(), repository()];
+    let variables = [
+        at(repositories[0].path()),
+        ("PATRONI_BACKUP_PASSPHRASE", "correct horse"),
+        (
+            "PGBACKREST_REPO2_PATH",
+            repositories[1].path().to_str().unwrap(),
+        ),
+        ("PGBACKREST_ARCHIVE_PUSH_QUEUE_MAX", "1GiB"),
+    ];
+    let cluster = Cluster::start_with(1, &variables);
+    cluster.nodes[0].await_backups(&["full", "full"]);
+    let [first, second] = repositories.each_ref().map(|dir| {
+        files(dir.path())
+            .into_iter()
+            .find(|it| it.ends_with("howdah-owner.json"))
+            .unwrap()
+    });
+    for (damaged, other) in [(&first, &second), (&second, &first)] {
+        let written = || fs::metadata(other).unwrap().modified().unwrap();
+        let before = written();
+        fs::write(damaged, "damage").unwrap();
+        wait_until("the record is replaced", TIMEOUT, || {
+            fs::read(damaged).unwrap() != b"damage"
+        });
+        write(&cluster.nodes[0], "after");
+        assert_eq!(written(), before);
+    }
+}

@@ -187,7 +187,7 @@ fn a_cluster_that_does_not_come_back_is_found() {
 
 #[test]
 fn an_archive_that_stalls_is_found() {
-    let fault = r#"case "$*" in *archive-push*) exit 1 ;; esac"#;
+    let fault = r#"case "$*" in *howdah-owner*) ;; *archive-push*) exit 1 ;; esac"#;
     is_found(Fault::Pgbackrest(fault), &[WRITE], 0, "all WAL is archived");
 }
 

@@ -35,9 +35,13 @@ impl Template {
                 Arc::new(Template::make(&[DROP_TEMPLATES, CREATE_TABLE].concat()).unwrap());
             // These histories begin with repositories as older releases leave them.
             for number in 0..REPOSITORIES {
+                let stanza = place(template.dir.path(), number).join("repository/archive/demo");
+                let mut entries = fs::read_dir(stanza).unwrap().map(|it| it.unwrap().path());
                 fs::remove_file(
-                    place(template.dir.path(), number)
-                        .join("repository/archive/demo/howdah-owner.json"),
+                    entries
+                        .find(|it| it.is_dir())
+                        .unwrap()
+                        .join("howdah-owner.json"),
                 )
                 .unwrap();
             }

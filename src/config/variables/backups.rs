@@ -59,7 +59,7 @@ pub(super) fn add(rows: &mut Rows) {
     rows.add("backup.azure_key", Text)
         .computed("the machine's identity")
         .secret()
-        .about("Storage account key. It is required with pgBackRest before 2.58, and in Howdah's images.");
+        .about("Storage account key. It is required with pgBackRest before 2.58, as in the images up to PostgreSQL 17.");
     rows.add("backup.gcs_key_path", Text)
         .computed("the machine's account")
         .about("File with the key of a service account.");

@@ -112,14 +112,17 @@ impl Source {
             );
             return Ok(());
         }
-        let Some((number, id)) = inventory
+        let Some((repository, id)) = inventory
             .usable()
-            .find_map(|it| Some((it.number, it.present()?.archive.as_ref()?)))
+            .find_map(|it| Some((it, it.present()?.archive.as_ref()?)))
         else {
             return Ok(());
         };
-        let newest = WalArchive::new(address, number, id).tree().await?.newest();
-        let branch = wal_archive::read_record(address, number)
+        let newest = WalArchive::new(address, repository.number, id)
+            .tree()
+            .await?
+            .newest();
+        let branch = wal_archive::read_record(address, repository)
             .await?
             .and_then(|mut it| it.branches.remove(id));
         let is_unrecorded = branch.as_ref().is_some_and(|it| {

@@ -1,7 +1,9 @@
 //! Runs pgBackRest, at low priority. The program never outlives its caller: dropping a call kills it with all its children.
 
+mod own_file;
+
 use std::fs;
-use std::io::{self, PipeReader, Seek as _, Write as _};
+use std::io::{self, PipeReader};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -20,6 +22,7 @@ use crate::postgres::process::binaries::{self, ChildKind, ToolError, ToolOutput}
 use crate::postgres::process::output::in_message;
 use crate::postgres::process::pidfile::PidFile;
 use crate::postgres::wal::if_present;
+pub(super) use own_file::OwnFile;
 
 /// Why a call of pgBackRest failed.
 #[derive(Debug, thiserror::Error)]
@@ -27,10 +30,6 @@ pub(in crate::host) enum ProgramError {
     /// pgBackRest is not installed.
     #[error("this member has no {PROGRAM}, which backups need: install the package pgbackrest")]
     Missing,
-    #[error(
-        "this pgBackRest has no command repo-put: install an earlier release, such as 2.55, as {PUT_PROGRAM}"
-    )]
-    NoPut,
     /// pgBackRest could not be started.
     #[error(transparent)]
     NotRun(#[from] ToolError),
@@ -47,9 +46,6 @@ pub(in crate::host) enum ProgramError {
 
 /// The beginning of the message about a failure that pgBackRest has not explained.
 const NO_REASON: &str = "pgbackrest ended with";
-
-/// An earlier release that runs `repo-put`, which pgBackRest 2.60 lacks.
-const PUT_PROGRAM: &str = "/usr/local/bin/pgbackrest-repo-put";
 
 /// The timeout of commands that only read, such as `info`.
 const READ_COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
@@ -158,66 +154,6 @@ pub(super) async fn get<T: Send + 'static>(
     let mut command = command(address);
     command.args([&format!("--repo={repository}"), "repo-get", path]);
     stream(command, read).await
-}
-
-/// A file that Howdah keeps in a repository.
-pub(super) struct OwnFile<'a> {
-    pub(super) repository: u32,
-    pub(super) path: String,
-    /// The key with which an encrypted repository stores it, or `None` for plain text. `repo-put` and `repo-get` would choose different keys.
-    pub(super) key: Option<&'a str>,
-}
-
-impl OwnFile<'_> {
-    fn command(&self, address: &Address, action: &str) -> Command {
-        let program = match action == "repo-put" && Path::new(PUT_PROGRAM).exists() {
-            true => PUT_PROGRAM,
-            false => PROGRAM,
-        };
-        // An owner that is slow to answer a claim loses its stanza, so a busy server must not delay this.
-        let mut command = quick(program_with_niceness(program, address, "0"));
-        match self.key {
-            Some(key) => command.env("PGBACKREST_CIPHER_PASS", key),
-            None => command.arg("--raw"),
-        };
-        command.args([&format!("--repo={}", self.repository), action, &self.path]);
-        command
-    }
-
-    /// Reads the file, or returns `None` if there is none.
-    pub(super) async fn get(&self, address: &Address) -> Result<Option<String>, ProgramError> {
-        let mut command = self.command(address, "repo-get");
-        command.arg("--ignore-missing");
-        match within(Some(READ_COMMAND_TIMEOUT), binaries::run(command)).await? {
-            output if output.status.code() == Some(1) => Ok(None),
-            // The record is read every few seconds, and the other commands log the same warnings.
-            output if output.status.success() => Ok(Some(output.stdout)),
-            output => checked(output).map(Some),
-        }
-    }
-
-    /// Replaces the file in one step.
-    pub(super) async fn put(&self, address: &Address, text: &str) -> Result<(), ProgramError> {
-        let mut command = self.command(address, "repo-put");
-        command.stdin(in_memory(text).map_err(not_run)?);
-        match run(command, Some(READ_COMMAND_TIMEOUT)).await {
-            Err(ProgramError::Failed(reason)) if reason.contains("invalid command") => {
-                Err(ProgramError::NoPut)
-            }
-            result => result.map(drop),
-        }
-    }
-}
-
-/// A file without a name. Unlike a pipe, it does not end early if the agent is killed.
-fn in_memory(text: &str) -> io::Result<fs::File> {
-    let mut file = fs::File::from(rustix::fs::memfd_create(
-        PROGRAM,
-        rustix::fs::MemfdFlags::CLOEXEC,
-    )?);
-    file.write_all(text.as_bytes())?;
-    file.rewind()?;
-    Ok(file)
 }
 
 fn not_run(source: io::Error) -> ProgramError {
@@ -496,13 +432,9 @@ fn command(address: &Address) -> Command {
 }
 
 fn with_niceness(address: &Address, niceness: &str) -> Command {
-    program_with_niceness(PROGRAM, address, niceness)
-}
-
-fn program_with_niceness(program: &str, address: &Address, niceness: &str) -> Command {
     let mut command = binaries::command("nice", ChildKind::Tool);
     command
-        .args(["-n", niceness, program])
+        .args(["-n", niceness, PROGRAM])
         .args(address.words())
         .args(["--log-level-console=off", "--log-level-stderr=warn"])
         .env("LC_ALL", "C")

@@ -1,14 +1,14 @@
 //! Records the dynamic configuration with the newest backup, and reads it back.
 //!
-//! A short one is the backup's annotation. A long one is a file beside the backup's, because pgBackRest keeps all annotations in one file, limits
-//! the length of its lines, and takes them as arguments. The annotation then has the file's hash, which is its key in an encrypted repository.
+//! A short one is the backup's annotation. A long one is a file in the WAL archive, because pgBackRest keeps all annotations in one file, limits
+//! the length of its lines, and takes them as arguments. The annotation then has the file's hash.
 
 use serde_json::{Map, Value};
 use sha2::{Digest as _, Sha256};
 
 use super::program::{self, OwnFile, ProgramError};
 use crate::backup::configuration;
-use crate::backup::inventory::{BackupInfo, CONFIGURATION_ANNOTATION, Inventory};
+use crate::backup::inventory::{BackupInfo, CONFIGURATION_ANNOTATION, Inventory, Part};
 use crate::backup::options::Address;
 
 const MAX_ANNOTATION_BYTES: usize = 16 << 10;
@@ -20,17 +20,8 @@ fn hash(text: &str) -> String {
 }
 
 /// Each version has its own name, so that the annotation names a whole file at every moment.
-fn file<'a>(address: &Address, made: &BackupInfo, key: &'a str) -> OwnFile<'a> {
-    OwnFile {
-        repository: made.repository,
-        path: format!(
-            "backup/{}/{}/{CONFIGURATION_ANNOTATION}-{:.8}",
-            address.stanza(),
-            made.label,
-            hash(key)
-        ),
-        key: Some(key),
-    }
+fn file_name(hash: &str) -> String {
+    format!("{CONFIGURATION_ANNOTATION}-{hash:.16}")
 }
 
 /// Records the configuration with the newest backup of each repository, unless it is there already.
@@ -48,7 +39,14 @@ pub(super) async fn save(
     for last in inventory.usable().filter_map(|it| it.backups().last()) {
         let saving = async {
             if let Some(key) = &key {
-                file(address, last, key).put(address, &text).await?;
+                let (repository, name) = (last.repository, &file_name(key));
+                OwnFile {
+                    address,
+                    repository,
+                    name,
+                }
+                .put(&text)
+                .await?;
             }
             program::annotate(address, last, CONFIGURATION_ANNOTATION, &annotation).await
         };
@@ -62,6 +60,7 @@ pub(super) async fn save(
 /// The encoded configuration that is recorded with a backup.
 pub(super) async fn load(
     address: &Address,
+    part: &Part,
     made: &BackupInfo,
 ) -> Result<Option<String>, ProgramError> {
     match made
@@ -69,7 +68,20 @@ pub(super) async fn load(
         .as_ref()
         .and_then(|it| it.strip_prefix(FILE_PREFIX))
     {
-        Some(key) => file(address, made, key).get(address).await,
+        Some(key) => {
+            let Some(archive) = &part.archive else {
+                return Ok(None);
+            };
+            let (repository, name) = (made.repository, &file_name(key));
+            let text = OwnFile {
+                address,
+                repository,
+                name,
+            }
+            .get(archive)
+            .await?;
+            Ok(text.filter(|it| hash(it) == key))
+        }
         None => Ok(made.configuration.clone()),
     }
 }

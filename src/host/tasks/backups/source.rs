@@ -264,8 +264,12 @@ async fn find_in(
     });
     let last = part.backups.last();
     Ok(Found {
-        configuration: saved_configuration::load(address, last.filter(is_to_end).unwrap_or(backup))
-            .await?,
+        configuration: saved_configuration::load(
+            address,
+            part,
+            last.filter(is_to_end).unwrap_or(backup),
+        )
+        .await?,
         barred: epoch
             .as_ref()
             .map_or(&part.foreign, |it| &it.barred)

@@ -45,7 +45,7 @@ pub(super) async fn survey(
     {
         let (number, present) = (repository.number, repository.parts.len() - 1);
         let reading = async {
-            let record = wal_archive::read_record(address, number).await?;
+            let record = wal_archive::read_record(address, repository).await?;
             for (at, part) in repository.parts.iter_mut().enumerate() {
                 let is_readers = at == present && part.owner == reader.system_id;
                 if let Some(id) = &part.archive.clone() {

@@ -10,7 +10,7 @@ use futures_util::future::try_join_all;
 use super::gaps::Segments;
 use super::histories::Histories;
 use super::program::{self, OwnFile, ProgramError};
-use crate::backup::inventory::{InfoError, Part};
+use crate::backup::inventory::{InfoError, Part, Repository};
 use crate::backup::options::Address;
 use crate::backup::timelines::{self, Epoch, NewestSegment, Tree};
 use crate::clock;
@@ -23,21 +23,26 @@ use crate::types::history::{HistoryEntry, parse_history};
 use crate::types::{Segment, Timeline, WallTime};
 
 /// The record lies within the stanza, so that it is copied and deleted with it.
-fn record_file(address: &Address, repository: u32) -> OwnFile<'static> {
+fn record_file(address: &Address, repository: u32) -> OwnFile<'_> {
     OwnFile {
+        address,
         repository,
-        path: format!("archive/{}/howdah-owner.json", address.stanza()),
-        key: None,
+        name: "howdah-owner.json",
     }
 }
 
 /// Reads a repository's record. A damaged one counts as absent, so that the owner replaces it.
 pub(super) async fn read_record(
     address: &Address,
-    repository: u32,
+    repository: &Repository,
 ) -> Result<Option<Record>, ProgramError> {
-    let text = record_file(address, repository).get(address).await?;
-    Ok(text.as_deref().and_then(wire::parse_record))
+    // Just after an upgrade of the stanza, only the previous version's archive has the record.
+    for archive in repository.archives() {
+        if let Some(text) = record_file(address, repository.number).get(archive).await? {
+            return Ok(wire::parse_record(&text));
+        }
+    }
+    Ok(None)
 }
 
 pub(super) async fn write_record(
@@ -46,7 +51,7 @@ pub(super) async fn write_record(
     record: &Record,
 ) -> Result<(), ProgramError> {
     record_file(address, repository)
-        .put(address, &wire::record_text(record))
+        .put(&wire::record_text(record))
         .await
 }
 

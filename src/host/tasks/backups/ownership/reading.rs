@@ -118,8 +118,12 @@ impl Repositories {
             .iter_mut()
             .filter(|(_, it)| it.contents != Contents::Absent)
         {
+            let mut all = self.inventory.iter().flat_map(|it| &it.repositories);
+            let Some(repository) = all.find(|it| it.number == *number) else {
+                return false;
+            };
             match (
-                wal_archive::read_record(address, *number).await,
+                wal_archive::read_record(address, repository).await,
                 &mut stanza.record,
             ) {
                 (Ok(Some(new)), Some(old))
@@ -150,7 +154,7 @@ impl Repositories {
                 contents: Contents::Absent,
             });
         };
-        let record = wal_archive::read_record(address, there.number).await?;
+        let record = wal_archive::read_record(address, there).await?;
         // After the undoing of an upgrade, the data is that of an earlier part.
         let is_related = predecessor == Some(theirs)
             || there.parts.iter().any(|it| it.owner.as_ref() == Some(ours));

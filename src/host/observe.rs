@@ -81,6 +81,9 @@ impl Host {
             .zip(room)
             .is_some_and(|(needed, room)| needed.exceed(&room));
         self.refresh_rewind(agent);
+        // Nodes can join a store without being listed in this member's configuration.
+        agent.settings.has_own_store = !self.loaded.config.may_have_other_members()
+            && self.store.copy().is_none_or(|it| it.voters.len() <= 1);
         let missing_wal = self.instance.missing_wal.as_ref();
         let stands = position.as_ref().map(Position::lsn);
         let missing_wal = missing_wal.filter(|missing| stands == Some(missing.at));

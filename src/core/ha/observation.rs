@@ -189,7 +189,7 @@ pub struct Settings {
     pub may_bootstrap: bool,
     /// A cluster that this node creates is restored from its own backups, if it has any.
     pub restores_if_lost: bool,
-    /// The store is embedded and has no partners, so it is never lost while other members survive.
+    /// The store is embedded and has no other node, so it is never lost while other members survive.
     pub has_own_store: bool,
     /// pg_rewind is enabled and usable (configured, checksums or wal_log_hints).
     pub may_rewind: bool,

@@ -71,9 +71,9 @@ fn has_the_end(turn: &Turn<'_>, cluster: &Cluster) -> bool {
         && (control.checkpoint >= cluster.status.optime || has_no_rival(turn, cluster))
 }
 
-/// Whether no other member can have a copy. A shared store forgets members that stay away, so only one of this member's own shows that.
+/// Whether no other member can have a copy, or is named anywhere in the store.
 pub(super) fn has_no_rival(turn: &Turn<'_>, cluster: &Cluster) -> bool {
-    turn.obs.settings.has_own_store && is_only_member(turn, cluster)
+    waypoint::is_alone(turn, cluster) && is_only_member(turn, cluster)
 }
 
 /// What a member without a rival reports when it leads with less than it once had.

@@ -101,11 +101,7 @@ pub(in crate::ha) fn note(turn: &mut Turn<'_>) {
     }
     let is_standby = matches!(turn.obs.postgres.position, Some(Position::Standby { .. }));
     // Without other members, whatever data the owner has put here is the cluster's.
-    let is_alone = turn.obs.settings.has_own_store
-        && turn
-            .obs
-            .last_known()
-            .is_some_and(|it| others(turn, it).is_empty());
+    let is_alone = turn.obs.last_known().is_some_and(|it| is_alone(turn, it));
     let is_passed = |it: &&Waypoint| {
         is_standby
             && !is_alone
@@ -125,6 +121,20 @@ fn lacked<'a>(turn: &Turn<'a>) -> Option<&'a Waypoint> {
 /// The slots of the other members that the cluster has had lately, whether or not they are in the store.
 pub(in crate::ha) fn others(turn: &Turn<'_>, cluster: &Cluster) -> Vec<String> {
     others_of(&turn.obs.me, cluster)
+}
+
+/// Whether no other member can have a copy. A store forgets members that stay away, so it must be this member's own, and show no other's work.
+pub(in crate::ha) fn is_alone(turn: &Turn<'_>, cluster: &Cluster) -> bool {
+    let opener = cluster
+        .history
+        .as_ref()
+        .and_then(|it| it.entries.last()?.new_leader.as_ref());
+    let mut writers = opener
+        .into_iter()
+        .chain(cluster.status.waypoint.as_ref().map(|it| &it.by));
+    turn.obs.settings.has_own_store
+        && others(turn, cluster).is_empty()
+        && writers.all(|it| *it == turn.obs.me)
 }
 
 fn others_of(me: &MemberName, cluster: &Cluster) -> Vec<String> {

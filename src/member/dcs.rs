@@ -265,6 +265,9 @@ pub trait Dcs: Send + Sync {
     /// Called after the last write, before the process exits. A store that runs inside this process hands its duties to the other nodes. This takes
     /// at most three seconds and does not change any key.
     async fn leave(&self) {}
+
+    /// Called when this host's disk seems to have failed. A store that this process leads elects another node, before a write has to wait for that.
+    fn step_aside(&self) {}
 }
 
 /// The current timings of one connection.

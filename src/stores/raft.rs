@@ -619,6 +619,12 @@ impl Dcs for RaftStore {
         self.timings.set(ttl, retry_timeout);
     }
 
+    fn step_aside(&self) {
+        if let Access::Member(running) = &self.access {
+            running.node.step_aside();
+        }
+    }
+
     async fn leave(&self) {
         if let Access::Member(running) = &self.access {
             running.node.depart().await;

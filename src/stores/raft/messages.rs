@@ -122,6 +122,9 @@ pub(crate) struct Status {
     /// The node leads, or has just heard a leader. A released version does not say.
     #[serde(default)]
     pub(crate) hears_leader: bool,
+    /// The leader that the node hears and cannot call. A released version does not say.
+    #[serde(default)]
+    pub(crate) cannot_reach: Option<NodeId>,
 }
 
 /// What a node answers.

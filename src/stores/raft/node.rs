@@ -7,6 +7,7 @@ mod alone;
 mod answers;
 mod formation;
 mod network;
+mod reachability;
 mod removed;
 mod succession;
 mod timers;
@@ -24,7 +25,7 @@ use openraft::error::{CheckIsLeaderError, ClientWriteError, RaftError};
 use openraft::metrics::RaftServerMetrics;
 use openraft::{BasicNode, LogId, Raft, ServerState, SnapshotPolicy};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::sync::{Notify, Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
@@ -109,11 +110,13 @@ pub(crate) struct Node {
     peers: Mutex<HashMap<(String, Option<NodeId>), Peer>>,
     pub(super) troubles: Arc<ProblemLog>,
     contact: Mutex<LastContact>,
+    reachability: Mutex<reachability::Reachability>,
     admission: tokio::sync::Mutex<()>,
     /// Held while this node stands for election to replace a leader that is gone.
     succession: tokio::sync::Mutex<()>,
     /// Set by [`Node::depart`]. The node then accepts no more requests as the leader.
     departing: AtomicBool,
+    stepping_aside: Notify,
     /// This leader sends no heartbeats, so that its lease ends.
     is_quiet: AtomicBool,
     /// A voter has answered this node's last candidacy with a longer log.
@@ -190,9 +193,11 @@ pub(crate) async fn start(settings: Settings, clock: fn() -> Moment) -> anyhow::
         peers: Mutex::default(),
         troubles: Arc::default(),
         contact: Mutex::default(),
+        reachability: Mutex::default(),
         admission: tokio::sync::Mutex::default(),
         succession: tokio::sync::Mutex::default(),
         departing: AtomicBool::new(false),
+        stepping_aside: Notify::new(),
         is_quiet: AtomicBool::new(false),
         has_seen_longer_log: AtomicBool::new(false),
         is_stranded: watch::Sender::new(false),
@@ -300,16 +305,18 @@ impl Node {
             match self.raise(&directory, &me, time_limit).await {
                 Ok(raft) => {
                     self.life.send_replace(Some(raft.clone()));
-                    let outpaced = tokio::select! {
+                    let is_planned = tokio::select! {
                         () = self.found(&raft, &me) => false,
                         () = self.request_admission(&raft, &me) => false,
                         () = self.lead(&raft) => false,
                         never = self.send_heartbeats(&raft) => match never {},
                         never = self.stand_when_due(&raft) => match never {},
                         never = self.keep_connections(&raft) => match never {},
+                        never = self.check_reachability(&raft) => match never {},
                         () = self.retire(&raft) => false,
                         () = self.forget_removed(&raft) => false,
                         () = self.election_timeout_outdated(&raft, time_limit) => true,
+                        () = self.stepping_aside.notified() => true,
                         error = failure(&raft) => {
                             tracing::error!("raft: this node has stopped: {error}");
                             false
@@ -317,7 +324,7 @@ impl Node {
                     };
                     self.life.send_replace(None);
                     shut_down(raft).await;
-                    if outpaced {
+                    if is_planned {
                         // A restarted Raft does not know when it last heard a leader, and would vote for another one at once. Wait for the current
                         // leader's lease to end, because until then it answers reads without asking the others.
                         sleep(self.usual().max).await;
@@ -496,6 +503,26 @@ impl Node {
             }
         }
         std::future::pending().await
+    }
+
+    /// Restarts a leader as a follower, which needs nothing of its disk. It stays if the other voters could not elect another.
+    pub(crate) fn step_aside(&self) {
+        let Route::Here(raft) = self.route() else {
+            return;
+        };
+        let membership = raft.server_metrics().borrow().membership_config.clone();
+        let is_alive = |id: &NodeId| {
+            lock(&self.contact)
+                .followers
+                .get(id)
+                .is_some_and(|(_, at)| (self.clock)().since(*at) < self.settings().max_timeout)
+        };
+        if membership.voter_ids().filter(is_alive).count() * 2 > membership.voter_ids().count() {
+            tracing::info!(
+                "raft: this node leaves the store's leadership to one with a better disk"
+            );
+            self.stepping_aside.notify_waiters();
+        }
     }
 
     fn is_departing(&self) -> bool {

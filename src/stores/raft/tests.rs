@@ -2,6 +2,7 @@
 
 mod alone;
 mod distance;
+mod firewall;
 mod holes;
 mod rotation;
 mod voters;
@@ -307,9 +308,10 @@ async fn muted_way(address: &str, mute: &Arc<AtomicBool>) -> String {
     entrance
 }
 
-/// A read that was sent to a hung leader is sent to the next leader as soon as there is one.
-#[tokio::test]
-async fn a_read_does_not_wait_for_a_leader_that_is_none_any_more() {
+/// For each node and the address that it calls: the proxy, the node behind it, and the switch of [`muted_way`].
+type Ways = Arc<HashMap<(usize, String), (String, usize, Arc<AtomicBool>)>>;
+
+async fn with_mutable_ways() -> (Nodes, Ways) {
     let mut nodes = Nodes::prepare(3).await;
     let mut ways = HashMap::new();
     for from in 0..3 {
@@ -333,6 +335,13 @@ async fn a_read_does_not_wait_for_a_leader_that_is_none_any_more() {
         };
         nodes.running[index] = Some(RaftNode::start(settings).await.unwrap());
     }
+    (nodes, ways)
+}
+
+/// A read that was sent to a hung leader is sent to the next leader as soon as there is one.
+#[tokio::test]
+async fn a_read_does_not_wait_for_a_leader_that_is_none_any_more() {
+    let (nodes, ways) = with_mutable_ways().await;
     let leader = nodes.leader().await;
     let survivor = nodes.store((leader + 1) % 3, "b");
     written(&survivor, "before").await;

@@ -4,7 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::error::{InstallSnapshotError, RaftError};
-use openraft::raft::{AppendEntriesResponse, InstallSnapshotRequest};
+use openraft::raft::{
+    AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotRequest, VoteRequest,
+};
 use tokio::time::timeout;
 
 use super::super::messages::{Reply, Request, Stage, Status};
@@ -21,6 +23,7 @@ impl Node {
                 Request::Status if self.id().is_none() => Reply::Status(Status {
                     stage: Stage::Empty,
                     hears_leader: false,
+                    cannot_reach: None,
                     configured: self.settings().configured(),
                 }),
                 _ => Reply::Failed("this node is not running yet".to_owned()),
@@ -28,6 +31,14 @@ impl Node {
         };
         let failed = |error: &dyn std::fmt::Display| Reply::Failed(error.to_string());
         match request {
+            Request::Append(AppendEntriesRequest { vote, .. })
+            | Request::Vote(VoteRequest { vote, .. })
+                if self.shuns(&vote) =>
+            {
+                // The sender repeats a failed request at once.
+                tokio::time::sleep(super::RETRY_DELAY).await;
+                Reply::Failed("most nodes cannot connect to the sender".to_owned())
+            }
             Request::Append(request) => {
                 let heard = (self.clock)();
                 let committed = request.leader_commit.map_or(0, |at| at.index);
@@ -73,6 +84,7 @@ impl Node {
                     || metrics.vote.is_committed();
                 Reply::Status(Status {
                     hears_leader,
+                    cannot_reach: lock(&self.reachability).unreachable,
                     stage: if formed {
                         Stage::Formed
                     } else {

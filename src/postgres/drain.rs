@@ -124,14 +124,17 @@ pub async fn drain(
 /// The server does not answer.
 pub async fn end_long_idle(settings: &Settings) -> Result<(), SqlError> {
     let session = Target::local(settings).named("Patroni").connect().await?;
-    // A pooler that has not paused could hand one of them to a client.
-    if pooler::has_role(&session).await? {
-        return Ok(());
-    }
+
     session.execute("SET client_encoding = 'SQL_ASCII'").await?;
     let version = session.version().await?;
+    // A pooler that has not paused could hand one of its sessions to a client.
+    let is_spared = match pooler::has_role(&session).await? {
+        true if version.at_least(12) => may_be_pooled(),
+        true => return Ok(()),
+        false => "false".to_owned(),
+    };
     let ended = format!(
-        "SELECT pid FROM ({}) s (outcome, pid) WHERE outcome = 'true'",
+        "SELECT pid FROM ({} AND NOT {is_spared}) s (outcome, pid) WHERE outcome = 'true'",
         statement(
             version,
             SessionFilter::Resting(LONG_IDLE_TIME),
@@ -155,6 +158,16 @@ pub async fn end_long_idle(settings: &Settings) -> Result<(), SqlError> {
         tokio::time::sleep(POLL_INTERVAL * 4).await;
     }
     Ok(())
+}
+
+/// The condition for a session `a` that may be a pooler's. A running pooler keeps a session of its own role, and all its sessions have the same
+/// certificate, or none.
+fn may_be_pooled() -> String {
+    format!(
+        "a.pid IN (SELECT pid FROM pg_catalog.pg_stat_ssl WHERE coalesce(client_dn, '') IN \
+         (SELECT coalesce(client_dn, '') FROM pg_catalog.pg_stat_ssl JOIN pg_catalog.pg_stat_activity USING (pid) WHERE usename = '{}'))",
+        pooler::ROLE
+    )
 }
 
 /// Answers draining routers, which ask many times in a row while their clients wait. A login costs far more than an answer, so one session is kept

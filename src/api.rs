@@ -135,7 +135,8 @@ pub async fn bind(
     let current = settings.borrow().clone();
     let listener = Listener::open(&current)?;
     let client = peers::Client::new(&current.client).context(LOAD_CLIENT_CERTIFICATES)?;
-    let room = ConnectionLimits::of(&current).active;
+    let limits = ConnectionLimits::of(&current);
+    let room = limits.active;
     let api = Arc::new(Api {
         view,
         departures: heartbeat::DisconnectNotifier::new(&commands),
@@ -147,12 +148,14 @@ pub async fn bind(
         rendered: Mutex::new(None),
         long_calls: Semaphore::new(MAX_LONG_CALLS),
         polls: Semaphore::new(MAX_CONCURRENT_POLLS),
+        feeds: Semaphore::new(feed::STREAMS_PER_YIELD),
         // Together with the long calls, these limits leave some connections for requests that are answered at once.
         requests: Tickets::new(room / 4),
         peers: Tickets::new(room / 8),
         heartbeats: Tickets::new(room / 4),
         pages: Tickets::new(dashboard::MAX_OPEN_PAGES.min(room / 8)),
-        routers: Tickets::new(routing::MAX_ROUTER_STREAMS.min(room / 8)),
+        routers: Tickets::new(limits.routers),
+        router_report: Mutex::new(None),
         router_counters: Mutex::new(None),
         router: OnceLock::new(),
     });
@@ -269,6 +272,7 @@ pub(crate) struct Api {
     rendered: Mutex<Option<CachedStatus>>,
     long_calls: Semaphore,
     polls: Semaphore,
+    feeds: Semaphore,
     /// Tickets for requests that may wait for the store or the agent.
     requests: Tickets,
     /// Tickets for requests between members.
@@ -276,7 +280,9 @@ pub(crate) struct Api {
     /// Tickets for members that listen to this one's heartbeat.
     heartbeats: Tickets,
     pages: Tickets,
+    /// Tickets for the streams of routers, whose connections do not count towards the limit of the others.
     routers: Tickets,
+    router_report: Mutex<Option<routing::CachedReport>>,
     /// The counters that this node's router last reported, and when.
     router_counters: Mutex<Option<(Moment, RouterCounters)>>,
     router: OnceLock<Router>,
@@ -476,7 +482,12 @@ impl Api {
                 && let Some(ticket) = self.heartbeats.take_free()
             {
                 let listener = self.departures.listener(mark, ticket);
-                heartbeat::answer(probed.status(), heartbeat::interval(&query), listener)
+                heartbeat::answer(
+                    probed.status(),
+                    heartbeat::interval(&query),
+                    self.view().verdict.subscribe(),
+                    listener,
+                )
             } else {
                 probed
             };

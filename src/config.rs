@@ -240,6 +240,8 @@ pub enum Purpose {
     /// The command line or a voting-only member of the store: `scope` may be missing (empty), passwords of PostgreSQL are
     /// not needed, and faults of sections that only a member uses do not count.
     Client,
+    /// A router without a member. It is a client that needs no secret with the list of members.
+    Router,
 }
 
 impl fmt::Debug for Source {
@@ -434,7 +436,7 @@ impl Config {
                 .host_address()
                 .map(|address| address.to_string())
                 // A client listens nowhere; it must not fail for want of an address.
-                .or_else(|| (purpose == Purpose::Client).then(|| "localhost".to_owned())),
+                .or_else(|| (purpose != Purpose::Member).then(|| "localhost".to_owned())),
             bin_dir: environment.postgres_bin_dir(),
             pgdata: env::pgdata(environment),
             home: named("HOME").filter(|home| environment.may_write(Path::new(home))),
@@ -638,6 +640,8 @@ fn build(
     if let Some(production) = &source.production {
         production.complete(&mut layers.local, layers.from_file);
         layers.defaults = layers::defaults(&layers.local);
+    } else if source.purpose == Purpose::Router {
+        production::complete_router(&mut layers.local);
     }
     let mut reader = Reader::new(&layers, &environment.broken);
     reader.warnings = early_warnings;

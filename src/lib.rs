@@ -15,7 +15,9 @@
 pub const BLOCKING_THREADS: usize = 512;
 
 use howdah_core::{backoff, origin, percent};
-pub use howdah_core::{cluster, ha, holdings, lease, moving, slots, stanza, tunables, types, wal};
+pub use howdah_core::{
+    cluster, ha, holdings, lease, moving, slots, stanza, tunables, types, verdict, wal,
+};
 use howdah_member::mutex;
 pub use howdah_member::{clock, histogram, timestamps};
 

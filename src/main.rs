@@ -413,7 +413,12 @@ fn health_check(arguments: &[OsString]) -> ExitCode {
         Some(LocalProcess::Member(file)) => (false, file.as_deref()),
         None => (false, None),
     };
-    let load = |file: Option<&Path>| Config::load_for(Purpose::Client, file, &ProcessEnvironment);
+    let purpose = if is_router {
+        Purpose::Router
+    } else {
+        Purpose::Client
+    };
+    let load = |file: Option<&Path>| Config::load_for(purpose, file, &ProcessEnvironment);
     // Fall back to the environment if the file has become invalid, because the daemon then keeps running with its old configuration.
     let loaded = load(file).or_else(|faults| load(None).map_err(|_| faults));
     let loaded = match loaded {

@@ -42,7 +42,7 @@ pub(super) async fn get(State(api): State<Arc<Api>>, request: Request) -> Respon
     if !page::wants_events(request.headers()) {
         return page(&api, StatusCode::OK);
     }
-    let contents = |api: &Api, view: &NodeView, now| Some(contents(api, view, now));
+    let contents = |api: &Api, view: &Arc<NodeView>, now| Some(contents(api, view, now));
     feed::answer(&api, &request, &api.pages, MIN_EVENT_INTERVAL, contents)
 }
 

@@ -22,9 +22,12 @@ use super::{Api, Context};
 
 /// The time between two keepalives. They let the node notice that a reader has gone, and the reader that the node has gone.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
+const KEEPALIVE: &str = ":\n\n";
+/// How many streams are served before other tasks get to run.
+pub(super) const STREAMS_PER_YIELD: usize = 16;
 
 /// Builds an event's data from the published view. Returns `None` if there is nothing to send yet.
-type EventBuilder = fn(&Api, &NodeView, Moment) -> Option<String>;
+type EventBuilder = fn(&Api, &Arc<NodeView>, Moment) -> Option<String>;
 
 /// One open stream.
 struct Feed {
@@ -94,23 +97,32 @@ impl Feed {
     }
 
     async fn event(&mut self) -> Option<String> {
-        if std::mem::replace(&mut self.has_begun, true) {
+        if !std::mem::replace(&mut self.has_begun, true) {
+            // The response has begun by now. Mark it as a long call, so that the connection counts as neither idle nor overdue.
+            self._busy = Some(self.mark.busy());
+            return Some(self.news().unwrap_or_else(|| KEEPALIVE.to_owned()));
+        }
+        let until = clock::beat(KEEPALIVE_INTERVAL);
+        loop {
             tokio::time::sleep(self.pause).await;
-            let until = clock::beat(KEEPALIVE_INTERVAL);
             if let Ok(Err(_)) = tokio::time::timeout_at(until, self.views.changed()).await {
                 return None;
             }
-        } else {
-            // The response has begun by now. Mark it as a long call, so that the connection counts as neither idle nor overdue.
-            self._busy = Some(self.mark.busy());
+            // Thousands of streams wake together, and must not delay a heartbeat or the loop.
+            if let Ok(_turn) = self.api.feeds.acquire().await {
+                tokio::task::yield_now().await;
+            }
+            let is_due = until.elapsed() > Duration::ZERO;
+            if let Some(event) = self.news().or_else(|| is_due.then(|| KEEPALIVE.to_owned())) {
+                return Some(event);
+            }
         }
+    }
+
+    fn news(&mut self) -> Option<String> {
         let view = self.views.borrow_and_update().clone();
-        let text = (self.contents)(&self.api, &view, clock::now());
-        if text.is_none() || self.shown == text {
-            return Some(":\n\n".to_owned());
-        }
-        let event = format!("data: {}\n\n", text.as_deref().unwrap_or_default());
-        self.shown = text;
-        Some(event)
+        let text = (self.contents)(&self.api, &view, clock::now())
+            .filter(|it| self.shown.as_ref() != Some(it))?;
+        Some(format!("data: {}\n\n", self.shown.insert(text)))
     }
 }

@@ -1,4 +1,5 @@
-//! `GET /liveness` as server-sent events (not in Patroni): one line a second, until the response ends and the caller asks again.
+//! `GET /liveness` as server-sent events (not in Patroni): one line a second, until the response ends and the caller asks again. The line is empty,
+//! or a comment that says why this leader does not serve. A change of that is sent at once.
 //!
 //! A leader monitors another member all the time, and receiving heartbeats costs it less than polling. The number of listeners is limited. Their
 //! connections are never evicted, because a closed connection would look as if this member had gone.
@@ -15,11 +16,13 @@ use futures_util::stream;
 use hyper::Request;
 use hyper::body::{Bytes, Incoming};
 use tokio::runtime::Handle;
+use tokio::sync::watch;
 
 use super::connections::{Busy, ConnectionState, IDLE_TIMEOUT};
 use super::health::Query;
 use super::tickets::Ticket;
 use crate::clock;
+use crate::verdict::Verdict;
 use crate::view::node::{Command, CommandSender};
 use crate::view::page;
 
@@ -103,20 +106,30 @@ impl Drop for Listener {
 pub(super) fn answer(
     status: StatusCode,
     every: Duration,
+    verdict: watch::Receiver<Option<Verdict>>,
     mut listener: Listener,
 ) -> Response<Body> {
     listener.left = (STREAM_DURATION_MS / every.as_millis()).max(1);
     let beats = clock::beats_every(every);
-    let beats = stream::unfold((beats, listener), |(mut beats, mut listener)| async {
-        listener.left = listener.left.checked_sub(1)?;
-        if listener.busy.is_none() {
-            listener.busy = Some(listener.mark.busy());
-        }
-        beats.tick().await;
-        // An empty line ends an event, so without an event before it, it has no effect.
-        let line = Ok::<_, Infallible>(Bytes::from_static(b"\n"));
-        Some((line, (beats, listener)))
-    });
+    let beats = stream::unfold(
+        (beats, verdict, listener),
+        |(mut beats, mut verdict, mut listener)| async {
+            listener.left = listener.left.checked_sub(1)?;
+            if listener.busy.is_none() {
+                listener.busy = Some(listener.mark.busy());
+            }
+            tokio::select! {
+                _ = beats.tick() => {}
+                Ok(()) = verdict.changed() => {}
+            }
+            let line = match *verdict.borrow_and_update() {
+                Some(verdict) => Bytes::from(format!(":{}\n", verdict.ailment.word())),
+                // An empty line ends an event, so without an event before it, it has no effect.
+                None => Bytes::from_static(b"\n"),
+            };
+            Some((Ok::<_, Infallible>(line), (beats, verdict, listener)))
+        },
+    );
     let mut response = Response::new(Body::from_stream(beats));
     *response.status_mut() = status;
     let headers = response.headers_mut();

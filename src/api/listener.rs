@@ -33,6 +33,8 @@ use crate::clock;
 
 /// The limit on connections that have sent nothing yet. They cost this process little, and the kernel a few kilobytes each.
 const MAX_PENDING_CONNECTIONS: usize = 12_000;
+/// The limit on routers' streams, as a multiple of that on other connections. Each application may have a router.
+const ROUTERS_PER_CONNECTION: usize = 4;
 /// The interval for checking whether certificates have changed, and for retrying settings that could not be applied.
 const RECHECK_INTERVAL: Duration = clock::BEAT.saturating_mul(10);
 
@@ -130,7 +132,7 @@ impl Listener {
         cap: usize,
         timeouts: ClientTimeouts,
     ) {
-        if !self.connections.make_room(cap) {
+        if !self.connections.make_room(cap + api.routers.held()) {
             tracing::warn!("{cap} requests in progress: connection of {peer} closed");
             return;
         }
@@ -193,6 +195,7 @@ fn into_async_stream(stream: std::net::TcpStream) -> io::Result<TcpStream> {
 pub(super) struct ConnectionLimits {
     silent: usize,
     pub(super) active: usize,
+    pub(super) routers: usize,
 }
 
 impl ConnectionLimits {
@@ -200,15 +203,22 @@ impl ConnectionLimits {
     pub(super) fn of(settings: &Settings) -> ConnectionLimits {
         let share = usize::try_from(descriptors() / 4 * 3).unwrap_or(usize::MAX);
         let active = settings.max_connections.min(share / 2).max(1);
-        let silent = MAX_PENDING_CONNECTIONS.min(share - active).max(1);
-        ConnectionLimits { silent, active }
+        let routers = (active * ROUTERS_PER_CONNECTION).min((share - active) / 2);
+        let silent = MAX_PENDING_CONNECTIONS.min(share - active - routers).max(1);
+        ConnectionLimits {
+            silent,
+            active,
+            routers,
+        }
     }
 }
 
 /// Raises the limit on file descriptors to what the API can use, and returns the limit. It is not raised further, because child processes
 /// inherit it, and some programs close every descriptor up to the limit.
 fn descriptors() -> u64 {
-    let wanted = (MAX_PENDING_CONNECTIONS + MAX_CONNECTIONS) as u64 / 3 * 4 + 4;
+    let wanted =
+        (MAX_PENDING_CONNECTIONS + MAX_CONNECTIONS * (1 + ROUTERS_PER_CONNECTION)) as u64 / 3 * 4
+            + 4;
     let mut limit = getrlimit(Resource::Nofile);
     let (Some(now), most) = (limit.current, limit.maximum.unwrap_or(u64::MAX)) else {
         return u64::MAX;

@@ -26,8 +26,11 @@ use super::actions::{Answer, ask};
 use super::health::{self, Query};
 use super::{Api, BodyRequirement, Context, feed, read_object};
 
-/// Routers that may listen at once: one beside each member, and some elsewhere.
-pub(super) const MAX_ROUTER_STREAMS: usize = 128;
+/// How long the text of a report serves all streams, if the view stays the same.
+const REPORT_TTL: Duration = Duration::from_millis(100);
+
+/// The last report's text, with its view and its time.
+pub(super) type CachedReport = (Arc<NodeView>, Moment, String);
 
 /// Time for PostgreSQL to end sessions.
 const TERMINATE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -36,6 +39,14 @@ const TERMINATE_TIMEOUT: Duration = Duration::from_secs(2);
 const ROUTER_COUNTERS_TTL: Duration = Duration::from_secs(60);
 
 impl Api {
+    fn report_text(&self, view: &Arc<NodeView>, now: Moment) -> String {
+        let mut cached = lock(&self.router_report);
+        cached.take_if(|(of, at, _)| !Arc::ptr_eq(of, view) || now.since(*at) > REPORT_TTL);
+        let (.., text) =
+            cached.get_or_insert_with(|| (view.clone(), now, report::text(&report(view, now))));
+        text.clone()
+    }
+
     /// Returns the counters of this member's router, if it has reported recently.
     pub(super) fn fresh_router_counters(&self) -> Option<RouterCounters> {
         let router_counters = lock(&self.router_counters);
@@ -103,10 +114,10 @@ pub(super) async fn get(State(api): State<Arc<Api>>, request: Request) -> Respon
         &request,
         &api.routers,
         Duration::ZERO,
-        |_, view, now| {
+        |api, view, now| {
             view.routers.note(now);
             // Send nothing before the first turn, because a restarted agent knows less than it reported before.
-            (view.counters.turns > 0).then(|| report::text(&report(view, now)))
+            (view.counters.turns > 0).then(|| api.report_text(view, now))
         },
     )
 }

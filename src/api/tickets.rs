@@ -85,6 +85,10 @@ impl Tickets {
         })
     }
 
+    pub(super) fn held(&self) -> usize {
+        self.0.taken().tickets.len()
+    }
+
     fn ticket(&self, key: Key) -> Ticket {
         Ticket {
             key,

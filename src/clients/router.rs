@@ -126,7 +126,7 @@ pub fn beside_agent(path: Option<&Path>, environment: &dyn Environment) -> anyho
 /// # Errors
 /// Fails like [`beside_agent`].
 pub fn alone(path: Option<&Path>, environment: &dyn Environment) -> anyhow::Result<()> {
-    let loaded = Config::load_for(Purpose::Client, path, environment)?;
+    let loaded = Config::load_for(Purpose::Router, path, environment)?;
     let config = loaded.config.clone();
     let mut settings = config.router.clone();
     if !settings.is_wanted() {

@@ -207,6 +207,7 @@ impl Dynamic {
                 "silence_failover_timeout has no effect while fast_failover is off".to_owned(),
             );
         }
+        tunables.synchronous_majority &= read.get("synchronous_node_count").is_none();
         let dynamic = Dynamic {
             tunables,
             synchronous_mode: if standby_cluster.is_some() {
@@ -420,6 +421,7 @@ impl<'a> LenientReader<'a> {
         let given = self.integer(key, preset);
         let (least, unit) = match key {
             "fast_failover_timeout" => (MIN_FAST_FAILOVER_MILLIS, ""),
+            "stall_failover_timeout" if given > 0 => (MIN_FAST_FAILOVER_MILLIS, " (milliseconds)"),
             "silence_failover_timeout" if given > 0 => (
                 crate::lease::MIN_SILENCE_FAILOVER_TIMEOUT.as_millis() as i64,
                 " (milliseconds)",

@@ -129,6 +129,9 @@ impl Production {
             return None;
         }
         let members = hosts(reader, "members");
+        if purpose == Purpose::Router && !reader.is_given("secret") {
+            return None;
+        }
         let secrets = secrets(reader);
         let own_certificate = own_certificate(reader);
         let mut server_names = BTreeSet::from_iter(hosts(reader, "tls.names")?);
@@ -196,9 +199,9 @@ impl Production {
                 ("scope", json!("postgres")),
                 ("tune_by_memory", json!(true)),
                 ("restapi.primary_when", json!("writable")),
-                ("router.wait", json!(30)),
-                ("router.replica_affinity", json!(true)),
             ]
+            .into_iter()
+            .chain(router_defaults())
             .map(|(key, value)| (key.to_owned(), value)),
         );
         defaults
@@ -322,11 +325,35 @@ impl Production {
     }
 }
 
+/// Gives a router that has the list of members and no secret the settings of a member's router. It reads the members' status over plain HTTP.
+pub(super) fn complete_router(local: &mut Map<String, Value>) {
+    let Some(members) = local.get("members").cloned() else {
+        return;
+    };
+    for (key, default) in router_defaults()
+        .into_iter()
+        .chain([("router.members", members)])
+    {
+        if value::at(local, key).is_none() {
+            env::put(local, key, default);
+        }
+    }
+}
+
+fn router_defaults() -> [(&'static str, Value); 2] {
+    [
+        ("router.wait", json!(30)),
+        ("router.replica_affinity", json!(true)),
+    ]
+}
+
 /// The mode's defaults in the dynamic configuration. They are written when the cluster is created.
-fn cluster_defaults() -> [(&'static str, Value); 9] {
+fn cluster_defaults() -> [(&'static str, Value); 11] {
     [
         ("synchronous_mode", json!("quorum")),
         ("failsafe_mode", json!(true)),
+        ("stall_failover_timeout", json!(1200)),
+        ("synchronous_majority", json!(true)),
         ("keep_user_slots", json!(true)),
         ("consumers_wait_for_standbys", json!(true)),
         ("postgresql.use_pg_rewind", json!(true)),

@@ -268,7 +268,7 @@ pub(crate) fn config(reader: &mut Reader<'_>, source: &Source) -> Option<Config>
             .warnings
             .push("nothing is configured: no file and no PATRONI_ variable".to_owned());
     }
-    let is_client = source.purpose == Purpose::Client;
+    let is_client = source.purpose != Purpose::Member;
     check_section_types(reader, is_client);
     let official = &source.official;
     let scope = reader.text("scope").or_else(|| {

@@ -252,6 +252,12 @@ pub fn watched(observation: &Observation) -> Option<&crate::cluster::Member> {
     takeover::watched(observation)
 }
 
+/// How long this leader's commits may stand still before it makes way, or `None` if it is not to be judged that quickly.
+#[must_use]
+pub fn stall_limit(observation: &Observation) -> Option<std::time::Duration> {
+    takeover::stall_limit(observation)
+}
+
 /// The leader whose container this standby watches, in order to replace that leader as soon as the container has ended.
 #[must_use]
 pub fn watched_container(observation: &Observation) -> Option<&crate::cluster::Leader> {

@@ -14,4 +14,5 @@ pub mod percent;
 pub mod slots;
 pub mod stanza;
 pub mod tunables;
+pub mod verdict;
 pub mod wal;

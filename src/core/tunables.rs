@@ -100,12 +100,18 @@ declare! {
     /// How long a leader may be silent in the asynchronous mode, in milliseconds (minimum 5000). With 0, a silent leader is replaced only when its
     /// lease expires.
     silence_failover_timeout: Option<Duration> = Millis(0);
+    /// How long a leader's commits may [stand still](fast-failover.md#replace-a-leader-that-does-not-serve) in the synchronous modes, in
+    /// milliseconds (minimum 700); 0: no such limit. 1200 in the production mode.
+    stall_failover_timeout: Option<Duration> = Millis(0);
     /// Start in maintenance mode.
     pause: bool = Switch(false);
     /// Block commits while there is no synchronous standby.
     synchronous_mode_strict: bool = Switch(false);
     /// Number of synchronous standbys.
     synchronous_node_count: u32 = Number(1);
+    /// In quorum mode, let the number of synchronous standbys [follow the number of members](guarantees.md#how-many-hosts-may-fail), unless
+    /// `synchronous_node_count` or `synchronous_cross_site` is set. On in the production mode.
+    synchronous_majority: bool = Switch(false);
     /// Make logical replication [wait for the synchronous standbys](sites.md#keep-logical-subscribers-behind-the-standbys). Needs PostgreSQL 17.
     manage_synchronized_standby_slots: bool = Switch(false);
     /// How long the slot of a lost member is kept.

@@ -1,5 +1,7 @@
 //! Collects what shows whether the local server serves its clients, and whether its jobs advance or keep failing.
 
+use std::rc::Rc;
+
 use crate::clock;
 use crate::cluster::Failure;
 use crate::ha::decision::{Data, Job};
@@ -11,6 +13,7 @@ use crate::types::Moment;
 
 use super::instance::logins::{CheckedServer, LoginCheck};
 use super::instance::progress::{JobWatch, LOOK_INTERVAL, ReplayWatch};
+use super::instance::service::{LocalProbe, Subject};
 use super::{Agent, FILE_IO_TIMEOUT, Host};
 
 /// The most characters of a failure's message that are published. Every member reads them, and the log has the rest.
@@ -21,6 +24,7 @@ const RELAPSE_TIME: std::time::Duration = std::time::Duration::from_secs(120);
 
 pub(super) struct Health {
     pub(super) logins: LoginCheck,
+    pub(super) probe: Rc<LocalProbe>,
     replay: ReplayWatch,
     job: Option<JobWatch>,
     /// When the standby was last started after it had ended by itself.
@@ -30,8 +34,9 @@ pub(super) struct Health {
 }
 
 impl Health {
-    pub(super) fn start() -> Health {
+    pub(super) fn start(probe: Rc<LocalProbe>) -> Health {
         Health {
+            probe,
             logins: LoginCheck::start(),
             replay: ReplayWatch::default(),
             job: None,
@@ -106,6 +111,14 @@ impl Host {
             && is_left_alone;
         let postmaster = (instance.postmaster.as_ref())
             .filter(|it| is_open && !agent.monitors.members_lease.has_frozen(|| it.is_stopped()));
+        self.health.probe.set_subject(Subject {
+            plan: instance.plan(),
+            postmaster: postmaster.cloned(),
+            free_space: agent
+                .settings
+                .candidate_checks
+                .then_some(agent.settings.candidate_free_space),
+        });
         let logins = self
             .health
             .logins

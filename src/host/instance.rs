@@ -26,6 +26,7 @@ pub(super) mod reconnect;
 mod refusals;
 pub(super) mod server;
 pub(super) mod server_files;
+pub(super) mod service;
 pub(super) mod serving;
 pub(super) mod silent_connection;
 pub(super) mod slots;

@@ -144,6 +144,10 @@ impl Connection for MonitoredPeer {
     async fn beats(&mut self) -> bool {
         MonitoredPeer::beats(self).await
     }
+
+    fn ailment(&self) -> Option<crate::verdict::Ailment> {
+        self.ailment
+    }
 }
 
 #[cfg(test)]
@@ -190,8 +194,11 @@ mod tests {
     async fn one_that_is_gone_is_told_from_one_that_stands_still() {
         let test = async {
             let client = Client::new(&ClientSettings::default()).unwrap();
-            let mut leader_monitor =
-                LeaderMonitor::new(std::rc::Rc::new(client), Default::default());
+            let mut leader_monitor = LeaderMonitor::new(
+                std::rc::Rc::new(client),
+                std::rc::Rc::new(crate::host::instance::service::LocalProbe::default()),
+                Default::default(),
+            );
             let (api, api_address) = port().await;
             let (server, server_address) = port().await;
             leader_monitor.listen_to(Some(leader(&api_address, &server_address)));
@@ -218,8 +225,11 @@ mod tests {
     async fn another_clusters_member_at_its_address_is_silence() {
         let test = async {
             let client = Client::new(&ClientSettings::default()).unwrap();
-            let mut leader_monitor =
-                LeaderMonitor::new(std::rc::Rc::new(client), Default::default());
+            let mut leader_monitor = LeaderMonitor::new(
+                std::rc::Rc::new(client),
+                std::rc::Rc::new(crate::host::instance::service::LocalProbe::default()),
+                Default::default(),
+            );
             let (api, api_address) = port().await;
             let (server, server_address) = port().await;
             let answer = |listener: TcpListener, answer: &'static str| async move {

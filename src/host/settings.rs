@@ -118,11 +118,11 @@ impl Host {
             {
                 tracing::warn!("{warning}");
             }
-            // The user may have set a missing parameter in the server's own files.
+            // Data from outside the mode lacks these two. Whatever else a cluster lacks is only advice.
             if self.loaded.config.production.is_some()
                 && crate::config::production::missed_defaults(&document.data)
                     .keys()
-                    .any(|it| !it.starts_with("postgresql.parameters."))
+                    .any(|it| matches!(it.as_str(), "synchronous_mode" | "failsafe_mode"))
             {
                 tracing::warn!(
                     "the cluster was created without some of the production mode's defaults; `patronictl adopt-defaults` lists and applies them"

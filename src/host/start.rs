@@ -22,6 +22,7 @@ use crate::init::Guard;
 use crate::postgres::directory::exchange::contents;
 use crate::postgres::directory::lock::DirectoryLock;
 use crate::postgres::directory::{self, DirectoryError};
+use crate::postgres::process::priority;
 use crate::postgres::{Settings, upgrade};
 use crate::stores::{self, Identity};
 use crate::support::obstacle::{self, retry_while_transient};
@@ -48,6 +49,15 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
         tracing::warn!("{error}");
     }
 
+    // Elsewhere, PostgreSQL may share its processors with applications, and must not give way to those.
+    let is_container = config::ProcessEnvironment
+        .variables()
+        .contains_key(config::IN_CONTAINER);
+    let is_apart =
+        is_container || (loaded.config.production.is_some() && priority::has_own_share());
+    if is_apart && loaded.config.may_have_other_members() {
+        priority::put_agent_first();
+    }
     tasks::moving::prepare(&mut loaded.config)?;
     // One listener lasts until the agent exits, so that no signal is lost between two listeners.
     let mut signals = super::Signals::new().context("listen for signals")?;
@@ -149,7 +159,10 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
         anyhow::bail!("the store was opened twice");
     }
     let responder = Responder::new(config.name.clone(), store.clone());
+    let probe = Rc::new(instance::service::LocalProbe::default());
     let startup = Startup {
+        probe: probe.clone(),
+        verdict: view.borrow().verdict.clone(),
         me: config.name.clone(),
         scope: config.scope.clone(),
         instance: instance_id,
@@ -337,7 +350,7 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
         client,
         replication: super::ReplicationTimes::default(),
         serving: HealthChecker::start(own_api, checks),
-        health: super::health::Health::start(),
+        health: super::health::Health::start(probe),
         disk: instance::disk::Disk::default(),
         guard,
         task_settings: super::TaskSettings {

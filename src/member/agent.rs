@@ -30,7 +30,7 @@ use crate::ha::decision::Decision;
 use crate::ha::observation::{Divergence, Settings};
 use crate::ha::{self, Memory, Observation};
 use crate::init::Init;
-use crate::node::{Counters, MembersLedger, RestartOutcome};
+use crate::node::{Counters, MembersLedger, OwnVerdict, RestartOutcome};
 use crate::peers::Peers;
 use crate::roll_call::Roll;
 use crate::types::{MemberName, Moment, Role, WallTime};
@@ -43,6 +43,7 @@ use leadership::leader_monitor::LeaderMonitor;
 use leadership::lifeline::Lifeline;
 use leadership::members_lease::MembersLease;
 use leadership::peer_heartbeat::PeerHeartbeat;
+use leadership::service::{Probe, ServiceMonitor};
 
 pub use leadership::failsafe::Responder;
 pub use leadership::leftover::Leftover;
@@ -67,6 +68,8 @@ pub struct Startup {
     pub store: Store,
     pub peers: Rc<dyn Peers>,
     pub init: Rc<dyn Init>,
+    pub probe: Rc<dyn Probe>,
+    pub verdict: OwnVerdict,
     pub ledger: MembersLedger,
     pub responder: Responder,
 }
@@ -114,12 +117,13 @@ pub struct Agent {
     pub counters: Counters,
 }
 
-/// The background connections that show whether the other members are alive.
+/// The background connections that show whether the other members are alive, and whether this one serves.
 pub struct Monitors {
     rangefinder: distance::Rangefinder,
     pub round_trips: distance::RoundTrips,
     peers: PeerHeartbeat,
     pub leader: LeaderMonitor,
+    service: ServiceMonitor,
     pub lifeline: Lifeline,
     pub members_lease: MembersLease,
 }
@@ -209,7 +213,7 @@ impl Agent {
             tags,
             settings,
             changes: startup.store.changes(),
-            store: startup.store,
+            store: startup.store.clone(),
             last_cluster: None,
             store_health: StoreHealth {
                 heard: None,
@@ -234,7 +238,12 @@ impl Agent {
             },
             monitors: Monitors {
                 rangefinder: distance::Rangefinder::new(peers.clone(), round_trips.clone()),
-                leader: LeaderMonitor::new(peers.clone(), round_trips.clone()),
+                leader: LeaderMonitor::new(
+                    peers.clone(),
+                    startup.probe.clone(),
+                    round_trips.clone(),
+                ),
+                service: ServiceMonitor::new(startup.probe, startup.store, startup.verdict),
                 peers: PeerHeartbeat::new(peers.clone(), round_trips.clone()),
                 lifeline: Lifeline::new(peers.clone(), round_trips.clone()),
                 round_trips,

@@ -2,11 +2,14 @@
 
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use tokio::sync::watch;
+
 use crate::cluster::Cluster;
 use crate::ha::ledger::{Grantor, Holder};
 use crate::histogram::Histogram;
 use crate::mutex::lock;
 use crate::types::Moment;
+use crate::verdict::Verdict;
 
 /// This member's records of the members' lease. The API reads and answers from them without waiting for the loop.
 #[derive(Debug, Clone)]
@@ -34,6 +37,32 @@ impl PartialEq for MembersLedger {
     /// Two handles are equal if they lead to the same records.
     fn eq(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
+    }
+}
+
+/// This leader's verdict on itself. Heartbeats carry it without waiting for the loop.
+#[derive(Debug, Clone, Default)]
+pub struct OwnVerdict(watch::Sender<Option<Verdict>>);
+
+impl OwnVerdict {
+    pub fn get(&self) -> Option<Verdict> {
+        *self.0.borrow()
+    }
+
+    /// Returns whether that is a change.
+    pub fn set(&self, verdict: Option<Verdict>) -> bool {
+        self.0
+            .send_if_modified(|it| std::mem::replace(it, verdict) != verdict)
+    }
+
+    pub fn subscribe(&self) -> watch::Receiver<Option<Verdict>> {
+        self.0.subscribe()
+    }
+}
+
+impl PartialEq for OwnVerdict {
+    fn eq(&self, other: &Self) -> bool {
+        self.0.same_channel(&other.0)
     }
 }
 

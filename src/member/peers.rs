@@ -8,6 +8,7 @@ use async_trait::async_trait;
 use crate::cluster::Grant;
 use crate::ha::observation::{Outcome, Peer};
 use crate::types::{Lsn, MemberName, SystemId};
+use crate::verdict::Ailment;
 
 #[async_trait(?Send)]
 pub trait Peers {
@@ -73,6 +74,8 @@ pub trait Connection {
     fn is_taken(&self) -> bool;
     /// Waits for the next heartbeat of a member that has just answered. Returns `false` if it does not send heartbeats, or has stopped.
     async fn beats(&mut self) -> bool;
+    /// Why the member does not serve, if its last heartbeat has said so.
+    fn ailment(&self) -> Option<Ailment>;
 }
 
 /// Where a member is reached, and who must answer there.

@@ -420,6 +420,23 @@ impl RoutingState {
             .filter_map(|member| member.api_url.as_deref())
     }
 
+    /// The seeds, and the URLs of the members that report at none of them. A router without the secret could not open those that need TLS.
+    pub fn urls_to_follow(&self, seeds: &BTreeSet<String>) -> BTreeSet<String> {
+        let heard = seeds
+            .iter()
+            .filter_map(|it| self.reports.get(it))
+            .filter(|it| it.is_connected && it.cluster_id.agrees(&self.ours));
+        let heard: Vec<&MemberName> = heard
+            .filter_map(|it| Some(&it.itself.as_ref()?.0))
+            .collect();
+        let others = self.members().filter(|it| !heard.contains(&&it.name));
+        others
+            .filter_map(|it| it.api_url.as_ref())
+            .chain(seeds)
+            .cloned()
+            .collect()
+    }
+
     /// The URLs at which members of this cluster currently stream reports.
     pub fn reporting_urls(&self) -> Vec<String> {
         let heard = self

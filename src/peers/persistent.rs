@@ -12,6 +12,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use crate::clock;
 use crate::types::Moment;
+use crate::verdict::Ailment;
 
 use super::{Client, Stream, Target};
 
@@ -38,6 +39,8 @@ pub(crate) struct MonitoredPeer {
     must_be_asked: bool,
     /// The interval between heartbeats, if it is not [`BEAT`](crate::clock::BEAT).
     every: Option<Duration>,
+    /// What the last heartbeat has said.
+    pub(crate) ailment: Option<Ailment>,
 }
 
 /// Who answers at the peer's address.
@@ -69,6 +72,7 @@ impl MonitoredPeer {
             line: ConnectionState::Closed,
             must_be_asked: false,
             every: None,
+            ailment: None,
         }
     }
 
@@ -87,7 +91,7 @@ impl MonitoredPeer {
     /// Returns whether the peer answers, with any status. The caller must apply a timeout. A connection that the peer has closed is replaced. If
     /// this future is dropped half-way, the next call opens a new connection and checks the peer's identity again.
     pub(crate) async fn answers(&mut self) -> bool {
-        self.is_taken = false;
+        (self.is_taken, self.ailment) = (false, None);
         let met = self.met.take();
         // A connection with heartbeats is not reused, because the data waiting on it may be old.
         if let ConnectionState::Free(stream) = std::mem::take(&mut self.line)
@@ -166,8 +170,9 @@ impl MonitoredPeer {
     pub(crate) async fn beats(&mut self) -> bool {
         match std::mem::take(&mut self.line) {
             ConnectionState::Beating(mut stream) => {
-                let mut received = Vec::with_capacity(64);
+                let mut received = Vec::with_capacity(1024);
                 let _ = stream.read_buf(&mut received).await;
+                self.note_heartbeats(&received);
                 if received.ends_with(RESPONSE_TERMINATOR) {
                     self.line = ConnectionState::Free(stream);
                 } else if !received.is_empty() {
@@ -182,6 +187,7 @@ impl MonitoredPeer {
                 let answer = ask(&mut stream, &question).await;
                 let beats = String::from_utf8_lossy(&answer).contains(": text/event-stream\r\n");
                 if beats {
+                    self.note_heartbeats(&answer);
                     self.line = ConnectionState::Beating(stream);
                 }
                 // A closed connection does not prove that the peer cannot send heartbeats.
@@ -192,6 +198,16 @@ impl MonitoredPeer {
                 self.line = line;
                 false
             }
+        }
+    }
+
+    /// Each heartbeat is one chunk with one line.
+    fn note_heartbeats(&mut self, received: &[u8]) {
+        if let Some(last) = String::from_utf8_lossy(received)
+            .rsplit("\r\n")
+            .find_map(|it| it.strip_suffix('\n'))
+        {
+            self.ailment = last.strip_prefix(':').and_then(Ailment::parse);
         }
     }
 

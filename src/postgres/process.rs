@@ -13,6 +13,7 @@ pub mod binaries;
 pub mod hooks;
 pub mod output;
 pub mod pidfile;
+pub mod priority;
 pub mod start;
 pub mod start_log;
 pub(in crate::postgres) mod watch;
@@ -318,20 +319,34 @@ pub fn waits_for_disk(server: Option<&Postmaster>) -> bool {
     if threads.any(|stat| waits(stat.display().to_string())) {
         return true;
     }
-    let Some(server) = server.map(Process::pid) else {
-        return false;
-    };
+    server.is_some_and(|it| states(family(it)).any(|state| state == 'D'))
+}
+
+/// The IDs of a postmaster and its children.
+#[must_use]
+pub fn family(server: &Postmaster) -> Vec<i32> {
+    let server = server.pid();
+    let mut all = vec![server];
     match fs::read_to_string(format!("/proc/{server}/task/{server}/children")) {
-        Ok(children) => {
-            let mut family = children.split_whitespace();
-            waits(format!("/proc/{server}/stat"))
-                || family.any(|child| waits(format!("/proc/{child}/stat")))
-        }
+        Ok(children) => all.extend(
+            children
+                .split_whitespace()
+                .filter_map(|it| it.parse::<i32>().ok()),
+        ),
         // Not every kernel has that list.
-        Err(_) => scan()
-            .iter()
-            .any(|stat| stat.state == 'D' && (stat.parent == server || stat.pid == server)),
+        Err(_) => all.extend(
+            scan()
+                .iter()
+                .filter(|it| it.parent == server)
+                .map(|it| it.pid),
+        ),
     }
+    all
+}
+
+/// The kernel's letter for the state of each process, such as `R` for runnable, `D` for waiting for a disk and `T` for stopped.
+pub fn states(pids: Vec<i32>) -> impl Iterator<Item = char> {
+    pids.into_iter().filter_map(Stat::read).map(|it| it.state)
 }
 
 /// Kills a process and everything below it, and waits until all are gone. The process is stopped first, so that it

@@ -191,6 +191,7 @@ pub struct NodeView {
     /// The leader and the timeline from which this standby received its WAL.
     pub received: Option<Received>,
     pub ledger: MembersLedger,
+    pub verdict: howdah_member::node::OwnVerdict,
 
     /// When the loop last finished a turn.
     pub last_turn: Moment,
@@ -390,6 +391,7 @@ impl NodeView {
             leader_unwatched: None,
             received: None,
             ledger: MembersLedger::new(now),
+            verdict: Default::default(),
             last_turn: now,
             next_turn: now,
             reason: "starting".to_owned(),

@@ -29,7 +29,7 @@ pub(crate) use isolation::track_isolation;
 pub(crate) use kept::{Promise, acknowledged, reverted};
 pub(crate) use logical::{decodes, decodes_anew};
 pub(crate) use one_writer::gives_away;
-pub(crate) use outage::{deposed, run_until_served};
+pub(crate) use outage::{deposed, expect_quick_successor, run_until_served};
 pub(crate) use pause::begun_in_pause;
 pub(crate) use planned::hands_over;
 pub(crate) use serving::steps_down;

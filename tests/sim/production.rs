@@ -17,6 +17,16 @@ fn among_lasting(world: &mut World, fault: Lasting) {
         .any(|it| matches!(it, Fault::Lasting { what, .. } if *what == fault));
 }
 
+fn among_sole(world: &mut World, fault: Lasting) {
+    among_lasting(world, fault);
+    world.is_skipped |= world.faults.len() > 1;
+}
+
+fn among_hidden(world: &mut World, fault: Lasting) {
+    among_lasting(world, fault);
+    world.production.as_mut().unwrap().hides_ailments = true;
+}
+
 /// `src/host/settings.rs` compares the same file with what the production mode really sets.
 #[test]
 fn the_settings_are_those_of_the_production_mode() {
@@ -37,19 +47,17 @@ fn the_settings_are_those_of_the_production_mode() {
     );
 }
 
-/// The median time in milliseconds from the death of a leader until another member is the primary.
+/// The mean time in milliseconds from the death of a leader until another member is the primary.
 fn failover_time(round_trip: u64) -> u64 {
     let time = |seed| {
-        let mut world = World::apart(seed, round_trip);
+        let mut world = World::apart(seed, 3, round_trip);
         world.after(60_000);
         let (leader, died) = (world.writer().expect("a leader"), world.now);
         world.break_host(leader, Lasting::Killed);
         world.next_writer(leader, 10_000);
         u64::try_from(world.now.since(died).as_millis()).unwrap()
     };
-    let mut times: Vec<u64> = (0..15).map(time).collect();
-    times.sort_unstable();
-    times[times.len() / 2]
+    (0..45).map(time).sum::<u64>() / 45
 }
 
 #[test]
@@ -62,8 +70,8 @@ fn distance_delays_a_promotion_by_at_most_15_round_trips() {
 fn planted_promises_to_a_leader_with_a_hung_disk_are_found() {
     search(
         "outage",
-        0,
-        |world| among_lasting(world, Lasting::HungDisk),
+        10,
+        |world| among_hidden(world, Lasting::HungDisk),
         |world| world.planted = Some(Planted::PromisesToABrokenLeader),
     );
 }
@@ -72,8 +80,8 @@ fn planted_promises_to_a_leader_with_a_hung_disk_are_found() {
 fn planted_promises_to_a_leader_with_a_full_disk_are_found() {
     search(
         "outage",
-        13,
-        |world| among_lasting(world, Lasting::FullDisk),
+        8,
+        |world| among_hidden(world, Lasting::FullDisk),
         |world| world.planted = Some(Planted::PromisesToABrokenLeader),
     );
 }
@@ -82,7 +90,7 @@ fn planted_promises_to_a_leader_with_a_full_disk_are_found() {
 fn planted_promises_to_a_leader_that_sends_no_wal_are_found() {
     search(
         "outage",
-        11,
+        5,
         |world| among_lasting(world, Lasting::SmallPackets),
         |world| world.planted = Some(Planted::PromisesToABrokenLeader),
     );
@@ -92,7 +100,7 @@ fn planted_promises_to_a_leader_that_sends_no_wal_are_found() {
 fn planted_router_that_loses_a_leader_without_keys_is_found() {
     search(
         "outage",
-        8,
+        13,
         |world| among_lasting(world, Lasting::Blocked(Port::Store)),
         |world| world.planted = Some(Planted::RouterKnowsOnlyTheStore),
     );
@@ -116,7 +124,7 @@ fn planted_fear_of_lag_after_a_bulk_load_is_found() {
 fn planted_voter_without_slots_is_found() {
     search(
         "outage",
-        640,
+        175,
         |world| {
             world.is_skipped = world.nodes.iter().all(|it| !it.tags.never_leads());
             among!(Stop { .. })(world);
@@ -129,7 +137,7 @@ fn planted_voter_without_slots_is_found() {
 fn planted_fixed_timeouts_at_140_ms_are_found() {
     search(
         "distance",
-        507,
+        10977,
         |world| {
             world.is_skipped = world
                 .production
@@ -138,4 +146,63 @@ fn planted_fixed_timeouts_at_140_ms_are_found() {
         },
         |world| world.planted = Some(Planted::IgnoresDistance),
     );
+}
+
+#[test]
+fn planted_heartbeats_that_hide_a_hung_disk_are_found() {
+    search(
+        "outage",
+        22,
+        |world| among_sole(world, Lasting::HungDisk),
+        |world| world.planted = Some(Planted::HeartbeatIsATimer),
+    );
+}
+
+#[test]
+fn planted_loyalty_to_a_node_behind_a_firewall_is_found() {
+    search(
+        "outage",
+        430,
+        |world| among_lasting(world, Lasting::Firewall),
+        |world| world.planted = Some(Planted::FollowsAnUnreachableNode),
+    );
+}
+
+/// Takes the standbys that cut it off for dead, and goes on without them.
+fn empties_sync(obs: &Observation, memory: &Memory) -> Decision {
+    let mut obs = obs.clone();
+    if obs.verdicts.own.take().is_none() {
+        return decide(&obs, memory);
+    }
+    let decision = crate::planted::asks_nobody(&obs, memory);
+    Decision {
+        wake_at: Some(obs.now + std::time::Duration::from_millis(100)),
+        ..decision
+    }
+}
+
+#[test]
+fn planted_leader_that_empties_sync_while_it_is_cut_off_is_found() {
+    search(
+        "outage",
+        251,
+        |world| among_sole(world, Lasting::HungWal),
+        |world| world.core = empties_sync,
+    );
+}
+
+#[test]
+fn five_members_survive_the_loss_of_the_leader_and_one_more() {
+    for seed in 0..5 {
+        let mut world = World::apart(seed, 5, 0);
+        world.after(60_000);
+        let leader = world.writer().expect("a leader");
+        world.break_host(leader, Lasting::PowerCut);
+        world.break_host((leader + 1) % 5, Lasting::PowerCut);
+        world.after(10_000);
+        assert!(
+            world.writer().is_some() && world.violation.is_none(),
+            "seed {seed}"
+        );
+    }
 }

@@ -208,7 +208,7 @@ fn counts_who_is_not_cut_off(obs: &Observation, memory: &Memory) -> Decision {
 
 #[test]
 fn planted_forgotten_cut_is_found() {
-    is_found_as("S2", 320, forgets_that_it_was_cut_off, stalls);
+    is_found_as("S2", 327, forgets_that_it_was_cut_off, stalls);
 }
 
 #[test]
@@ -218,12 +218,12 @@ fn planted_cut_that_ends_by_itself_is_found() {
 
 #[test]
 fn planted_count_of_too_few_is_found() {
-    is_found_as("S2", 20, counts_one_too_few, fast);
+    is_found_as("S2", 85, counts_one_too_few, fast);
 }
 
 #[test]
 fn planted_disregard_of_the_revision_is_found() {
-    is_found_as("S2", 1444, disregards_the_revision, stalls);
+    is_found_as("S2", 108, disregards_the_revision, stalls);
 }
 
 #[test]
@@ -233,7 +233,7 @@ fn planted_candidate_that_has_less_is_found() {
 
 #[test]
 fn planted_count_of_who_still_receives_is_found() {
-    is_found_as("S2", 67, counts_who_is_not_cut_off, stalls);
+    is_found_as("S2", 87, counts_who_is_not_cut_off, stalls);
 }
 
 #[test]

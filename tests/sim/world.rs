@@ -24,6 +24,7 @@ mod replication;
 mod room;
 mod scheduler;
 mod server;
+mod service;
 mod slots;
 mod variety;
 mod watchdog;
@@ -109,6 +110,10 @@ pub(crate) enum Planted {
     IgnoresDistance,
     /// A new leader lists only the refused segments of which it has a copy.
     ForgetsRefusedSegments,
+    /// A leader's heartbeats say nothing about its commits.
+    HeartbeatIsATimer,
+    /// The store's nodes follow a leader whose heartbeats arrive, although they cannot call it.
+    FollowsAnUnreachableNode,
 }
 
 /// What the settings of a run allow.
@@ -405,7 +410,7 @@ impl World {
             .insert((when.max(self.now), order), Box::new(event));
     }
 
-    fn soon(&mut self, millis: u64, event: impl FnOnce(&mut World) + 'static) {
+    pub(crate) fn soon(&mut self, millis: u64, event: impl FnOnce(&mut World) + 'static) {
         self.at(self.now + Duration::from_millis(millis), event);
     }
 

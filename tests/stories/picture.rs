@@ -222,6 +222,7 @@ impl Picture {
             disk_hangs_since: None,
             job_stalled_since: None,
             silence: None,
+            verdicts: Default::default(),
             death: None,
             holder: howdah_core::ha::ledger::HolderView::default(),
             grant: None,
@@ -374,6 +375,12 @@ impl Picture {
                 }
             }
             "standby" if rest == ["configured"] => self.obs.postgres.standby_configured = true,
+            "standbys" if rest == ["none"] => self
+                .obs
+                .postgres
+                .replication
+                .iter_mut()
+                .for_each(|it| it.standbys.clear()),
             "standby" => self.standby(rest)?,
             "optime" => self.cluster.status.optime = Lsn(number(rest.first().ok_or("where?")?)?),
             "request" => self.failover(rest)?,
@@ -419,7 +426,9 @@ impl Picture {
                     _ => None,
                 }
             }
-            "malfunction" | "crash" | "stalled" => availability::change(&mut self.obs, &words)?,
+            "malfunction" | "ails" | "crash" | "stalled" => {
+                availability::change(&mut self.obs, &words)?
+            }
             "stopping" => self.obs.stopping = true,
             "failsafe" => self.failsafe(rest)?,
             "heard" => self.heard(rest)?,

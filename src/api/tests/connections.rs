@@ -277,7 +277,7 @@ async fn streams_of_strangers_leave_routers_their_news() {
     let server = server(small()).await;
     server.publish(|view| view.counters.turns = 1);
     let listens = "GET /router HTTP/1.1\r\nHost: x\r\nAccept: text/event-stream\r\n\r\n";
-    let mut crowd = crowd(&server, listens, 200).await;
+    let mut crowd = crowd(&server, listens, 300).await;
     let url = format!("http://{}", server.address);
     let client = peers::Client::new(&peers::ClientSettings::default()).unwrap();
     let mut events = client.events(&url, "router").await.unwrap();
@@ -443,4 +443,30 @@ async fn slow_clients_get_the_configured_timeouts() {
     }
     assert!(body.unwrap().starts_with("HTTP/1.1 408 "));
     assert_eq!(silent_by_default, None);
+}
+
+#[tokio::test]
+async fn routers_have_a_budget_of_their_own() {
+    let server = server_with(small(), FixedStore::that(Answers::Never)).await;
+    let mut routers = Vec::new();
+    for _ in 0..256 {
+        let mut stream = crowd(&server, "GET /router HTTP/1.1\r\nHost: x\r\n\r\n", 1)
+            .await
+            .remove(0);
+        let mut status = [0; 12];
+        stream.read_exact(&mut status).await.unwrap();
+        assert_eq!(&status, b"HTTP/1.1 200");
+        routers.push(stream);
+    }
+    let url = format!("http://{}/patroni", server.address);
+    let client = peers::Client::new(&peers::ClientSettings::default()).unwrap();
+    let mut listening = peers::persistent::MonitoredPeer::new(client, &url);
+    assert!(listening.answers().await && listening.beats().await);
+    let mut rest = Vec::new();
+    let ended = tokio::time::timeout(
+        Duration::from_millis(100),
+        routers[0].read_to_end(&mut rest),
+    )
+    .await;
+    assert!(ended.is_err(), "the oldest stream was closed");
 }

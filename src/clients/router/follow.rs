@@ -89,11 +89,7 @@ impl Follower {
             tokio::spawn(watch(store, sender.clone()));
         }
         loop {
-            let wanted = self.seeds.iter().map(String::as_str);
-            let wanted: BTreeSet<String> = wanted
-                .chain(routing.api_urls())
-                .map(str::to_owned)
-                .collect();
+            let wanted = routing.urls_to_follow(&self.seeds);
             listeners.retain(|url, listener| {
                 let stays = wanted.contains(url);
                 if !stays {

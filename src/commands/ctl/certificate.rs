@@ -5,6 +5,7 @@ mod strings;
 use clap::{Args, ValueEnum};
 
 use super::{Done, Session, error, settings};
+use crate::config::HostPort;
 use crate::config::production::TlsFile;
 
 use strings::{Destination, Driver};
@@ -17,6 +18,9 @@ pub(super) struct Certificate {
     /// Where the connection string leads.
     #[arg(long, value_enum, default_value_t)]
     to: Port,
+    /// Print how to run a router beside the application, and the string that leads through it.
+    #[arg(long)]
+    router: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, ValueEnum)]
@@ -47,7 +51,16 @@ impl Session<'_> {
             ),
             Port::Pooler => (&config.pooler.listen, "PATRONI_POOLER_LISTEN"),
         };
-        let port = listener.as_ref().and_then(|it| it.port);
+        let port = match (arguments.router, arguments.to) {
+            (false, _) => listener.as_ref().and_then(|it| it.port),
+            (true, Port::Primary) => Some(5000),
+            (true, Port::Replica) => Some(5001),
+            (true, Port::Pooler) => {
+                return error(
+                    "a router without the secret runs no pooler: leave out --router or --to pooler",
+                );
+            }
+        };
         if port.is_none() && !(arguments.to == Port::Primary && arguments.driver.takes_hosts()) {
             return error(format!(
                 "this connection string needs a port that is turned off: set {variable}"
@@ -61,8 +74,25 @@ impl Session<'_> {
         let application = config.bootstrap.application.as_ref();
         let (user, database) =
             application.map_or(("USER", "DATABASE"), |it| (&it.username, &it.database));
+        let local = ["localhost".to_owned()];
+        if arguments.router {
+            self.screen
+                .complain("Run a router on the application's host:");
+            self.screen.complain(&router_command(
+                &production.members,
+                config.restapi.connect_address.port,
+            ));
+            if production.own_certificate.is_some() {
+                self.screen.complain("Your certificate must name localhost. Otherwise use a name that it has, and let that resolve to 127.0.0.1 there.");
+            }
+        }
         let destination = Destination {
-            hosts: &production.members,
+            is_beside: arguments.router,
+            hosts: if arguments.router {
+                &local
+            } else {
+                &production.members
+            },
             port: port.unwrap_or(config.postgresql.listen.port),
             user,
             database,
@@ -79,4 +109,23 @@ impl Session<'_> {
         }
         Ok(())
     }
+}
+
+/// The router listens on loopback alone, because PostgreSQL would see any other client under this host's address.
+fn router_command(hosts: &[String], port: Option<u16>) -> String {
+    let members = match port {
+        None | Some(8008) => format!("PATRONI_MEMBERS={}", hosts.join(",")),
+        Some(_) => {
+            let all: Vec<String> = hosts
+                .iter()
+                .cloned()
+                .map(|host| HostPort { host, port }.to_string())
+                .collect();
+            format!("PATRONI_ROUTER_MEMBERS={}", all.join(","))
+        }
+    };
+    format!(
+        "docker run -d --name db-router --network host --restart unless-stopped -e {members} \
+         -e PATRONI_ROUTER_LISTEN=127.0.0.1:5000 -e PATRONI_ROUTER_REPLICA_LISTEN=127.0.0.1:5001 howdah howdah router"
+    )
 }

@@ -83,6 +83,9 @@ impl Session<'_> {
             {
                 self.screen.line(&line)?;
             }
+            if let Some(line) = findings::tolerance(&view.cluster) {
+                self.screen.line(&line)?;
+            }
             let newer: BTreeSet<String> = of_members
                 .iter()
                 .flatten()

@@ -50,7 +50,10 @@ impl Screen {
 
     /// Prints one line on stderr.
     pub fn complain(&mut self, text: &str) {
-        let _ = writeln!(self.err, "{}", on_terminal(text));
+        // One write, so that `docker exec` cannot put standard output before the end of the line.
+        let _ = self
+            .err
+            .write_all(format!("{}\n", on_terminal(text)).as_bytes());
     }
 
     /// Prompts until there is an answer. Empty input selects the default, if there is one.

@@ -10,6 +10,7 @@ use crate::types::{
     Lsn, MemberName, Moment, PgState, PgVersion, ReplicationState, Revision, Role, SystemId,
     Timeline, WallTime,
 };
+use crate::verdict::{OFFER_TIME, Verdict, Verdicts};
 
 use super::ledger::HolderView;
 use super::work::Data;
@@ -60,6 +61,7 @@ pub struct Observation {
     pub disk_hangs_since: Option<Moment>,
     /// Set if the leader that this standby monitors does not respond.
     pub silence: Option<Silence>,
+    pub verdicts: Verdicts,
     /// A leader whose container has provably ended.
     pub death: Option<Death>,
     /// This member's record of the members' lease, as the leader.
@@ -157,6 +159,12 @@ impl Observation {
     /// The time for something that takes `nearby` between members that are close to each other, and needs this many round trips.
     pub(super) fn at_distance(&self, nearby: Duration, round_trips: u32) -> Duration {
         nearby + self.heard.round_trip * round_trips
+    }
+
+    /// What `leader` has said against itself, for as long as it makes way.
+    pub(super) fn verdict_on(&self, leader: &MemberName) -> Option<Verdict> {
+        let (of, verdict) = self.verdicts.leader.as_ref()?;
+        (of == leader && self.now.since(verdict.since) < OFFER_TIME).then_some(*verdict)
     }
 
     /// Whether the store answers but refuses all reads by this member.

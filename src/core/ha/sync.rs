@@ -8,6 +8,7 @@
 pub(super) mod admission;
 mod candidates;
 mod cross_site;
+mod grace;
 pub(super) mod memory;
 mod names;
 mod plan;
@@ -16,7 +17,7 @@ mod tests;
 
 use std::time::Duration;
 
-use crate::cluster::{Cluster, Member, SyncState, WalLink};
+use crate::cluster::{Cluster, CrossSite, Member, SyncState, WalLink};
 use crate::types::{Lsn, MemberName, Moment, PgState, PgVersion};
 
 use super::decision::{Step, Why, Write};
@@ -81,7 +82,7 @@ pub(super) fn remember(turn: &mut Turn<'_>) {
     let (obs, is_restarting, position) = (turn.obs, turn.is_restarting(), turn.running());
     let (sync, running) = (&mut turn.memory.sync, obs.postgres.replication.as_ref());
     if obs.lease.is_none() {
-        sync.sync_sent = None;
+        (sync.sync_sent, sync.grace) = (None, None);
     }
     // After a restart the standbys have to reconnect, and the value in force has to be observed again.
     if is_restarting {
@@ -125,7 +126,7 @@ pub(super) fn overridden(turn: &Turn<'_>) -> Option<Why> {
 /// Takes the next step towards the wanted synchronous state, on a running primary that holds the lease.
 pub(super) fn keep(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let obs = turn.obs;
-    let Some(mode) = mode(turn) else {
+    let Some(mut mode) = mode(turn) else {
         return switched_off(turn, cluster);
     };
     let (Some(replication), Some(Position::Primary { lsn, .. })) =
@@ -169,6 +170,12 @@ pub(super) fn keep(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
         *lsn,
         replication.at,
     );
+    if mode.style == Style::Quorum
+        && obs.settings.synchronous_majority
+        && obs.settings.cross_site == CrossSite::Any
+    {
+        mode.wanted = mode.wanted.max(candidates::for_majority(cluster, &found));
+    }
     let allowed = cross_site::arrange(turn, cluster, &found, &stalled, (mode.style, mode.wanted));
     let active = match mode.style {
         Style::Priority => candidates::picked(&allowed, mode.wanted),
@@ -178,7 +185,7 @@ pub(super) fn keep(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let is_held_up = active.difference(&stalled).count() < needed;
     let culprit = active.intersection(&stalled).next().filter(|_| is_held_up);
     turn.memory.sync.holds_up_commits = culprit.map(|node| node.name.clone());
-    let situation = PlanInput {
+    let mut situation = PlanInput {
         reconnecting: is_reconnecting(turn, cluster, &in_force, &listed, &found),
         ready: ready(&found, &in_force, &listed),
         state: State {
@@ -194,6 +201,10 @@ pub(super) fn keep(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
         strict: mode.strict,
         active,
     };
+    match grace::lasts(turn, cluster, replication, &situation) {
+        Ok(lasts) => situation.reconnecting |= lasts,
+        Err(targets) => return Some((Step::AskPeers { targets }, Why::AskingLostStandbys)),
+    }
     // Without a standby, strict mode waits for the published ones. One in the wrong site would go on confirming commits.
     let is_misplaced = mode.strict
         && situation.active.is_empty()

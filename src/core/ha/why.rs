@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use crate::holdings::Hosts;
 use crate::types::{Lsn, MemberName, Moment, SystemId, Timeline};
+use crate::verdict::Ailment;
 
 use super::observation::{Malfunction, Source};
 use super::work::ReplaceReason;
@@ -557,9 +558,25 @@ pub enum Why {
     DisconnectingFromOldLeader {
         leader: MemberName,
     },
-    /// This member takes the key from a silent leader that can acknowledge no more commits.
+    /// This standby may not take over, and no other has shown that it will.
+    AwaitingFitStandby {
+        leader: MemberName,
+    },
+    /// The leader says that it does not serve, and this standby takes part in replacing it.
+    LeaderAils {
+        leader: MemberName,
+        ailment: Ailment,
+    },
+    /// This leader does not serve, and leaves the synchronous state to a successor.
+    MakingWay {
+        ailment: Ailment,
+    },
+    /// Commits would go on with fewer standbys, unless one that has lost its connection is alive.
+    AskingLostStandbys,
+    /// This member takes the key from a leader that can acknowledge no more commits. Without an ailment, that leader is silent.
     TakingOver {
         leader: MemberName,
+        ailment: Option<Ailment>,
     },
     /// The leader's container has ended, and with it every process that could write.
     LeaderDied {
@@ -662,6 +679,8 @@ pub enum Why {
     TooFewVotes {
         votes: u32,
         needed: u32,
+        /// The members whose vote would count, and that have not answered.
+        absent: Vec<MemberName>,
     },
     /// A synchronous standby asks to be released before it stops.
     LeavingSynchronousDuty,

@@ -586,7 +586,17 @@ impl Why {
                 "{leader} is no longer the leader, and its PostgreSQL has not been stopped; receiving nothing from it any more"
             ))
             .waits_for("the other synchronous standbys to do the same"),
-            Why::TakingOver { leader } => says(format!(
+            Why::AwaitingFitStandby { leader } => says(format!("{leader} leads and answers no member, and this member may not replace it"))
+                .waits_for(format!("a standby that may lead, or the lease of {leader} to end")),
+            Why::LeaderAils { leader, ailment } => says(format!("{leader} leads and does not serve, because {ailment}"))
+                .waits_for("its synchronous standbys to agree on a successor"),
+            Why::MakingWay { ailment } => says(format!("making way for a standby, because {ailment}")).waits_for("a standby to take over"),
+            Why::AskingLostStandbys => says("asking whether the synchronous standbys that have lost their connection are alive")
+                .waits_for(MEMBER_RESPONSES),
+            Why::TakingOver { leader, ailment: Some(ailment) } => says(format!(
+                "taking the leader lock over from {leader}, which does not serve, because {ailment}"
+            )),
+            Why::TakingOver { leader, ailment: None } => says(format!(
                 "taking the leader lock over from {leader}, which answers no member and can no longer acknowledge commits"
             )),
             Why::LeaderDied { leader } => says(format!(
@@ -671,10 +681,15 @@ impl Why {
             Why::NotSynchronous => says("not healthy enough for leader race: not a synchronous standby")
                 .that_is("it is not a synchronous standby and may lack acknowledged commits")
                 .waits_for("a synchronous standby to lead"),
-            Why::TooFewVotes { votes, needed } => says(format!(
+            Why::TooFewVotes { votes, needed, absent } => says(format!(
                 "not healthy enough for leader race: {votes} of {needed} voters are known not to be ahead"
             ))
-            .waits_for("more voters to answer"),
+            .waits_for(match absent.iter().map(MemberName::as_str).collect::<Vec<_>>().join(", ").as_str() {
+                "" => "more voters to answer".to_owned(),
+                names => format!(
+                    "more voters to answer (absent: {names}), or `patronictl failover --candidate NAME`, which gives up the commits that only they have"
+                ),
+            }),
             Why::LeavingSynchronousDuty => says("asking to be released from synchronous duty before stopping")
                 .waits_for("the leader to release it"),
 

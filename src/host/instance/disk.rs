@@ -59,6 +59,7 @@ impl Host {
         blocking_workers
             .into_iter()
             .filter_map(BlockingWorker::busy_since)
+            .chain(self.health.probe.disk_hangs_since())
             .min()
     }
 
@@ -119,14 +120,13 @@ fn probe_disks(data_dir: &Path) {
     tracing::debug!("a test write to the disk took {took} ms");
 }
 
-fn probe_directory(place: &Path) -> io::Result<()> {
+pub(super) fn probe_directory(place: &Path) -> io::Result<()> {
     let path = place.join(PROBE_FILE);
-    let written = File::create(&path).and_then(|mut file| {
-        file.write_all(b"\n")?;
-        file.sync_all()
-    });
-    fs::remove_file(&path)?;
-    written
+    let mut file = File::create(&path)?;
+    // Nothing is left behind if the write hangs. Another trial may have removed the name already.
+    crate::postgres::wal::if_present(fs::remove_file(&path))?;
+    file.write_all(b"\n")?;
+    file.sync_all()
 }
 
 #[cfg(test)]

@@ -33,7 +33,7 @@ const API_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 const API_FAILURE_THRESHOLD: u32 = 3;
 
 /// With fewer free inodes, PostgreSQL is about to fail on its next WAL segment or table.
-const MIN_FREE_INODES: u64 = 16;
+pub(super) const MIN_FREE_INODES: u64 = 16;
 
 /// The settings of the checks.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -192,24 +192,25 @@ async fn files(checks: CheckSettings, blocking_worker: &BlockingWorker) -> Optio
     }
 }
 
-/// Returns what is wrong with the data directory, the WAL directory or a tablespace. A directory that does not exist yet is not a problem.
-fn storage_problem(checks: &CheckSettings) -> Option<String> {
-    let wal = ["pg_wal", "pg_xlog"].map(|name| checks.data_dir.join(name));
-    let tablespaces = std::fs::read_dir(checks.data_dir.join("pg_tblspc"))
+/// The data directory, the WAL directory and the tablespaces, as far as they exist. Blocking.
+pub(super) fn directories(data_dir: &Path) -> impl Iterator<Item = PathBuf> {
+    let wal = ["pg_wal", "pg_xlog"].map(|name| data_dir.join(name));
+    let tablespaces = std::fs::read_dir(data_dir.join("pg_tblspc"))
         .into_iter()
         .flatten()
         .flatten();
-    let tablespaces: Vec<PathBuf> = tablespaces
+    let tablespaces = tablespaces
         .map(|it| it.path())
         .filter(|it| it.is_symlink())
-        .filter_map(|it| it.canonicalize().ok())
-        .collect();
-    let directories = std::iter::once(&checks.data_dir)
-        .chain(&wal)
-        .chain(&tablespaces);
-    directories
-        .filter(|path| !matches!(path.try_exists(), Ok(false)))
-        .find_map(|path| directory_problem(path, checks.free_space))
+        .filter_map(|it| it.canonicalize().ok());
+    let all = std::iter::once(data_dir.to_owned())
+        .chain(wal)
+        .chain(tablespaces);
+    all.filter(|path| !matches!(path.try_exists(), Ok(false)))
+}
+
+fn storage_problem(checks: &CheckSettings) -> Option<String> {
+    directories(&checks.data_dir).find_map(|path| directory_problem(&path, checks.free_space))
 }
 
 fn directory_problem(path: &Path, free_space: u64) -> Option<String> {

@@ -11,6 +11,7 @@ pub mod leftover;
 pub mod lifeline;
 pub mod members_lease;
 pub mod peer_heartbeat;
+pub mod service;
 mod watchdog;
 
 use tokio::sync::watch;

@@ -24,7 +24,8 @@ impl Agent {
             }
             Some(Position::Standby { .. }) if !leads && self.memory.suspects().is_some() => {
                 let silence = self.monitors.leader.silence();
-                self.outage.leaderless_since = silence.map(|silence| silence.since);
+                let ails = self.monitors.leader.verdict().map(|(_, it)| it.since);
+                self.outage.leaderless_since = silence.map(|silence| silence.since).or(ails);
             }
             Some(Position::Standby { .. }) if leads || unlocked => {
                 // A standby leader is not promoted while its cluster is a standby cluster, so there is nothing to measure.

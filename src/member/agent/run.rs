@@ -14,6 +14,7 @@ use crate::dcs::{Freshness, wakeup};
 use crate::ha::observation::{Heard, Listed, Observation, Process, StoreView, Tried};
 use crate::ha::{self, Step};
 use crate::types::Moment;
+use crate::verdict::Verdicts;
 
 use super::act::Next;
 use super::announce::Attempt;
@@ -47,7 +48,7 @@ enum Wake<C> {
     Command(C),
     /// None of the other members answers any more.
     Silence,
-    /// The leader has fallen silent or answers again, or the state of its container or of the members' lease has changed.
+    /// The leader has fallen silent or answers again, or a verdict, its container's state or the members' lease has changed.
     Monitor,
 }
 
@@ -105,6 +106,7 @@ impl Agent {
             () = self.job.changed() => Wake::Job,
             () = self.monitors.peers.fell_silent() => Wake::Silence,
             () = self.monitors.leader.changed() => Wake::Monitor,
+            () = self.monitors.service.changed() => Wake::Monitor,
             () = self.monitors.lifeline.changed() => Wake::Monitor,
             () = self.monitors.members_lease.changed() => Wake::Monitor,
             Some(command) = commands.recv() => Wake::Command(command),
@@ -315,6 +317,7 @@ impl Agent {
         // A take-over is refused if it rests on an outdated read, but a cut-off would end on one that is older than the cut. A copy that never
         // goes back is therefore enough, and saves each of these turns its round trips.
         let is_taking_over = self.monitors.leader.silence().is_some()
+            || self.monitors.leader.verdict().is_some()
             || self.is_cut_off
             || self.has_leader_container_ended();
         let alarmed = (is_taking_over && !self.store.has_ordered_copy())
@@ -355,6 +358,10 @@ impl Agent {
             obs.failsafe = self.failsafe_view(obs.now);
             obs.heard = self.heard(server);
             obs.silence = self.monitors.leader.silence();
+            obs.verdicts = Verdicts {
+                own: self.monitors.service.verdict(),
+                leader: self.monitors.leader.verdict(),
+            };
             obs.death = self.monitors.lifeline.death();
             self.monitors.members_lease.observe(&mut obs);
             // Update the monitors before every decision, because a turn may wait long for a store that does not answer.
@@ -445,6 +452,7 @@ impl Agent {
             })
         });
         self.monitors.leader.listen_to(leader);
+        self.monitors.service.set_limit(ha::stall_limit(obs));
         if let Some(cluster) = obs.cluster() {
             // Patroni closes each connection, so a measurement would show the time of a handshake.
             let others = cluster
@@ -517,6 +525,7 @@ impl Agent {
             serving_problem: vitals.serving_problem,
             disk_hangs_since: vitals.disk_hangs_since,
             silence: self.monitors.leader.silence(),
+            verdicts: Verdicts::default(),
             death: self.monitors.lifeline.death(),
             holder: ha::ledger::HolderView::default(),
             grant: None,

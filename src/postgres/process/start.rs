@@ -115,6 +115,7 @@ pub fn start_logging_to(
     let child = command.spawn().map_err(failed)?;
     // The child is not reaped before this handle exists, so its PID cannot have been reused.
     let pid = i32::try_from(child.id()).map_err(|e| failed(io::Error::other(e)))?;
+    super::priority::apply(pid);
     match Process::open(pid).map_err(failed)? {
         Some(postmaster) => {
             tracing::info!(pid, "postmaster started");

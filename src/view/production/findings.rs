@@ -238,6 +238,22 @@ pub fn of_members(count: usize) -> Option<Finding> {
     ))
 }
 
+/// Advice for a cluster whose elections survive fewer lost hosts than a majority of its members would.
+#[must_use]
+pub fn tolerance(cluster: &Cluster) -> Option<String> {
+    let (members, sync) = (cluster.members.len(), &cluster.sync);
+    let (survived, possible) = (
+        sync.standbys.len().saturating_sub(sync.quorum as usize),
+        members.saturating_sub(1) / 2,
+    );
+    (1..possible).contains(&survived).then(|| {
+        format!(
+            "advice: only {survived} of the {members} hosts may fail at once if the leader's is among them; \
+             `patronictl edit-config -s synchronous_node_count={possible}` makes that {possible}"
+        )
+    })
+}
+
 /// The findings about the nodes of the embedded store.
 #[must_use]
 pub fn of_voters(nodes: &[StoreNode]) -> Vec<Finding> {

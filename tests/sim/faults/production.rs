@@ -20,6 +20,10 @@ pub(crate) enum Lasting {
     Unplugged,
     HungDisk,
     FullDisk,
+    /// Only the volume of the WAL hangs, so the loop and the node of the store keep working.
+    HungWal,
+    /// The other hosts cannot connect to any port. Its own connections get through.
+    Firewall,
     /// The other hosts cannot connect to this port.
     Blocked(Port),
     /// Only small packets get through. Requests between agents do, but not WAL or the store's log.
@@ -34,6 +38,8 @@ const LASTING: &[Lasting] = &[
     Lasting::Unplugged,
     Lasting::HungDisk,
     Lasting::FullDisk,
+    Lasting::HungWal,
+    Lasting::Firewall,
     Lasting::Blocked(Port::Api),
     Lasting::Blocked(Port::Postgres),
     Lasting::Blocked(Port::Store),

@@ -29,7 +29,7 @@ fn exception(world: &World) -> Option<Exception> {
     let broken = &world.production.as_ref()?.broken;
     if world
         .leader()
-        .is_some_and(|it| broken.contains(&(it, Lasting::Blocked(Port::Postgres))))
+        .is_some_and(|it| broken.contains_key(&(it, Lasting::Blocked(Port::Postgres))))
     {
         return Some(Exception::PrimaryIsWalledIn);
     }
@@ -122,5 +122,33 @@ pub(crate) fn deposed(world: &mut World, leader: usize) {
             "distance",
             format!("n{leader} is deposed although nothing has happened to it"),
         );
+    }
+}
+
+/// Checks that a leader whose disk is the only thing to fail is replaced before `disk_timeout` or its lease would end.
+pub(crate) fn expect_quick_successor(world: &mut World, node: usize, fault: Lasting) {
+    let is_due = matches!(
+        fault,
+        Lasting::HungDisk | Lasting::HungWal | Lasting::FullDisk
+    ) && world.faults.len() == 1
+        && world.leader() == Some(node)
+        && world.store.cluster.sync.standbys.len() + 1 == world.nodes.len()
+        && world
+            .production
+            .as_ref()
+            .is_some_and(|it| !it.hides_ailments);
+    if is_due {
+        world.soon(14_000, move |world| {
+            let has_failed = world
+                .production
+                .as_ref()
+                .is_some_and(|it| it.failed_promotion.is_some());
+            if !has_failed && !(0..world.nodes.len()).any(|it| world.writes(it)) {
+                world.fail(
+                    "outage of seconds",
+                    format!("nobody has replaced n{node} with {fault:?}"),
+                );
+            }
+        });
     }
 }

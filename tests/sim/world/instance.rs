@@ -506,7 +506,9 @@ impl Server for Instance {
                     .ails
                     .filter(|(_, until)| world.now < *until)
                     .map(|_| "no space".to_owned()),
-                disk_hangs_since: n.disk_hangs_since(world.now),
+                disk_hangs_since: n
+                    .disk_hangs_since(world.now)
+                    .or(world.wal_hangs_since(self.host.0)),
             }
         })
     }

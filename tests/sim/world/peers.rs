@@ -6,6 +6,7 @@ use async_trait::async_trait;
 use howdah::cluster::{Grant, Tags, WalLink};
 use howdah::ha::observation::{Outcome, Peer, PeerAnswer, Received};
 use howdah::types::{Lsn, MemberName, PgState, SystemId};
+use howdah::verdict::Ailment;
 use member::agent::Responder;
 use member::peers::{
     Address, Connection, Duplicate, FailsafeError, FailsafeOutcome, FailsafePing, FailsafeRelease,
@@ -320,6 +321,7 @@ impl Peers for Host {
             to: node_at(&to.api_url),
             every: every.unwrap_or(member::clock::BEAT),
             pid: None,
+            ailment: None,
         })
     }
 
@@ -383,16 +385,21 @@ struct Line {
     every: Duration,
     /// The agent at the other end, while the connection is open.
     pid: Option<u64>,
+    ailment: Option<Ailment>,
 }
 
 #[async_trait(?Send)]
 impl Connection for Line {
     async fn answers(&mut self) -> bool {
-        self.pid = None;
+        (self.pid, self.ailment) = (None, None);
         // The check of the member's identity overlaps with the handshakes.
         self.from.round_trips(self.to, 1).await;
         self.pid = self.from.connect(self.to).await;
         self.pid.is_some()
+    }
+
+    fn ailment(&self) -> Option<Ailment> {
+        self.ailment
     }
 
     fn is_taken(&self) -> bool {
@@ -407,6 +414,7 @@ impl Connection for Line {
         let mut wait = self.every;
         while timeout(wait, until(to, is_closed)).await.is_err() {
             if with(|world| world.reaches_port(from, to, Port::Api) && !world.frozen(to)) {
+                self.ailment = Host(to).node(|n| Some(n.agent.as_ref()?.verdict.get()?.ailment));
                 return true;
             }
             wait = RETRANSMISSION;

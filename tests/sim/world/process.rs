@@ -55,6 +55,7 @@ pub(super) struct Process {
     pub(super) commands: mpsc::Sender<Command>,
     pub(super) calls: mpsc::UnboundedSender<Call>,
     pub(super) ledger: MembersLedger,
+    pub(super) verdict: member::node::OwnVerdict,
     pub(super) view: View,
     /// The connections that it keeps to other nodes, each with the agent at the other end.
     pub(super) kept: BTreeMap<usize, u64>,
@@ -75,6 +76,7 @@ impl World {
             commands,
             calls,
             ledger: MembersLedger::new(now),
+            verdict: Default::default(),
             view: View::default(),
             kept: BTreeMap::new(),
         }));
@@ -154,6 +156,8 @@ async fn start(
         store,
         peers: Rc::new(host),
         init: Rc::new(host),
+        probe: Rc::new(host),
+        verdict: host.process(|it| it.verdict.clone()),
         ledger: host.process(|it| it.ledger.clone()),
     };
     spawn_local(peers::serve(host, startup.responder.clone(), api));

@@ -1,13 +1,13 @@
 //! Hosts in the production mode. Each runs a member, its node of the store and its router, which share its disk, its power and its network.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use howdah::ha::observation::Synchronous;
 use howdah::types::Moment;
 
 use super::clients::Client;
-use super::{Allowed, Node, Watchdog, World};
+use super::{Allowed, Node, Planted, Watchdog, World};
 use crate::faults::production::{Lasting, Story};
 use crate::rng::Rng;
 use crate::store::Dynamic;
@@ -34,8 +34,12 @@ pub(crate) struct Production {
     pub(crate) is_idle: bool,
     /// The postmaster that runs a bulk load, and until when.
     bulk_load: Option<(u64, Moment)>,
-    /// The hosts with a fault that does not heal.
-    pub(crate) broken: BTreeSet<(usize, Lasting)>,
+    /// The hosts with a fault that does not heal, and since when they have it.
+    pub(crate) broken: BTreeMap<(usize, Lasting), Moment>,
+    /// No leader finds out quickly that it does not serve, as on a file system without counters.
+    pub(crate) hides_ailments: bool,
+    /// Since when the other nodes have been unable to call the store's leader.
+    store_unreachable_since: Option<Moment>,
     store_leader: Option<usize>,
     /// When the store's nodes will have elected a leader, if a majority of them can.
     store_election: Option<Moment>,
@@ -99,6 +103,7 @@ impl World {
             clients: (0..count).map(|_| Client::default()).collect(),
             last_change: story.last_change,
             failed_promotion: None,
+            hides_ailments: rng.per_mille(200),
             is_repaired: rng.per_mille(300),
             ..Production::default()
         };
@@ -112,15 +117,15 @@ impl World {
         world
     }
 
-    /// Three idle hosts without faults, with this round trip between any two.
-    pub(crate) fn apart(seed: u64, round_trip: u64) -> World {
+    /// Idle hosts without faults, with this round trip between any two.
+    pub(crate) fn apart(seed: u64, hosts: usize, round_trip: u64) -> World {
         let mut rng = Rng::new(seed);
         let host = |index| Node {
             site: Some(index),
             tags: Default::default(),
             ..Node::new(index, &mut rng)
         };
-        let nodes: Vec<Node> = (0..3).map(host).collect();
+        let nodes: Vec<Node> = (0..hosts).map(host).collect();
         let production = Production {
             round_trip,
             bandwidth: 125_000,
@@ -137,13 +142,13 @@ impl World {
     pub(crate) fn has(&self, node: usize, fault: Lasting) -> bool {
         self.production
             .as_ref()
-            .is_some_and(|it| it.broken.contains(&(node, fault)))
+            .is_some_and(|it| it.broken.contains_key(&(node, fault)))
     }
 
     pub(crate) fn is_healthy(&self, node: usize) -> bool {
         self.production
             .iter()
-            .flat_map(|it| &it.broken)
+            .flat_map(|it| it.broken.keys())
             .all(|(host, _)| *host != node)
     }
 
@@ -164,8 +169,22 @@ impl World {
     pub(crate) fn reaches_port(&self, from: usize, to: usize, port: Port) -> bool {
         match from == to {
             true => self.nodes[to].up && self.now >= self.nodes[to].halted_until,
-            false => self.reaches(from, to) && !self.has(to, Lasting::Blocked(port)),
+            false => self.reaches(from, to) && !self.is_closed(to, port),
         }
+    }
+
+    fn is_closed(&self, node: usize, port: Port) -> bool {
+        self.has(node, Lasting::Blocked(port)) || self.has(node, Lasting::Firewall)
+    }
+
+    /// By the node's clock.
+    pub(super) fn wal_hangs_since(&self, node: usize) -> Option<Moment> {
+        let since = self
+            .production
+            .as_ref()?
+            .broken
+            .get(&(node, Lasting::HungWal))?;
+        Some(self.nodes[node].clock.read(*since))
     }
 
     /// Whether `from` can read WAL or a base backup from the PostgreSQL of `to`.
@@ -181,7 +200,8 @@ impl World {
         let Some(production) = &mut self.production else {
             return;
         };
-        production.broken.insert((node, fault));
+        production.broken.entry((node, fault)).or_insert(self.now);
+        crate::invariants::expect_quick_successor(self, node, fault);
         self.planned = None;
         match fault {
             Lasting::Killed => self.kill_container(node, FOR_EVER),
@@ -196,7 +216,7 @@ impl World {
                 .extend((0..hosts).flat_map(|other| [(node, other), (other, node)])),
             Lasting::HungDisk => self.hang_disk(node, FOR_EVER),
             Lasting::FullDisk => self.ail(node, FOR_EVER),
-            Lasting::Blocked(_) | Lasting::SmallPackets => {}
+            Lasting::Blocked(_) | Lasting::Firewall | Lasting::HungWal | Lasting::SmallPackets => {}
         }
     }
 
@@ -205,26 +225,25 @@ impl World {
             .production
             .as_mut()
             .map(|it| std::mem::take(&mut it.broken));
-        for (node, _) in broken.into_iter().flatten() {
+        for ((node, _), _) in broken.into_iter().flatten() {
             self.nodes[node].ails = None;
         }
     }
 
     fn runs_store_node(&self, node: usize) -> bool {
         let n = &self.nodes[node];
-        let faults = [
-            Lasting::FullDisk,
-            Lasting::SmallPackets,
-            Lasting::Blocked(Port::Store),
-        ];
+        let faults = [Lasting::FullDisk, Lasting::SmallPackets];
         n.agent.is_some()
             && !self.frozen(node)
             && !n.disk_hangs(self.now)
             && !faults.iter().any(|it| self.has(node, *it))
     }
 
+    /// Whether the store's node on `a` can call that on `b`.
     fn are_store_nodes_linked(&self, a: usize, b: usize) -> bool {
-        self.runs_store_node(a) && self.runs_store_node(b) && (a == b || self.reaches(a, b))
+        self.runs_store_node(a)
+            && self.runs_store_node(b)
+            && (a == b || self.reaches_port(a, b, Port::Store))
     }
 
     fn could_lead_store(&self, node: usize) -> bool {
@@ -235,8 +254,11 @@ impl World {
 
     /// Whether this member's own node of the store can do nothing for it. That never applies to an external store.
     pub(super) fn lacks_store_node(&self, node: usize) -> bool {
-        let works =
-            |leader| self.are_store_nodes_linked(node, leader) && self.could_lead_store(leader);
+        let works = |leader| {
+            self.are_store_nodes_linked(node, leader)
+                && self.are_store_nodes_linked(leader, node)
+                && self.could_lead_store(leader)
+        };
         self.production
             .as_ref()
             .is_some_and(|it| !it.store_leader.is_some_and(works))
@@ -259,20 +281,36 @@ impl World {
         (one_way + majority, one_way)
     }
 
+    /// Whether the nodes have found out that most of them cannot call their leader, and follow no such node until they have another.
+    fn shuns_closed_nodes(&mut self) -> bool {
+        let leader = self.production.as_ref().and_then(|it| it.store_leader);
+        let is_open = |it: usize| !self.is_closed(it, Port::Store);
+        let is_due = leader.map(|it| {
+            !is_open(it) && (0..self.nodes.len()).any(|it| is_open(it) && self.could_lead_store(it))
+        });
+        let Some(production) = &mut self.production else {
+            return false;
+        };
+        let since = &mut production.store_unreachable_since;
+        if let Some(is_due) = is_due {
+            *since = is_due.then(|| since.unwrap_or(self.now));
+        }
+        self.planted != Some(Planted::FollowsAnUnreachableNode)
+            && since.is_some_and(|it| (7..14).contains(&self.now.since(it).as_secs()))
+    }
+
     /// Replaces a leader of the store that has lost its majority.
     pub(super) fn tend_store(&mut self) {
+        let shuns = self.shuns_closed_nodes();
+        let may_lead =
+            |it| self.could_lead_store(it) && !(shuns && self.is_closed(it, Port::Store));
         let Some(production) = &self.production else {
             return;
         };
-        if production
-            .store_leader
-            .is_some_and(|it| self.could_lead_store(it))
-        {
+        if production.store_leader.is_some_and(may_lead) {
             return;
         }
-        let able: Vec<usize> = (0..self.nodes.len())
-            .filter(|it| self.could_lead_store(*it))
-            .collect();
+        let able: Vec<usize> = (0..self.nodes.len()).filter(|it| may_lead(*it)).collect();
         let has_ended = production
             .store_leader
             .is_some_and(|it| self.nodes[it].agent.is_none() && !self.nodes[it].was_reset);
@@ -287,6 +325,9 @@ impl World {
         if let Some(production) = &mut self.production {
             (production.store_leader, production.store_election) =
                 (elected, Some(due).filter(|_| elected.is_none()));
+            production
+                .store_unreachable_since
+                .take_if(|_| elected.is_some());
         }
         if let Some(node) = elected {
             self.say(|| format!("n{node} leads the store"));

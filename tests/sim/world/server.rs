@@ -34,7 +34,10 @@ impl World {
 
     pub(super) fn stands_still(&self, node: usize) -> bool {
         let n = &self.nodes[node];
-        self.now < n.halted_until || n.disk_hangs(self.now) || n.pg.suspended
+        self.now < n.halted_until
+            || n.disk_hangs(self.now)
+            || n.pg.suspended
+            || self.has(node, crate::faults::production::Lasting::HungWal)
     }
 
     /// Whether init has frozen PostgreSQL on this node.

@@ -2,11 +2,12 @@
 
 use howdah_core::ha::observation::{Malfunction, Observation};
 use howdah_core::types::{Lsn, Moment};
+use howdah_core::verdict::{Ailment, Verdict};
 
-use super::secs;
+use super::{name, secs};
 
 /// Parses "malfunction logins", "malfunction commits", "malfunction replay", "malfunction none", "crash" (at the current time) and "stalled since 100"
-/// (the running job).
+/// (the running job). "ails b disk-hangs" is the verdict on a leader from the current time on, and "ails b no" ends it.
 pub(crate) fn change(obs: &mut Observation, words: &[&str]) -> Result<(), String> {
     match words {
         ["malfunction", kind] => {
@@ -16,6 +17,17 @@ pub(crate) fn change(obs: &mut Observation, words: &[&str]) -> Result<(), String
                 "replay" => Some(Malfunction::ReplayStuck { at: Lsn(900) }),
                 "none" => None,
                 other => return Err(format!("which malfunction is {other}?")),
+            }
+        }
+        ["ails", who, word] => {
+            obs.settings.stall_failover_timeout = Some(secs("1.2")?);
+            let verdict = Ailment::parse(word).map(|ailment| Verdict {
+                ailment,
+                since: obs.now,
+            });
+            match name(who) == obs.me {
+                true => obs.verdicts.own = verdict,
+                false => obs.verdicts.leader = verdict.map(|it| (name(who), it)),
             }
         }
         ["crash"] => obs.postgres.crashed_at = Some(obs.now),

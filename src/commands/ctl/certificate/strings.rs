@@ -37,6 +37,8 @@ pub(super) struct Destination<'a> {
     /// The port is PostgreSQL's own, so the driver has to find the primary.
     pub(super) is_direct: bool,
     pub(super) is_pooled: bool,
+    /// The router is beside the application. It ends the sessions to a lost host, so the driver needs no timeouts.
+    pub(super) is_beside: bool,
 }
 
 impl Driver {
@@ -55,46 +57,60 @@ impl Driver {
         let addresses: Vec<String> = addresses.collect();
         let only_if = |applies: bool, text: &'static str| if applies { text } else { "" };
         let writable = only_if(to.is_direct, "&target_session_attrs=read-write");
+        let timeouts = |text: &str| {
+            if to.is_beside {
+                String::new()
+            } else {
+                text.to_owned()
+            }
+        };
+        let libpq = timeouts(&format!("&{LIBPQ_TIMEOUTS}"));
         let (hosts, ports) = (
             to.hosts.join(","),
             vec![port.to_string(); to.hosts.len()].join(","),
         );
         let per_host = |options: &str| {
             let url =
-                |address| format!("postgresql://{user}@{address}/{database}?{VERIFY}&{options}");
+                |address| format!("postgresql://{user}@{address}/{database}?{VERIFY}{options}");
             addresses.iter().map(url).collect()
         };
         let addresses = addresses.join(",");
         vec![match self {
             // Most frameworks parse the URL themselves, and accept a list of hosts only among its parameters.
             Driver::Libpq => format!(
-                "postgresql:///{database}?user={user}&host={hosts}&port={ports}&{VERIFY}&{LIBPQ_TIMEOUTS}{writable}"
+                "postgresql:///{database}?user={user}&host={hosts}&port={ports}&{VERIFY}{libpq}{writable}"
             ),
             Driver::Asyncpg => {
                 format!("postgresql://{user}@{addresses}/{database}?{VERIFY}{writable}")
             }
             Driver::Jdbc => format!(
-                "jdbc:postgresql://{addresses}/{database}?user={user}&{VERIFY}&connectTimeout=5&socketTimeout={ANSWER_TIMEOUT}&tcpKeepAlive=true{}",
+                "jdbc:postgresql://{addresses}/{database}?user={user}&{VERIFY}{}{}",
+                timeouts(&format!(
+                    "&connectTimeout=5&socketTimeout={ANSWER_TIMEOUT}&tcpKeepAlive=true"
+                )),
                 only_if(to.is_direct, "&targetServerType=primary")
             ),
             Driver::Pdo => format!(
                 "pgsql:host={hosts};port={port};dbname={};user={};{}",
                 keyword_value(to.database),
                 keyword_value(to.user),
-                format!("{VERIFY}&{LIBPQ_TIMEOUTS}{writable}").replace('&', ";")
+                format!("{VERIFY}{libpq}{writable}").replace('&', ";")
             ),
-            Driver::Node => return per_host(&format!("query_timeout={ANSWER_TIMEOUT}000")),
+            Driver::Node => {
+                return per_host(&timeouts(&format!("&query_timeout={ANSWER_TIMEOUT}000")));
+            }
             // With this option, lib/pq sends a statement and its parameters in one exchange.
             Driver::Pq => {
                 let together = only_if(to.is_pooled, "&binary_parameters=yes");
-                return per_host(&format!("connect_timeout=5{together}"));
+                return per_host(&(timeouts("&connect_timeout=5") + together));
             }
             // pg8000 reads no URL. A string in JSON is also one in Python.
             Driver::Pg8000 => {
                 let [user, database] = [to.user, to.database].map(serde_json::Value::from);
+                let timeout = timeouts(&format!(", timeout={ANSWER_TIMEOUT}"));
                 let call = |host| {
                     format!(
-                        "pg8000.connect(user={user}, password=password, database={database}, host=\"{host}\", port={port}, ssl_context=ssl.create_default_context(cafile=\"root.crt\"), timeout={ANSWER_TIMEOUT})"
+                        "pg8000.connect(user={user}, password=password, database={database}, host=\"{host}\", port={port}, ssl_context=ssl.create_default_context(cafile=\"root.crt\"){timeout})"
                     )
                 };
                 return to.hosts.iter().map(call).collect();
@@ -105,6 +121,7 @@ impl Driver {
     /// What a string cannot say.
     pub(super) fn advice(self, to: &Destination<'_>) -> Vec<&'static str> {
         let own = match self {
+            _ if to.is_beside => None,
             Driver::Libpq => None,
             Driver::Asyncpg => Some(
                 "asyncpg has no timeout for each host. Pass timeout=5 and a command_timeout, and after a timeout try again with another host first.",
@@ -122,7 +139,7 @@ impl Driver {
             Driver::Pg8000 => Some("Raise the timeout above your longest statement."),
         };
         let single = (!self.takes_hosts() && to.hosts.len() > 1).then_some(
-            "This driver takes one host. Each of these leads to the same place, so try the next when one fails, or put a load balancer in front and add its name to PATRONI_TLS_NAMES.",
+            "This driver takes one host. Each of these leads to the same place, so try the next when one fails, or run a router beside the application (--router).",
         );
         let pooled = to.is_pooled.then_some(
             "The pooler keeps no session state between transactions: SET, temporary tables, advisory locks and LISTEN need the router.",
@@ -156,6 +173,7 @@ mod tests {
             database: "it's \"x\"",
             is_direct: true,
             is_pooled: false,
+            is_beside: false,
         };
         let begins = |driver: Driver, start: &str| {
             let last = driver.strings(&to).pop().unwrap();

@@ -1,4 +1,4 @@
-//! Failing over before a dead leader's lease ends, in the synchronous modes (docs/development/fast-failover.md has the argument).
+//! Replacing a leader that is dead or does not serve before its lease ends, in the synchronous modes (see docs/development/fast-failover.md).
 //!
 //! The synchronous state names the voters and the quorum q. Once q + 1 voters have stopped receiving the leader's WAL until the revision of `sync`
 //! changes, the leader can acknowledge no more commits. The one among them with the most WAL then has every commit that the leader ever
@@ -9,13 +9,13 @@ use std::cmp::Reverse;
 use std::time::Duration;
 
 use crate::cluster::{Cluster, Leader, Member, SyncState, WalLink};
-use crate::ha::decision::{PeerTarget, Step, Why, Write};
+use crate::ha::decision::{Job, PeerTarget, Step, Why, Write};
 use crate::ha::eligibility::{Eligibility, Route};
 use crate::ha::facts::election::{self, Electorate};
 use crate::ha::facts::peers::Backlog;
 use crate::ha::facts::{sites, upstream};
 use crate::ha::observation::{
-    Cut, Directory, Observation, Outcome, PeerAnswer, Process, Synchronous,
+    Cut, Directory, JobView, Observation, Outcome, PeerAnswer, Process, Synchronous,
 };
 use crate::ha::sync;
 use crate::ha::turn::{Choice, PASS, Turn, Vacancy};
@@ -61,6 +61,30 @@ pub(in crate::ha) fn watched(obs: &Observation) -> Option<&Member> {
     (idle && has_data && leader.name != obs.me && takes_part && owns_the_state).then_some(leader)
 }
 
+/// How long this leader's commits may stand still before its heartbeats say so. Returns `None` unless a standby could take over without a loss.
+pub(in crate::ha) fn stall_limit(obs: &Observation) -> Option<Duration> {
+    let limit = obs.settings.stall_failover_timeout?;
+    let cluster = obs
+        .last_known()
+        .filter(|_| applies(obs) && obs.settings.synchronous_commit)?;
+    // A restart after a crash is the only job that is not planned.
+    let is_planned = matches!(&obs.job, JobView::Running { job, .. } if !matches!(job, Job::StartPrimary { .. }));
+    let is_primary = obs.lease.is_some()
+        && !obs.postgres.standby_configured
+        && cluster.sync.leader.as_ref() == Some(&obs.me);
+    let voters = (cluster.sync.standbys.iter()).filter_map(|name| cluster.members.get(name));
+    let mut voters = voters.filter(|it| it.wal_link != WalLink::Unknown);
+    let has_successor = voters.clone().count() > cluster.sync.quorum as usize
+        && voters.any(|it| Eligibility::of_document(it).is_clear(Route::TakeOver));
+    (is_primary && has_successor && !is_planned && !obs.settings.pause).then_some(limit)
+}
+
+/// Keeps a leader that does not serve from changing `sync`. It would take the standbys that cut it off for lost, and go on without them.
+pub(in crate::ha) fn make_way(turn: &Turn<'_>) -> Choice {
+    let ailment = turn.obs.verdicts.own?.ailment;
+    Some((Step::Rest, Why::MakingWay { ailment }))
+}
+
 /// Updates the state of the WAL link and the suspected leader that this member reports to others.
 pub(in crate::ha) fn note(turn: &mut Turn<'_>) {
     turn.memory.election.takeover.wal_link = match turn.obs.postgres.cut {
@@ -91,11 +115,12 @@ fn is_claim_in_flight(turn: &Turn<'_>) -> bool {
     !turn.leads && turn.vacancy.is_none() && (inherited || unanswered)
 }
 
-/// Returns the leader if it is known to be dead or has been silent for too long.
+/// Returns the leader if it is known to be dead, does not serve, or has been silent for too long.
 fn suspected(turn: &mut Turn<'_>) -> Option<MemberName> {
     let (obs, now) = (turn.obs, turn.obs.now);
     let leader = &watched(obs)?.name;
-    if death::is_proven(obs) {
+    let growth = 2_u32.saturating_pow(recent_failovers(turn));
+    if death::is_proven(obs) || fails_to_serve(turn, leader, growth) {
         return Some(leader.clone());
     }
     let silence = obs.silence.as_ref().filter(|it| it.of == *leader)?;
@@ -105,7 +130,6 @@ fn suspected(turn: &mut Turn<'_>) -> Option<MemberName> {
     }
 
     let heard = obs.postgres.received_at.max(Some(silence.since))?;
-    let growth = 2_u32.saturating_pow(recent_failovers(turn));
     let timeout = obs.settings.fast_failover_timeout?.saturating_mul(growth);
     // A probe of the leader's PostgreSQL takes two round trips.
     let until = heard + obs.at_distance(timeout.min(FAILOVER_MEMORY.max(obs.settings.ttl)), 2);
@@ -114,6 +138,27 @@ fn suspected(turn: &mut Turn<'_>) -> Option<MemberName> {
         return None;
     }
     Some(leader.clone())
+}
+
+fn fails_to_serve(turn: &mut Turn<'_>, leader: &MemberName, growth: u32) -> bool {
+    let obs = turn.obs;
+    let Some((verdict, limit)) = obs
+        .verdict_on(leader)
+        .zip(obs.settings.stall_failover_timeout)
+    else {
+        return false;
+    };
+    // The leader has waited for the limit once.
+    let due = verdict.since + limit.saturating_mul(growth - 1).min(FAILOVER_MEMORY);
+    let arrived = obs
+        .postgres
+        .received_at
+        .filter(|_| verdict.ailment.stops_wal());
+    let due = arrived.map_or(due, |at| due.max(at + limit));
+    if obs.now < due {
+        turn.wake_by(due);
+    }
+    obs.now >= due
 }
 
 fn recent_failovers(turn: &Turn<'_>) -> u32 {
@@ -208,12 +253,31 @@ pub(in crate::ha) fn is_cut_off(turn: &Turn<'_>, cluster: &Cluster) -> bool {
     cut.is_some_and(|cut| in_force(cluster, cut))
 }
 
-/// Takes the next step of an early take-over on a running standby whose leader may be dead.
+/// Takes the next step of an early take-over on a running standby whose leader is suspected.
 pub(in crate::ha) fn try_take_over(
     turn: &mut Turn<'_>,
     cluster: &Cluster,
     leader: &Leader,
 ) -> Choice {
+    let (step, why) = next_step(turn, cluster, leader)?;
+    Some(match (why, turn.obs.verdict_on(&leader.name)) {
+        // These reasons speak of a silent leader.
+        (
+            Why::SuspectingLeader { leader }
+            | Why::LeaderHeard { leader, .. }
+            | Why::CannotCutOff { leader, .. }
+            | Why::AwaitingFitStandby { leader }
+            | Why::CuttingOff { leader },
+            Some(verdict),
+        ) => {
+            let ailment = verdict.ailment;
+            (step, Why::LeaderAils { leader, ailment })
+        }
+        (why, _) => (step, why),
+    })
+}
+
+fn next_step(turn: &mut Turn<'_>, cluster: &Cluster, leader: &Leader) -> Choice {
     let from = &leader.name;
     if turn.memory.election.takeover.suspects.as_ref() != Some(from)
         || election::request_in_force(turn, cluster).is_some()
@@ -241,7 +305,7 @@ pub(in crate::ha) fn try_take_over(
         return Some((Step::Rest, Why::LeaderHeard { leader, by }));
     }
     let gone = turn.obs.silence.as_ref().is_some_and(|it| it.gone) || death::is_proven(turn.obs);
-    if answers.is_empty() && !gone {
+    if answers.is_empty() && !gone && turn.obs.verdict_on(from).is_none() {
         let leader = from.clone();
         return Some((Step::Rest, Why::HearingNobody { leader }));
     }
@@ -263,6 +327,15 @@ pub(in crate::ha) fn try_take_over(
     if !votes(&turn.obs.me) {
         return Some((Step::Rest, Why::NotSynchronous));
     }
+    // Only a member knows all reasons against itself, so one that is fit goes first.
+    let away = WalLink::Cut(revision);
+    if !cut
+        && !turn.eligibility.is_clear(Route::TakeOver)
+        && answers.iter().all(|(_, it)| it.wal_link != away)
+    {
+        let leader = from.clone();
+        return Some((Step::Rest, Why::AwaitingFitStandby { leader }));
+    }
     let leader_name = from.clone();
     if !cut || !turn.obs.postgres.cut.is_some_and(|cut| cut.done) {
         let step = match turn.obs.tried.cut_off {
@@ -276,7 +349,6 @@ pub(in crate::ha) fn try_take_over(
             },
         ));
     }
-    let away = WalLink::Cut(revision);
     Some(decide_takeover(
         turn,
         cluster,
@@ -288,7 +360,14 @@ pub(in crate::ha) fn try_take_over(
 
 fn schedule_recheck(turn: &mut Turn<'_>) {
     let died = turn.obs.death.as_ref().map(|death| death.at);
-    let since = turn.obs.silence.as_ref().map(|it| it.since).or(died);
+    let ails = turn.obs.verdicts.leader.as_ref().map(|(_, it)| it.since);
+    let since = turn
+        .obs
+        .silence
+        .as_ref()
+        .map(|it| it.since)
+        .or(died)
+        .or(ails);
     let lasts = since.is_some_and(|since| turn.obs.now.since(since) > QUICK_TAKEOVER_WINDOW);
     turn.wake_in(if lasts {
         SLOW_POLL_MILLIS
@@ -377,8 +456,15 @@ fn decide_takeover(
     }
     let needed = electorate.quorum();
     if known < needed {
-        let votes = known;
-        return (Step::Rest, Why::TooFewVotes { votes, needed });
+        let (votes, absent) = (known, Vec::new());
+        return (
+            Step::Rest,
+            Why::TooFewVotes {
+                votes,
+                needed,
+                absent,
+            },
+        );
     }
     if let Some(why) = turn.eligibility.bar(Route::TakeOver) {
         return (Step::Rest, why);

@@ -51,7 +51,8 @@ impl Vacancy {
                     .claim_or_rest(route, Key::Vacated, Why::LeaderDied { leader })
             });
         }
+        let ailment = turn.obs.verdict_on(&leader).map(|it| it.ailment);
         turn.eligibility
-            .claim_or_rest(route, Key::Vacated, Why::TakingOver { leader })
+            .claim_or_rest(route, Key::Vacated, Why::TakingOver { leader, ailment })
     }
 }

@@ -132,7 +132,16 @@ impl Electorate<'_> {
         }
         let needed = self.sync.quorum + u32::from(!self.includes(me));
         if votes < needed {
-            return Some(Why::TooFewVotes { votes, needed });
+            let has_answered = |name: &MemberName| {
+                name.matches(me) || answers.iter().any(|(peer, _)| name.matches(peer))
+            };
+            let all = std::iter::once(self.leader).chain(&self.sync.standbys);
+            let absent = all.filter(|it| !has_answered(it)).cloned().collect();
+            return Some(Why::TooFewVotes {
+                votes,
+                needed,
+                absent,
+            });
         }
         preference
     }

@@ -18,8 +18,11 @@ pub(in crate::ha) fn note(turn: &mut Turn<'_>, step: &Step, why: &Why) {
         (Step::TakeOver, Why::LeaderDied { leader }) => {
             memory.takeover = Some(format!("failover: the container of {leader} ended"));
         }
-        (Step::TakeOver, Why::TakingOver { leader }) => {
-            memory.takeover = Some(format!("failover: {leader} stopped answering"));
+        (Step::TakeOver, Why::TakingOver { leader, ailment }) => {
+            memory.takeover = Some(match ailment {
+                Some(ailment) => format!("failover: {leader} did not serve, because {ailment}"),
+                None => format!("failover: {leader} stopped answering"),
+            });
         }
         _ if turn.leads && memory.resignation.is_none() => memory.resignation = resignation(why),
         _ => {}

@@ -206,6 +206,7 @@ pub(super) fn routine_duties(turn: &mut Turn<'_>, cluster: &Cluster, timeline: T
         .or_else(|| history(turn, cluster, timeline))
         .or_else(|| failsafe::publish(turn, cluster))
         .or_else(|| isolation::release(turn))
+        .or_else(|| takeover::make_way(turn))
         .or_else(|| takeover::readmit_standbys(turn, cluster))
         .or_else(|| sync::keep(turn, cluster))
         .or_else(|| switchover::waits(turn, cluster))

@@ -168,3 +168,9 @@ pub(in crate::ha) fn all(candidates: &[Candidate], count: usize) -> Nodes {
     }
     nodes
 }
+
+/// How many standbys must confirm a commit for any majority of the members to have it. One candidate stays spare, so that its loss holds up no commit.
+pub(super) fn for_majority(cluster: &Cluster, candidates: &[Candidate]) -> usize {
+    let voters = candidates.iter().filter(|it| !it.never_leads).count();
+    (cluster.members.len().saturating_sub(1) / 2).min(voters.saturating_sub(1))
+}

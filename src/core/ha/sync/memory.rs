@@ -31,6 +31,14 @@ pub(in crate::ha) struct SyncMemory {
     /// The base revision of the last write of `sync` under this lease, until `sync::in_doubt` has looked at its outcome.
     pub(super) sync_sent: Option<Option<Revision>>,
     pub(super) admission: Admission,
+    pub(super) grace: Option<Grace>,
+}
+
+/// Whether commits go on waiting for standbys that have lost their connection (`grace`).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Grace {
+    Until(Moment),
+    Refused,
 }
 
 /// Whether a synchronous primary admits clients (`admission`).

@@ -126,7 +126,7 @@ pub(in crate::ha) struct PlanInput {
     pub(in crate::ha) active: Nodes,
     /// The listed standbys that are known to have every commit acknowledged before the present list was in force.
     pub(in crate::ha) ready: Nodes,
-    /// Listed standbys may still be connecting to this new primary, so they must not be dropped yet.
+    /// Listed standbys may still be connecting to this primary, so they must not be dropped yet.
     pub(in crate::ha) reconnecting: bool,
 }
 

@@ -544,12 +544,8 @@ fn a_voter_that_never_leads_votes() {
         .map(|asked| Peer::silent(asked.name.clone()))
         .collect();
     obs.peers = Some(peers);
-    assert_eq!(
-        decide(&obs, &asked.memory).why,
-        Why::TooFewVotes {
-            votes: 0,
-            needed: 1
-        }
+    assert!(
+        matches!( decide(&obs, &asked.memory).why, Why::TooFewVotes { votes: 0, needed: 1, absent } if !absent.is_empty())
     );
 }
 

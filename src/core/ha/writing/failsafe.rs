@@ -47,7 +47,7 @@ pub(in crate::ha) fn note(turn: &mut Turn<'_>) {
     note_mode(turn);
     note_commits(turn);
     turn.memory.writing.failsafe.should_be_replaced =
-        turn.obs.lease.is_some() && fails_clients(turn);
+        turn.obs.lease.is_some() && (turn.obs.verdicts.own.is_some() || fails_clients(turn));
 }
 
 // --- the leader ---------------------------------------------------------------------------------------------------------------

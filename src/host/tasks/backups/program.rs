@@ -21,6 +21,7 @@ use crate::postgres::Settings;
 use crate::postgres::process::binaries::{self, ChildKind, ToolError, ToolOutput};
 use crate::postgres::process::output::in_message;
 use crate::postgres::process::pidfile::PidFile;
+use crate::postgres::process::priority;
 use crate::postgres::wal::if_present;
 pub(super) use own_file::OwnFile;
 
@@ -320,7 +321,13 @@ pub(super) async fn make(
 fn ending_with(parent: u32) -> Command {
     let mut command = binaries::command("nice", ChildKind::Tool);
     command
-        .args(["-n", "10", "setpriv", "--pdeathsig", "KILL"])
+        .args([
+            "-n",
+            &priority::background(),
+            "setpriv",
+            "--pdeathsig",
+            "KILL",
+        ])
         .args(["/bin/sh", "-c", r#"[ "$PPID" = "$0" ] && exec "$@""#])
         .arg(parent.to_string());
     command
@@ -428,7 +435,7 @@ fn info_command(address: &Address) -> Command {
 }
 
 fn command(address: &Address) -> Command {
-    with_niceness(address, "10")
+    with_niceness(address, &priority::background())
 }
 
 fn with_niceness(address: &Address, niceness: &str) -> Command {

@@ -15,6 +15,7 @@ use crate::postgres::Settings;
 use crate::postgres::directory;
 use crate::postgres::needs::Needs;
 use crate::postgres::process::binaries::{self, ChildKind, ToolError, ToolOutput};
+use crate::postgres::process::priority;
 use crate::postgres::sql::{SqlError, Target};
 use crate::postgres::subscriptions::NO_WORKERS;
 
@@ -99,7 +100,7 @@ impl ScratchServer {
     fn command(&self, more: &[String]) -> Command {
         let mut command = binaries::command("nice", ChildKind::Server);
         command
-            .args(["-n", "10"])
+            .args(["-n", &priority::background()])
             .arg(self.settings.program("postgres"));
         command.arg("-D").arg(&self.settings.data_dir);
         let own = [

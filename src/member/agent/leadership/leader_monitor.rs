@@ -1,5 +1,6 @@
 //! Monitors the leader while this node is a standby that could replace it before its lease ends. The leader's agent sends a heartbeat twice a second
-//! over a persistent connection. If the heartbeats stop, both its agent and its PostgreSQL are probed.
+//! over a persistent connection. If the heartbeats stop, both its agent and its PostgreSQL are probed. If they say that the leader does not serve,
+//! this standby tries whether it is better off.
 //!
 //! This module only listens. The core decides what silence means (`ha::election::takeover`).
 
@@ -7,14 +8,17 @@ use std::convert::Infallible;
 use std::rc::Rc;
 use std::time::Duration;
 
+use futures_util::future::{FutureExt as _, LocalBoxFuture, OptionFuture};
 use tokio::sync::watch;
 
+use super::service::Probe;
 use super::update;
 use crate::agent::distance::RoundTrips;
 use crate::clock;
 use crate::ha::observation::Silence;
 use crate::peers::{Address, Connection, Peers};
-use crate::types::Moment;
+use crate::types::{MemberName, Moment};
+use crate::verdict::{Ailment, Verdict};
 
 /// The interval between the leader's heartbeats.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(512);
@@ -26,6 +30,13 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(250);
 const PROBE_TIMEOUT_AFTER_CLOSE: Duration = Duration::from_millis(100);
 /// The pause between two probes of a silent leader.
 const PROBE_INTERVAL: Duration = Duration::from_millis(100);
+
+/// How long after its last heartbeat a leader that may only be busy is spared new connections to its agent.
+const SPARING_TIME: Duration = Duration::from_secs(3);
+/// A connection counts as forgotten if a heartbeat is still missing on it this long after a new connection has worked.
+const LATE_HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(1500);
+/// The longest time that a leader gets to recover after this standby's own disk has stalled.
+const SHARED_STALL_GRACE: Duration = Duration::from_secs(3);
 
 /// The leader that is monitored.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -46,21 +57,28 @@ pub struct SilentConnection {
 pub struct LeaderMonitor {
     target: watch::Sender<Option<MonitoredLeader>>,
     silence: watch::Receiver<Option<Silence>>,
+    verdict: watch::Receiver<Option<(MemberName, Verdict)>>,
     forgotten: watch::Receiver<Option<SilentConnection>>,
 }
 
 /// The channels on which the task publishes its findings.
 struct Findings {
     silence: watch::Sender<Option<Silence>>,
+    /// What the last heartbeat has said.
+    ailment: watch::Sender<Option<(MemberName, Ailment)>>,
     forgotten: watch::Sender<Option<SilentConnection>>,
 }
 
 impl LeaderMonitor {
-    pub fn new(client: Rc<dyn Peers>, round_trips: RoundTrips) -> Self {
+    pub fn new(client: Rc<dyn Peers>, probe: Rc<dyn Probe>, round_trips: RoundTrips) -> Self {
         let (target, watched) = watch::channel(None);
         let (said, silence) = watch::channel(None);
         let (lost, forgotten) = watch::channel(None);
+        let ((ailment, reported), (confirmed, verdict)) =
+            (watch::channel(None), watch::channel(None));
+        tokio::task::spawn_local(confirm(probe, reported, confirmed));
         let findings = Findings {
+            ailment,
             silence: said,
             forgotten: lost,
         };
@@ -68,6 +86,7 @@ impl LeaderMonitor {
         LeaderMonitor {
             target,
             silence,
+            verdict,
             forgotten,
         }
     }
@@ -87,10 +106,53 @@ impl LeaderMonitor {
         self.silence.borrow().clone()
     }
 
-    /// Resolves when the leader falls silent or answers again.
+    /// See [`crate::verdict::Verdicts::leader`].
+    pub fn verdict(&self) -> Option<(MemberName, Verdict)> {
+        self.verdict.borrow().clone()
+    }
+
+    /// Resolves when the leader's silence or the verdict on it changes.
     pub async fn changed(&mut self) {
-        if self.silence.changed().await.is_err() {
-            std::future::pending::<()>().await;
+        tokio::select! {
+            biased;
+            Ok(()) = self.silence.changed() => {}
+            Ok(()) = self.verdict.changed() => {}
+            else => std::future::pending().await,
+        }
+    }
+}
+
+/// Passes the leader's ailment on once this standby has been found free of it.
+async fn confirm(
+    probe: Rc<dyn Probe>,
+    mut reported: watch::Receiver<Option<(MemberName, Ailment)>>,
+    confirmed: watch::Sender<Option<(MemberName, Verdict)>>,
+) {
+    loop {
+        update(&confirmed, None);
+        let (report, since) = (reported.borrow_and_update().clone(), clock::now());
+        let trial = async {
+            let (leader, ailment) = report?;
+            if !probe.is_spared(ailment).await {
+                tracing::warn!(
+                    "{leader} does not serve, because {ailment}, and this member is no better off"
+                );
+                return None;
+            }
+            // All volumes may have stalled together, and the leader's may be the last to come back.
+            tokio::time::sleep((clock::now().since(since) * 4).min(SHARED_STALL_GRACE)).await;
+            Some((leader, Verdict { ailment, since }))
+        };
+        let changed = tokio::select! {
+            biased;
+            changed = reported.changed() => changed,
+            verdict = trial => {
+                update(&confirmed, verdict);
+                reported.changed().await
+            }
+        };
+        if changed.is_err() {
+            return;
         }
     }
 }
@@ -105,6 +167,7 @@ async fn listen(
         findings
             .silence
             .send_if_modified(|silence| silence.take().is_some());
+        update(&findings.ailment, None);
         let leader = target.borrow_and_update().clone();
         let changed = match leader {
             None => target.changed().await,
@@ -132,17 +195,45 @@ enum ProbeResult {
     Nothing,
 }
 
+/// The wait for a heartbeat. It returns the connection, and whether that is still open.
+type NextBeat = LocalBoxFuture<'static, (Box<dyn Connection>, bool)>;
+
+fn next_beat(mut line: Box<dyn Connection>) -> NextBeat {
+    async move {
+        let is_open = line.beats().await;
+        (line, is_open)
+    }
+    .boxed_local()
+}
+
+async fn report_if_forgotten(
+    overdue: NextBeat,
+    leader: Address,
+    forgotten: watch::Sender<Option<SilentConnection>>,
+) {
+    if tokio::time::timeout(LATE_HEARTBEAT_TIMEOUT, overdue)
+        .await
+        .is_err()
+    {
+        forgotten.send_replace(Some(SilentConnection {
+            leader,
+            at: clock::now(),
+        }));
+    }
+}
+
 async fn hear(
     client: &dyn Peers,
     round_trips: &RoundTrips,
     leader: &MonitoredLeader,
     findings: &Findings,
 ) -> Infallible {
-    let mut line = client.connection(&leader.member, Some(HEARTBEAT_INTERVAL));
+    let new_line = || client.connection(&leader.member, Some(HEARTBEAT_INTERVAL));
+    let mut line = new_line();
     let silence = &findings.silence;
     let (mut heard, mut gone) = (clock::now(), false);
-    // Whether the last connection fell silent without being closed.
-    let mut has_missed = false;
+    // A busy leader sends a late heartbeat sooner than it completes a handshake, so its connection is kept.
+    let mut overdue: Option<NextBeat> = None;
     loop {
         let name = &leader.member.name;
         let time_limit = match gone {
@@ -150,12 +241,32 @@ async fn hear(
             true => PROBE_TIMEOUT_AFTER_CLOSE + round_trips.to(name) * 2,
             false => round_trips.timeout(name, PROBE_TIMEOUT),
         };
-        let answer = ask(client, &mut *line, leader, time_limit).await;
-        if answer == ProbeResult::Agent && std::mem::take(&mut has_missed) {
-            findings.forgotten.send_replace(Some(SilentConnection {
-                leader: leader.member.clone(),
-                at: clock::now(),
-            }));
+        // Handshakes would make a busy agent later still. They can wait while its PostgreSQL is just as slow.
+        let may_be_busy = overdue.is_some() && clock::now().since(heard) < SPARING_TIME;
+        let probing = async {
+            let server = client.server_answers(leader.conn_url.as_deref().unwrap_or_default());
+            match may_be_busy && tokio::time::timeout(time_limit, server).await.is_err() {
+                true => ProbeResult::Nothing,
+                false => ask(client, &mut *line, leader, time_limit).await,
+            }
+        };
+        let answer = tokio::select! {
+            biased;
+            Some((kept, is_open)) = OptionFuture::from(overdue.as_mut()) => {
+                (line, overdue, gone) = (kept, None, !is_open);
+                if gone {
+                    continue;
+                }
+                ProbeResult::Agent
+            }
+            answer = probing => answer,
+        };
+        if let Some(overdue) = overdue.take_if(|_| answer == ProbeResult::Agent) {
+            tokio::task::spawn_local(report_if_forgotten(
+                overdue,
+                leader.member.clone(),
+                findings.forgotten.clone(),
+            ));
         }
         match answer {
             ProbeResult::Agent | ProbeResult::Server => {
@@ -178,15 +289,19 @@ async fn hear(
             continue;
         }
         // Listen until the leader misses a heartbeat or the connection is closed.
-        gone = loop {
-            match tokio::time::timeout(HEARTBEAT_TIMEOUT + round_trips.to(name), line.beats()).await
-            {
-                Ok(true) => heard = clock::now(),
-                Ok(false) => break true,
+        (line, gone) = loop {
+            update(
+                &findings.ailment,
+                line.ailment().map(|it| (name.clone(), it)),
+            );
+            let mut beat = next_beat(line);
+            match tokio::time::timeout(HEARTBEAT_TIMEOUT + round_trips.to(name), &mut beat).await {
+                Ok((open, true)) => (line, heard) = (open, clock::now()),
+                Ok((closed, false)) => break (closed, true),
                 Err(_) => {
-                    has_missed = true;
+                    overdue = Some(beat);
                     round_trips.doubt();
-                    break false;
+                    break (new_line(), false);
                 }
             }
         };

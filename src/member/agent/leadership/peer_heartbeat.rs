@@ -215,6 +215,10 @@ mod tests {
             self.0 || std::future::pending().await
         }
 
+        fn ailment(&self) -> Option<crate::verdict::Ailment> {
+            None
+        }
+
         fn is_taken(&self) -> bool {
             false
         }

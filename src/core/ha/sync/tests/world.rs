@@ -212,9 +212,10 @@ impl World {
     /// Runs one turn on the primary, whose agent may die after any step.
     pub(super) fn turn(&mut self) {
         self.now = self.now + Duration::from_millis(120);
-        let mut tried = Tried::default();
+        let (mut tried, mut peers) = (Tried::default(), None);
         for _ in 0..24 {
             let mut obs = self.primary_observation();
+            obs.peers.clone_from(&peers);
             obs.tried = tried;
             let Decision {
                 step, memory, why, ..
@@ -222,6 +223,14 @@ impl World {
             self.memory = memory;
             match step {
                 Step::Rest => return,
+                Step::AskPeers { targets } => {
+                    peers = Some(
+                        targets
+                            .into_iter()
+                            .map(|it| Peer::silent(it.name))
+                            .collect(),
+                    )
+                }
                 Step::Renew => tried.renew = Some(Outcome::Done),
                 Step::Write(Write::Sync(sync)) => tried.write = Some(self.write(sync)),
                 Step::SetSynchronousNames(names) => {
@@ -587,6 +596,7 @@ pub(super) fn base_observation(me: usize, cluster: Cluster) -> Observation {
         disk_hangs_since: None,
         job_stalled_since: None,
         silence: None,
+        verdicts: Default::default(),
         death: None,
         holder: crate::ha::ledger::HolderView::default(),
         grant: None,

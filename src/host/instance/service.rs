@@ -1,0 +1,135 @@
+//! Tells a leader that is stuck from one that is busy, for [`crate::verdict`].
+//!
+//! The time of a commit would be no test, because healthy disks take seconds beside a backup. A server counts as stuck only if nothing that it waits
+//! for does any work. In every doubt it counts as busy, and the longer limits apply. No look writes WAL.
+
+mod database;
+mod pulse;
+mod volumes;
+
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use howdah_member::agent::leadership::service::{Finding, Probe};
+
+use super::plan::Plan;
+use crate::host::blocking_worker::BlockingWorker;
+use crate::postgres::process::{self, Postmaster};
+use crate::types::Moment;
+use crate::verdict::Ailment;
+use database::DatabaseCheck;
+use pulse::{Beat, Pulse};
+use volumes::Volumes;
+
+/// What the loop has last seen of the server.
+pub(in crate::host) struct Subject {
+    pub(in crate::host) plan: Arc<Plan>,
+    /// The postmaster, if it accepts connections.
+    pub(in crate::host) postmaster: Option<Postmaster>,
+    /// `candidate_free_space`, or `None` if `candidate_checks` is off.
+    pub(in crate::host) free_space: Option<u64>,
+}
+
+#[derive(Default)]
+pub(in crate::host) struct LocalProbe {
+    subject: RefCell<Option<Rc<Subject>>>,
+    /// What one look leaves for the next.
+    kept: Cell<(Pulse, Volumes, DatabaseCheck)>,
+    /// Makes the trials of a standby. A disk that hangs for good holds up only one thread.
+    trials: BlockingWorker,
+    disk_hangs_since: Cell<Option<Moment>>,
+}
+
+impl LocalProbe {
+    pub(in crate::host) fn set_subject(&self, subject: Subject) {
+        self.subject.replace(Some(Rc::new(subject)));
+    }
+
+    /// When the trial write began that has yet to end.
+    pub(super) fn disk_hangs_since(&self) -> Option<Moment> {
+        self.disk_hangs_since.get()
+    }
+
+    fn subject(&self) -> Option<Rc<Subject>> {
+        self.subject.borrow().clone()
+    }
+}
+
+#[async_trait(?Send)]
+impl Probe for LocalProbe {
+    async fn look(&self) -> Finding {
+        let Some(subject) = self.subject() else {
+            return Finding::Idle;
+        };
+        let (mut pulse, mut volumes, mut database) = self.kept.take();
+        let beat = pulse.take(&subject).await;
+        let refusal = volumes
+            .refusal(&subject)
+            .await
+            .or(database.ailment(&subject));
+        let stall = stall(beat, &subject, &mut pulse, &mut volumes);
+        self.disk_hangs_since.set(volumes.trial_since());
+        self.kept.set((pulse, volumes, database));
+        refusal.map_or(stall, Finding::Ails)
+    }
+
+    fn rest(&self) {
+        self.kept.take();
+        self.disk_hangs_since.take();
+    }
+
+    async fn is_spared(&self, ailment: Ailment) -> bool {
+        let Some(subject) = self.subject().filter(|it| it.postmaster.is_some()) else {
+            return false;
+        };
+        let has_database = ailment != Ailment::DatabaseBroken
+            || database::is_broken(subject.plan.clone(), false).await == Some(false);
+        has_database
+            && volumes::take_writes(&self.trials, &subject, ailment == Ailment::VolumeFull).await
+    }
+}
+
+/// Judges whether commits stand still.
+fn stall(beat: Beat, subject: &Subject, pulse: &mut Pulse, volumes: &mut Volumes) -> Finding {
+    volumes.read_counters();
+    let (suspects, is_wal_awaited, is_silent) = match beat {
+        Beat::Unknown => return Finding::Idle,
+        Beat::Moves => return Finding::Busy,
+        Beat::Rests {
+            working,
+            is_wal_awaited,
+        } => (working, is_wal_awaited, false),
+        Beat::Silent => (
+            subject
+                .postmaster
+                .iter()
+                .flat_map(process::family)
+                .collect(),
+            false,
+            true,
+        ),
+    };
+    let mut states = String::new();
+    for state in process::states(suspects) {
+        // The answer may only be waiting for a processor, and so may whoever holds up the file system.
+        if state == 'R' && is_silent {
+            return Finding::Busy;
+        }
+        states.push(state);
+    }
+    if states.contains('D') {
+        return match volumes.is_any_hung() {
+            true => Finding::Ails(Ailment::DiskHangs),
+            false => Finding::Busy,
+        };
+    }
+    if is_silent {
+        pulse.ask_on_another_session(subject);
+    }
+    match is_silent || (is_wal_awaited && states.contains('T') && !states.contains('R')) {
+        true => Finding::Ails(Ailment::ServerHangs),
+        false => Finding::Idle,
+    }
+}

@@ -1,0 +1,207 @@
+//! Finds the volumes that are full, refuse writes or hang. Every access to them is on a thread that may block.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use rustix::fs::{Dev, StatVfsMountFlags, major, minor};
+use rustix::io::Errno;
+
+use super::Subject;
+use crate::clock;
+use crate::host::blocking_worker::BlockingWorker;
+use crate::host::instance::disk::probe_directory;
+use crate::host::instance::serving::{MIN_FREE_INODES, directories};
+use crate::types::Moment;
+use crate::verdict::{Ailment, OFFER_TIME};
+
+const SURVEY_INTERVAL: Duration = Duration::from_millis(600);
+const SURVEY_TIMEOUT: Duration = Duration::from_millis(100);
+/// With less room than a WAL segment of the usual size takes, PostgreSQL is about to crash.
+const FULL_BYTES: u64 = 16 << 20;
+/// A standby needs this much room to replace a full leader. Equal volumes fill together.
+const ROOMY_BYTES: u64 = 8 * FULL_BYTES;
+
+#[derive(Default)]
+pub(super) struct Volumes {
+    all: BTreeMap<Dev, Volume>,
+    surveyor: BlockingWorker,
+    surveyed: Option<Moment>,
+    refusal: Option<Ailment>,
+}
+
+#[derive(Default)]
+struct Volume {
+    directory: PathBuf,
+    counters: Option<Counters>,
+    /// The device has completed nothing between the last two looks.
+    is_still: bool,
+    trial: BlockingWorker,
+}
+
+/// What the kernel has counted for a block device (Linux's Documentation/block/stat.rst).
+#[derive(Debug, Clone, Copy)]
+struct Counters {
+    reads: u64,
+    /// Completed writes, discards and flushes.
+    writes: u64,
+    in_flight: u64,
+}
+
+impl Counters {
+    fn parse(text: &str) -> Option<Counters> {
+        let fields: Vec<u64> = text
+            .split_whitespace()
+            .map_while(|it| it.parse().ok())
+            .collect();
+        let writes = [4, 11, 15].iter().filter_map(|at| fields.get(*at)).sum();
+        // A device whose statistics are turned off shows only zeros.
+        (writes > 0).then_some(Counters {
+            reads: *fields.first()?,
+            writes,
+            in_flight: *fields.get(8)?,
+        })
+    }
+
+    /// Reads count only while requests queue behind them, because a frozen file system is still read.
+    fn is_still_since(self, before: Counters) -> bool {
+        self.writes == before.writes && (self.reads == before.reads || self.in_flight == 0)
+    }
+}
+
+impl Volumes {
+    /// Returns why a volume refuses writes, if one does.
+    pub(super) async fn refusal(&mut self, subject: &Subject) -> Option<Ailment> {
+        if self
+            .surveyed
+            .is_some_and(|at| clock::now().since(at) < SURVEY_INTERVAL)
+        {
+            return self.refusal;
+        }
+        let (data_dir, free_space) = (
+            subject.plan.effective.settings.data_dir.clone(),
+            subject.free_space,
+        );
+        // A file system that has given up after an error may show no flag. PostgreSQL crashes on it.
+        let is_down = subject.postmaster.is_none();
+        let surveying = self.surveyor.run(SURVEY_TIMEOUT, move || {
+            let refusal = free_space.and_then(|it| {
+                directories(&data_dir).find_map(|path| refusal(&path, it.min(FULL_BYTES), is_down))
+            });
+            (by_device(&data_dir), refusal)
+        });
+        let surveyed = surveying.await.ok();
+        (self.surveyed, self.refusal) = (Some(clock::now()), None);
+        let (devices, refusal) = surveyed?;
+        self.all.retain(|device, _| devices.contains_key(device));
+        for (device, directory) in devices {
+            self.all.entry(device).or_default().directory = directory;
+        }
+        self.refusal = refusal;
+        refusal
+    }
+
+    /// A file system without a device of its own, such as NFS, ZFS or Btrfs, has no counters and never counts as still.
+    pub(super) fn read_counters(&mut self) {
+        for (device, volume) in &mut self.all {
+            let text = fs::read_to_string(format!(
+                "/sys/dev/block/{}:{}/stat",
+                major(*device),
+                minor(*device)
+            ));
+            let now = text.ok().and_then(|it| Counters::parse(&it));
+            let before = std::mem::replace(&mut volume.counters, now);
+            volume.is_still = now
+                .zip(before)
+                .is_some_and(|(now, before)| now.is_still_since(before));
+        }
+    }
+
+    /// Whether a device completes nothing although a trial write waits for it. Starts that trial, because a still device may only be unused.
+    pub(super) fn is_any_hung(&self) -> bool {
+        let mut is_hung = false;
+        for volume in self.all.values().filter(|it| it.is_still) {
+            is_hung |= volume.trial.busy_since().is_some();
+            let directory = volume.directory.clone();
+            volume
+                .trial
+                .begin(move || drop(probe_directory(&directory)));
+        }
+        is_hung
+    }
+
+    pub(super) fn trial_since(&self) -> Option<Moment> {
+        self.all
+            .values()
+            .filter(|it| it.is_still)
+            .filter_map(|it| it.trial.busy_since())
+            .min()
+    }
+}
+
+/// Whether a trial write succeeds on each of a standby's volumes.
+pub(super) async fn take_writes(
+    worker: &BlockingWorker,
+    subject: &Subject,
+    needs_room: bool,
+) -> bool {
+    let data_dir = subject.plan.effective.settings.data_dir.clone();
+    let room = if needs_room { ROOMY_BYTES } else { 0 };
+    let trial = move || {
+        by_device(&data_dir)
+            .values()
+            .all(|it| refusal(it, room, true).is_none())
+    };
+    worker.run(OFFER_TIME, trial).await.unwrap_or(false)
+}
+
+/// One of the server's directories on each of its volumes.
+fn by_device(data_dir: &Path) -> BTreeMap<Dev, PathBuf> {
+    directories(data_dir)
+        .filter_map(|it| Some((it.metadata().ok()?.dev(), it)))
+        .collect()
+}
+
+fn refusal(directory: &Path, room: u64, tries: bool) -> Option<Ailment> {
+    if let Ok(space) = rustix::fs::statvfs(directory) {
+        if space.f_flag.contains(StatVfsMountFlags::RDONLY) {
+            return Some(Ailment::VolumeReadOnly);
+        }
+        // A file system without a limit reports no blocks or no inodes at all.
+        let lacks_blocks =
+            space.f_blocks > 0 && space.f_bavail.saturating_mul(space.f_frsize) < room;
+        if lacks_blocks || (room > 0 && space.f_files > 0 && space.f_favail < MIN_FREE_INODES) {
+            return Some(Ailment::VolumeFull);
+        }
+    }
+    match Errno::from_io_error(&tries.then(|| probe_directory(directory))?.err()?)? {
+        Errno::NOSPC | Errno::DQUOT => Some(Ailment::VolumeFull),
+        Errno::ROFS | Errno::IO => Some(Ailment::VolumeReadOnly),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Counters;
+
+    #[test]
+    fn a_device_that_does_any_work_for_its_queue_is_not_still() {
+        let counters = |reads, writes, in_flight, flushes| {
+            Counters::parse(&format!(
+                "{reads} 0 0 0 {writes} 0 0 0 {in_flight} 0 0 0 0 0 0 {flushes} 0"
+            ))
+        };
+        let is_still =
+            |now: Option<Counters>| now.unwrap().is_still_since(counters(5, 5, 0, 5).unwrap());
+        assert!(is_still(counters(5, 5, 9, 5)) && is_still(counters(6, 5, 0, 5)));
+        assert!(
+            !is_still(counters(5, 6, 9, 5))
+                && !is_still(counters(5, 5, 9, 6))
+                && !is_still(counters(6, 5, 9, 5))
+        );
+        assert!(counters(0, 0, 0, 0).is_none());
+    }
+}

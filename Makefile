@@ -58,7 +58,7 @@ features: ## Run the crate's and the store's tests with each store built alone, 
 		cargo test --locked --quiet --package howdah --no-default-features --features "$$store" --lib --test dcs || exit 1; \
 	done
 
-chaos: binary ## Inject random faults into a cluster for MINUTES (default 10) and print a table; CLUSTER=production or etcd runs only that one, SEED=N repeats the faults
+chaos: binary ## Inject random faults into a cluster for MINUTES (default 10) and print a table; CLUSTER=production, overload or etcd runs only that one, SEED=N repeats the faults
 	@BINARY=target/release/howdah TIERS=chaos FOLLOW=1 HOWDAH_CHAOS_MINUTES=$(or $(MINUTES),10) HOWDAH_CHAOS_SEED=$(SEED) HOWDAH_CHAOS_CLUSTER=$(CLUSTER) tests/run.sh
 
 kubelet: binary ## Test the manifests on real Kubernetes nodes, with faults in the leader's pod and node; RUNS=N repeats the faults

@@ -374,7 +374,7 @@ tier e2e 120m e2e
 # This tier tests all stores at once, with deadlines of seconds.
 tier dcs 55m dcs
 minutes=${HOWDAH_CHAOS_MINUTES:-2.5}
-tier chaos $((2 * ${minutes%%.*} + 50))m chaos
+tier chaos $((3 * ${minutes%%.*} + 50))m chaos
 # The tier `kubelet` runs only if TIERS names it, because its nodes need privileges that many CI servers do not grant.
 case " ${TIERS:-} " in *" kubelet "*) tier kubelet 60m kubelet ;; esac
 tier sim 40m ended sim

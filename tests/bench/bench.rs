@@ -8,6 +8,7 @@
 //! | KILLS | how often each leader fault is repeated in `takeover`, `death` and `silence` (20) |
 //! | TIMINGS | the short lease: `ttl`, `loop_wait` and `retry_timeout` in seconds (5,1,2; Patroni accepts no `ttl` below 20) |
 //! | SIZES | the dirty buffers and WAL in `loaded`, in multiples of 400 MB (1,4) |
+//! | BESIDE | an image whose killed leader `hosts` measures too, in turns with this one |
 //! | IMAGE | another image to measure |
 
 #![allow(clippy::unwrap_used, reason = "a failed measurement is a failed run")]
@@ -22,6 +23,7 @@ mod commits;
 mod crowd;
 mod distance;
 mod failover;
+mod hosts;
 mod idle;
 mod images;
 mod lease;
@@ -50,7 +52,7 @@ use report::Report;
 /// The name of a part of the benchmark, and the function that measures its rows. The `usize` is the number of repetitions.
 type Part = (&'static str, fn(&mut Report, usize));
 
-const PARTS: [Part; 19] = [
+const PARTS: [Part; 20] = [
     ("images", images::measure),
     ("startup", startup::measure),
     ("failover", failover::measure),
@@ -59,6 +61,7 @@ const PARTS: [Part; 19] = [
     ("silence", takeover::measure_silence),
     ("commits", commits::measure),
     ("loaded", loaded::measure),
+    ("hosts", hosts::measure),
     ("distance", distance::measure),
     ("cache", cache::measure),
     ("lease", lease::measure),

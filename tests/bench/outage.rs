@@ -81,8 +81,13 @@ pub(crate) fn report_phases(
     let median = gaps[gaps.len() / 2];
     report.medians(name, "s", gaps);
     for (at, (phase, _)) in phases.iter().enumerate() {
-        let values = outages.iter().filter_map(|(_, phases)| phases[at]);
-        report.medians(&format!("… until {phase}"), "s", values.collect());
+        let values: Vec<f64> = outages
+            .iter()
+            .filter_map(|(_, phases)| phases[at])
+            .collect();
+        if !values.is_empty() {
+            report.medians(&format!("… until {phase}"), "s", values);
+        }
     }
     median
 }

@@ -24,6 +24,7 @@ mod rng;
 
 mod field;
 mod harm;
+mod overload;
 mod plan;
 mod production;
 mod rounds;
@@ -56,6 +57,11 @@ fn announce(cluster: &str) -> (f64, u64) {
 fn production_survives_faults_of_whole_hosts() {
     let (minutes, seed) = announce("in the production mode");
     production::run(minutes, seed);
+}
+
+#[test]
+fn overload_replaces_no_leader_and_drops_no_standby() {
+    overload::run(announce("under overload").0);
 }
 
 #[test]

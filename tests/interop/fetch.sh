@@ -40,5 +40,5 @@ case $chosen in
 esac
 fetch linters ruff mypy
 fetch s3 'moto==5.*' flask flask-cors py-partiql-parser PyYAML
-fetch drivers 'SQLAlchemy==2.1.*' 'psycopg[binary]==3.*' asyncpg pg8000 'Django==5.*' dj-database-url 'procrastinate==3.10.*'
+fetch drivers 'SQLAlchemy==2.1.*' 'psycopg[binary]==3.*' 'psycopg-pool>=3.3' asyncpg pg8000 'Django==5.*' dj-database-url 'procrastinate==3.10.*'
 case $chosen in *" other-drivers "*) tests/agent/drivers/build.sh ;; esac

@@ -7,12 +7,13 @@ sources=$(cd "$(dirname "$0")" && pwd)
 place=$sources/../../../target/drivers
 mkdir -p "$place"
 cd "$place"
-if [ ! -e unpacked ]; then
-    apt-get download -qq -o APT::Sandbox::User= libpostgresql-jdbc-java golang-github-lib-pq-dev node-pg node-split2 node-xtend
+if [ ! -e unpacked ] || [ ! -e usr/share/java/HikariCP.jar ]; then
+    apt-get download -qq -o APT::Sandbox::User= libpostgresql-jdbc-java libhikaricp-java libslf4j-java golang-github-lib-pq-dev node-pg node-split2 node-xtend
     for package in *.deb; do dpkg-deb -x "$package" .; done
     touch unpacked
 fi
 javac -d . "$sources/Client.java"
+javac -d . -cp usr/share/java/HikariCP.jar "$sources/../../e2e/pools/Pooled.java"
 GO111MODULE=off GOPATH=$PWD/usr/share/gocode GOCACHE=$PWD/cache CGO_ENABLED=0 go build -o go-client "$sources/client.go"
 applications=$sources/../../e2e/applications
 javac -d . "$applications/Application.java"

@@ -1,5 +1,6 @@
 //! Three members in the production mode with its defaults, and clients of the connection string that they print.
 
+pub mod application;
 pub mod machines;
 pub mod wires;
 pub mod writers;

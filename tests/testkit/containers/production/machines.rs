@@ -11,7 +11,9 @@ use rustix::ioctl::{Setter, ioctl};
 
 use super::wires::{self, Weather};
 use super::{MEMBERS, member_options};
-use crate::containers::docker::{Container, Lab, docker, docker_output, image, wait_until};
+use crate::containers::docker::{
+    Container, Lab, docker, docker_output, image, run_once, wait_until,
+};
 
 fn try_shell(script: &str) -> Result<(), String> {
     let output = Command::new("sh").args(["-ec", script]).output().unwrap();
@@ -23,7 +25,7 @@ pub(super) fn shell(script: &str) {
     try_shell(script).unwrap_or_else(|complaint| panic!("{complaint}"));
 }
 
-pub(super) fn pid(container: &Container) -> String {
+pub fn pid(container: &Container) -> String {
     container.inspect()["State"]["Pid"].to_string()
 }
 
@@ -45,6 +47,20 @@ impl Machine {
     /// Takes all free space. The member may free some later, so this is repeated.
     pub fn fill_disk(&self) {
         let _full = self.on_disk("fallocate -l 2G $disk/junk || cat /dev/zero >>$disk/junk");
+    }
+
+    /// Makes the file system give up as it does after an error of its device.
+    pub fn abort_disk(&self) {
+        self.on_disk("mountpoint -q $disk; mount -o remount,abort $disk")
+            .unwrap();
+    }
+
+    /// Sends a signal to every process of PostgreSQL.
+    pub fn signal_postgres(&self, signal: &str) {
+        let script = format!(
+            r#"for p in /proc/[0-9]*; do read -r name <$p/comm; [ "$name" != postgres ] || kill -{signal} ${{p#/proc/}}; done; true"#
+        );
+        self.member.shell(&script).unwrap();
     }
 
     pub fn repair_disk(&self) {
@@ -82,7 +98,7 @@ pub struct Machines {
     /// It is near every member, and trusts the cluster's authority.
     pub client: Container,
     pub weather: Arc<Mutex<Weather>>,
-    _lab: Lab,
+    lab: Lab,
     _folder: tempfile::TempDir,
 }
 
@@ -91,9 +107,45 @@ impl Machines {
         self.all.iter().map(|it| &it.member).collect()
     }
 
+    /// Runs a router on the client's host as `patronictl certificate --router` says, and returns the connection string that it prints.
+    pub fn start_router(&self) -> String {
+        let mut asking = vec!["--network=none", "--entrypoint=patronictl"];
+        let (options, image) = (member_options(), image());
+        asking.extend(options.iter().map(String::as_str).chain([
+            &image,
+            "certificate",
+            "--router",
+        ]));
+        let advice = String::from_utf8(run_once(&asking).stderr).unwrap();
+        let network = format!("--network=container:{}", self.client.full);
+        let variables = advice
+            .split_whitespace()
+            .filter(|it| it.starts_with("PATRONI_"));
+        let options: Vec<&str> = variables
+            .flat_map(|it| ["-e", it])
+            .chain([network.as_str(), "--no-healthcheck"])
+            .collect();
+        let router = self
+            .lab
+            .launch("router", &image, &options, &["howdah", "router"]);
+        wait_until("the router is ready", Duration::from_secs(60), || {
+            router.exec(&["howdah", "healthcheck", "readiness"]).is_ok()
+        });
+        advice
+            .split_whitespace()
+            .find(|it| it.starts_with("postgresql://"))
+            .unwrap()
+            .to_owned()
+    }
+
     /// Starts the members with nothing but what the production mode requires, and an application's role.
     pub fn start() -> Machines {
-        let (lab, image) = (Lab::new("machines"), image());
+        Machines::start_with(&image(), |_| Vec::new())
+    }
+
+    /// Like [`Machines::start`]. `limits` gives more of Docker's options for the member on a loop device.
+    pub fn start_with(image: &str, limits: impl Fn(&str) -> Vec<String>) -> Machines {
+        let (lab, image) = (Lab::new("machines"), image.to_owned());
         // The images are too large for memory.
         let folder = tempfile::tempdir_in("/var/tmp").unwrap();
         let names = MEMBERS.iter().enumerate();
@@ -129,7 +181,14 @@ impl Machines {
                 disk.display()
             ));
             let volume = format!("--volume={}/volume:/var/lib/postgresql", disk.display());
-            let mut options: Vec<&str> = common.iter().map(String::as_str).collect();
+            let device = Command::new("findmnt")
+                .args(["-no", "SOURCE"])
+                .arg(&disk)
+                .output()
+                .unwrap()
+                .stdout;
+            let limits = limits(String::from_utf8_lossy(&device).trim());
+            let mut options: Vec<&str> = common.iter().chain(&limits).map(String::as_str).collect();
             options.extend([&volume, "--memory=1g"]);
             let member = lab.run_beside(host, &host.name, &image, &options);
             Machine { member, disk }
@@ -139,7 +198,7 @@ impl Machines {
             all,
             client,
             weather,
-            _lab: lab,
+            lab,
             _folder: folder,
         }
     }

@@ -1,0 +1,140 @@
+//! A leader that does not serve is replaced within seconds, and one that only seems not to is left alone. `make bench` has the exact times.
+
+use std::time::Duration;
+
+use howdah::clock;
+use testkit::containers::judge;
+use testkit::containers::production::application::{Application, query};
+use testkit::containers::production::machines::{Machine, Machines};
+
+use crate::docker::wait_until;
+
+/// Every other way of replacing such a leader takes longer.
+const LIMIT: Duration = Duration::from_secs(12);
+
+fn is_replaced(application: &Application, because: &str, fault: fn(&Machine)) {
+    let (leader, began) = (application.leader(), clock::now());
+    let timeline = application.await_commit(began);
+    fault(&application.machines.all[leader]);
+    application.await_timeline_after(timeline);
+    let outage = judge::outage(&application.writers.acks(true), began, clock::now());
+    assert!(outage < LIMIT, "{outage:?}");
+    let said = format!("which does not serve, because {because}");
+    assert!(
+        application
+            .machines
+            .members()
+            .iter()
+            .any(|it| it.logs().contains(&said))
+    );
+    application.assert_kept_by((leader + 1) % 3);
+}
+
+fn stall(machines: &[Machine], time: Duration) {
+    machines.iter().for_each(Machine::hang_disk);
+    let end = clock::now() + time;
+    wait_until("the stall has lasted", time * 2, || clock::now() >= end);
+    machines.iter().for_each(Machine::repair_disk);
+}
+
+fn assert_first_leader_stays(application: &Application, time: Duration) {
+    assert_eq!(application.await_commit(clock::now() + time), 1);
+}
+
+#[test]
+fn a_hung_disk_counts_unless_it_is_brief_or_everywhere() {
+    let application = Application::on(Machines::start());
+    let (leader, all) = (application.leader(), &application.machines.all);
+    stall(&all[leader..=leader], Duration::from_secs(1));
+    assert_first_leader_stays(&application, Duration::from_secs(1));
+
+    is_replaced(
+        &application,
+        "its disk completes no writes",
+        Machine::hang_disk,
+    );
+    all[leader].repair_disk();
+    application.leader();
+    application.assert_kept_by(leader);
+    // This comes last, because the store stalls too, and the failsafe promises that follow bar a take-over for one `ttl`.
+    let timeline = application.await_commit(clock::now());
+    stall(all, Duration::from_secs(10));
+    assert_eq!(
+        application.await_commit(clock::now() + Duration::from_secs(5)),
+        timeline
+    );
+}
+
+#[test]
+fn a_full_disk_counts_if_the_standbys_have_room() {
+    let application = Application::on(Machines::start());
+    let members = application.machines.members();
+    let leader = members[application.leader()];
+    let leave = |megabytes| {
+        format!(
+            "cd /var/lib/postgresql; fallocate -l $(($(df -m --output=avail . | tail -n 1) - {megabytes}))M junk"
+        )
+    };
+    for member in members.iter().filter(|it| it.name != leader.name) {
+        member.shell(&leave(60)).unwrap();
+    }
+    leader.shell(&leave(14)).unwrap();
+    wait_until("the standbys decline", LIMIT, || {
+        members.iter().any(|it| it.logs().contains("no better off"))
+    });
+    assert_first_leader_stays(&application, Duration::from_secs(1));
+    for member in [leader].iter().chain(&members) {
+        member.shell("rm -f /var/lib/postgresql/junk").unwrap();
+    }
+    assert_first_leader_stays(&application, Duration::from_secs(2));
+    is_replaced(&application, "its volume is full", Machine::fill_disk);
+}
+
+#[test]
+fn a_read_only_volume_counts() {
+    is_replaced(
+        &Application::on(Machines::start()),
+        "its volume refuses writes",
+        Machine::abort_disk,
+    );
+}
+
+#[test]
+fn a_hung_server_counts_unlike_one_hung_session() {
+    let application = Application::on(Machines::start());
+    let leader = application.machines.members()[application.leader()];
+    let pid = query(
+        leader,
+        "SELECT pid FROM pg_stat_activity WHERE application_name = 'Patroni pulse'",
+    )
+    .unwrap();
+    leader.shell(&format!("kill -STOP {pid}")).unwrap();
+    assert_first_leader_stays(&application, Duration::from_secs(4));
+    assert!(!leader.logs().contains("does not serve"));
+    is_replaced(&application, "its PostgreSQL stands still", |it| {
+        it.signal_postgres("STOP")
+    });
+}
+
+#[test]
+fn a_broken_database_counts_unlike_a_closed_one() {
+    let application = Application::on(Machines::start());
+    let leader = application.machines.members()[application.leader()];
+    let allow = |is_open: bool| {
+        leader
+            .shell(&format!(
+                "psql -U postgres -c 'ALTER DATABASE app ALLOW_CONNECTIONS {is_open}'"
+            ))
+            .unwrap()
+    };
+    allow(false);
+    assert_first_leader_stays(&application, Duration::from_secs(8));
+    assert!(!leader.logs().contains("does not serve"));
+    allow(true);
+    is_replaced(&application, "the application's database", |it| {
+        let file = "SELECT format('%s/base/%s/PG_VERSION', current_setting('data_directory'), oid) FROM pg_database WHERE datname = 'app'";
+        it.member
+            .exec(&["rm", &query(&it.member, file).unwrap()])
+            .unwrap();
+    });
+}

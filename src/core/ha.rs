@@ -176,12 +176,18 @@ fn by_state(turn: &mut Turn<'_>, cluster: &crate::cluster::Cluster) -> (Step, Wh
 
 /// Decides for a member whose postmaster is not running.
 fn stopped(turn: &mut Turn<'_>, cluster: &crate::cluster::Cluster, crashed: bool) -> (Step, Why) {
+    let is_stuck =
+        |it: &crate::cluster::Member| it.cannot_serve.is_some() && !histories::is_ready(it);
     None.or_else(|| rejoin::unusable(turn, cluster))
         .or_else(|| recovery::pause_after_failure(turn))
         .or_else(|| standby::start(turn, cluster))
         .unwrap_or_else(|| match &cluster.leader {
             _ if turn.leads => recovery::lead(turn, cluster, crashed),
             Some(_) if takeover::is_cut_off(turn, cluster) => rejoin::start_without_upstream(turn),
+            // That promotion may never end, and its member gives the key up only to servers that run.
+            Some(_) if cluster.leader_member().is_some_and(is_stuck) => {
+                rejoin::start_without_upstream(turn)
+            }
             Some(leader) => rejoin::as_standby(turn, cluster, &leader.name),
             None => {
                 turn.memory.planned.end_stepping_down();

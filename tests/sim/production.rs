@@ -206,3 +206,13 @@ fn five_members_survive_the_loss_of_the_leader_and_one_more() {
         );
     }
 }
+
+#[test]
+fn a_successor_whose_disk_hangs_in_its_promotion_gives_the_key_back() {
+    for seed in [559, 2065] {
+        assert!(
+            crate::history(seed, true).violation.is_none(),
+            "seed {seed}"
+        );
+    }
+}

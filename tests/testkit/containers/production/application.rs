@@ -16,8 +16,9 @@ const WRITE_INTERVAL: Duration = Duration::from_millis(20);
 const PATIENCE: Duration = Duration::from_secs(180);
 
 pub struct Application {
-    pub machines: Machines,
+    /// They are dropped first, because they enter the client's host by its process ID.
     pub writers: Writers,
+    pub machines: Machines,
     /// The connection string.
     pub url: String,
 }

@@ -83,8 +83,7 @@ pub enum RewindError {
         data_dir: PathBuf,
         /// The last lines of pg_rewind's output.
         output: String,
-        /// pg_rewind cannot find WAL that it needs, here or in an archive, so no later attempt can succeed.
-        is_permanent: bool,
+        obstacle: Obstacle,
         /// pg_rewind may have changed files, so no server may start there ([`unusable`]).
         may_have_changed_files: bool,
     },
@@ -108,6 +107,16 @@ pub enum RewindError {
     /// A file could not be written.
     #[error(transparent)]
     File(#[from] FileError),
+}
+
+/// Whether a later attempt can get past what has made pg_rewind fail.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Obstacle {
+    /// It needs WAL that is not here, and there is no archive.
+    WalIsGone,
+    /// The archive has not supplied that WAL. A `restore_command` does not say whether it ever will.
+    WalIsNotSupplied,
+    Other,
 }
 
 /// Options of `postgresql.rewind`, and the items that were left out.
@@ -228,7 +237,13 @@ async fn rewind(
         // pg_rewind strays onto another timeline's WAL if the history file lists timelines that a restore has not reached.
         let has_strayed = output.stderr.contains("could not read WAL record")
             && output.stderr.contains("incorrect prev-link");
-        let is_permanent = has_strayed || missing.is_some() && restore.is_none();
+        let obstacle = if has_strayed || missing.is_some() && restore.is_none() {
+            Obstacle::WalIsGone
+        } else if missing.is_some() || output.stderr.contains("could not restore file") {
+            Obstacle::WalIsNotSupplied
+        } else {
+            Obstacle::Other
+        };
         let restore = restore.filter(|_| !restores_itself);
         // If one segment is missing twice, fetching it did not help.
         if let (Some(segment), Some(restore)) = (missing, restore)
@@ -252,7 +267,7 @@ async fn rewind(
         return Err(RewindError::Failed {
             data_dir: settings.data_dir.clone(),
             output: in_message(&last_lines(&text, 5)),
-            is_permanent,
+            obstacle,
             may_have_changed_files,
         });
     }

@@ -130,3 +130,39 @@ fn a_linked_data_directory_stays_on_its_volume_through_a_reinitialization() {
     });
     assert_eq!(fs::read_link(node.data()).unwrap(), volume);
 }
+
+#[test]
+fn a_rewind_waits_for_the_archive_but_not_for_ever() {
+    short_lease();
+    let settings = r#"{"postgresql": {"use_pg_rewind": true, "recovery_conf": {"restore_command": "cp ARCHIVE/%f %p"}}}"#;
+    for does_return in [true, false] {
+        let etcd = Etcd::start();
+        let (mut cluster, _wires) = Cluster::start_over(&etcd, 2, &[]);
+        let old = cluster.await_primary();
+        let (archive, away) = (
+            cluster.nodes[old].dir.join("archive"),
+            cluster.nodes[old].dir.join("away"),
+        );
+        cluster.configure(&settings.replace("ARCHIVE", &archive.to_string_lossy()));
+        let node = &mut cluster.nodes[old];
+        node.freeze("walsender");
+        let segment = node.query("SELECT redo_wal_file FROM pg_control_checkpoint()");
+        node.query("CREATE TABLE diverged (); SELECT pg_switch_wal(); CHECKPOINT");
+        node.kill();
+        fs::create_dir(&away).unwrap();
+        fs::rename(
+            node.data().join("pg_wal").join(&segment),
+            away.join(&segment),
+        )
+        .unwrap();
+        cluster.await_other(old, TIMEOUT);
+        let node = &mut cluster.nodes[old];
+        node.start();
+        node.await_log("could not restore file");
+        if does_return {
+            fs::rename(away, archive).unwrap();
+        }
+        wait_until("it streams again", TIMEOUT * 2, || node.streams());
+        assert_eq!(node.log().contains("running pg_rewind: done"), does_return);
+    }
+}

@@ -1,5 +1,7 @@
 //! Prepares a data directory to follow a leader: crash recovery, the comparison of histories, and pg_rewind.
 
+use std::time::Duration;
+
 use anyhow::{anyhow, bail};
 
 use crate::ha::observation::{Divergence, JobEnd, Source, Upstream};
@@ -9,7 +11,7 @@ use crate::host::job::{Ended, Reporter};
 use crate::postgres::comparison::{self, Server, Verdict};
 use crate::postgres::files::conninfo::Conninfo;
 use crate::postgres::files::write;
-use crate::postgres::rewind::{self, RewindError, RewindRequest};
+use crate::postgres::rewind::{self, Obstacle, RewindError, RewindRequest};
 use crate::postgres::stop::{self, Mode};
 use crate::postgres::wal::history;
 use crate::postgres::wal::missing_wal::{self, MissingWal};
@@ -17,6 +19,10 @@ use crate::postgres::{clone, directory, operations};
 
 use super::meter::metered;
 use super::{ARCHIVE_COMMAND_TIMEOUT, JobContext, SessionShutdown, passwords};
+
+/// WAL that the archive has not supplied after this many further attempts counts as gone, so that the member is cloned again.
+const ARCHIVE_RETRIES: u32 = 3;
+const ARCHIVE_RETRY_DELAY: Duration = Duration::from_secs(10);
 
 impl JobContext {
     pub(super) async fn crash_recovery(&self) -> anyhow::Result<Ended> {
@@ -184,7 +190,27 @@ impl JobContext {
         };
         tracing::info!(from = %self.source_of(from)?, "running pg_rewind");
         let progress = clone::Progress::default();
-        let rewinding = operations::rewind(&request, &progress);
+        let rewinding = async {
+            let effective = &self.plan.effective;
+            let clones_at_once = effective.remove_data_directory_on_rewind_failure
+                || effective.remove_data_directory_on_diverged_timelines;
+            for _ in 0..if clones_at_once { 0 } else { ARCHIVE_RETRIES } {
+                match operations::rewind(&request, &progress).await {
+                    Ok(Err(RewindError::Failed {
+                        obstacle: Obstacle::WalIsNotSupplied,
+                        may_have_changed_files: false,
+                        ..
+                    })) => {
+                        tracing::info!(
+                            "the archive has not supplied WAL that pg_rewind needs; trying again"
+                        );
+                        tokio::time::sleep(ARCHIVE_RETRY_DELAY).await;
+                    }
+                    ended => return ended,
+                }
+            }
+            operations::rewind(&request, &progress).await
+        };
         let look = async || Some(progress.bytes());
         match metered("rewinding", reporter, look, rewinding).await? {
             Ok(()) => {
@@ -205,7 +231,7 @@ impl JobContext {
                 let is_permanent = !matches!(
                     error,
                     RewindError::Failed {
-                        is_permanent: false,
+                        obstacle: Obstacle::Other,
                         ..
                     }
                 );

@@ -816,9 +816,9 @@ impl Instance {
             .is_some_and(|sample| sample.in_recovery);
         let way = match (&self.follows, standby) {
             (_, false) => StartAs::RunningPrimary,
-            (Some(upstream), true) => StartAs::Standby(upstream),
-            // The upstream is unknown, so leave the recovery settings as they are.
-            (None, true) => StartAs::AnyStandby,
+            (Some(upstream), true) if !self.files.promoting => StartAs::Standby(upstream),
+            // The upstream is unknown or of no more use, so leave the recovery settings as they are.
+            (_, true) => StartAs::AnyStandby,
         };
         let previous = self
             .applied

@@ -164,6 +164,7 @@ impl Host {
     /// any case, because certificates, included files and the addresses behind host names may have changed.
     pub(super) fn reload_local(&mut self, agent: &mut Agent) {
         self.reload_requested = false;
+        self.server_files.expect_changes();
         match self.loaded.reload() {
             Ok(mut loaded) => {
                 let kept = loaded

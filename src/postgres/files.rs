@@ -8,6 +8,7 @@ pub mod locales;
 pub mod newer_history;
 pub mod options;
 pub mod params;
+pub mod promotion_deadline;
 pub mod quantity;
 pub mod render;
 pub mod user_edits;

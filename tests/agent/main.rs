@@ -55,6 +55,7 @@ mod pooler_sessions;
 mod pooler_tls;
 mod pools;
 mod production;
+mod promotions;
 mod read_only;
 mod readings;
 mod reasons;

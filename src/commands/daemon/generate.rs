@@ -13,6 +13,7 @@ use crate::percent;
 use crate::postgres::Credentials;
 use crate::postgres::files::conninfo::{Conninfo, Upstream};
 use crate::postgres::files::params::is_controlled;
+use crate::postgres::files::promotion_deadline;
 use crate::postgres::sql::{Session, SqlError, Target};
 use crate::types::PgVersion;
 
@@ -336,6 +337,7 @@ fn render(
     for (name, text) in &instance.settings {
         match name.as_str() {
             "data_directory" | "listen_addresses" | "port" | "cluster_name" => {}
+            promotion_deadline::SETTING if *text == promotion_deadline::command("") => {}
             name if LOCAL_SETTINGS.contains(&name) => {
                 local.insert(name.to_owned(), json!(text));
             }

@@ -43,6 +43,8 @@ pub(crate) struct Effective {
     /// Lines of pg_hosts.conf; `None` = the file is left alone.
     pub(crate) pg_hosts: Option<Vec<String>>,
     pub(crate) recovery_conf: Parameters,
+    /// The `recovery_end_command` in the server's own files, which the generated one would hide.
+    pub(crate) end_command_in_files: String,
     /// The original's archive commands, which this copy does not run.
     pub(crate) inherited: Inherited,
     /// `custom_conf`; may be set and empty (§6.1).
@@ -528,6 +530,7 @@ fn typed(config: &Config, section: Map<String, Value>, warnings: &mut Vec<String
         pg_hosts: read.lines("pg_hosts"),
         extensions: read.extensions(config.production.is_some()),
         recovery_conf,
+        end_command_in_files: String::new(),
         inherited: Inherited::default(),
         custom_conf: read
             .section

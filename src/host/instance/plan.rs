@@ -15,8 +15,8 @@ use crate::postgres::files::conninfo::{self, PrimaryConninfo};
 use crate::postgres::files::params::{
     self, FollowInputs, Parameters, PendingRestart, ServerInputs, StandbyCluster, SynchronousNames,
 };
-use crate::postgres::files::render;
 use crate::postgres::files::write::{DesiredFiles, Recovery};
+use crate::postgres::files::{promotion_deadline, render};
 use crate::postgres::process::start::Output;
 use crate::types::{MemberName, PgVersion};
 
@@ -338,7 +338,7 @@ impl Plan {
             recovery_min_apply_delay: delay.as_deref(),
             is_leader: matches!(upstream, Upstream::Remote { .. }),
         });
-        let settings = params::follow_settings(&FollowInputs {
+        let mut settings = params::follow_settings(&FollowInputs {
             major,
             recovery_conf: &usable(&self.effective.recovery_conf),
             configured: &usable(&self.effective.parameters),
@@ -347,6 +347,15 @@ impl Plan {
             primary_conninfo: primary_conninfo.as_deref(),
             primary_slot_name: slot.as_deref(),
         });
+        // An older standby would have to be restarted for it.
+        if major.at_least(12) {
+            let own = settings.parameters.get(promotion_deadline::SETTING);
+            let own = own.unwrap_or(&self.effective.end_command_in_files);
+            let command = promotion_deadline::command(own);
+            settings
+                .parameters
+                .set(promotion_deadline::SETTING, command);
+        }
         (settings, passwords)
     }
 

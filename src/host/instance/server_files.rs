@@ -12,7 +12,7 @@ use crate::config::dynamic::CONTROLLED_PARAMETERS;
 use crate::config::server_files::{self, Statement};
 use crate::config::{Bootstrap, value};
 use crate::postgres::Settings;
-use crate::postgres::files::write;
+use crate::postgres::files::{promotion_deadline, write};
 
 use super::arguments::{self, Arguments};
 use super::effective::Effective;
@@ -44,6 +44,7 @@ pub(in crate::host) struct ServerFiles {
     conflicts: BTreeSet<String>,
     is_stale: bool,
     has_keepalives: bool,
+    end_command: String,
 }
 
 impl ServerFiles {
@@ -51,6 +52,7 @@ impl ServerFiles {
     pub(in crate::host) fn read(settings: &Settings, custom_conf: Option<&str>) -> ServerFiles {
         ServerFiles {
             has_keepalives: keepalives::are_in_files(settings, custom_conf),
+            end_command: end_command(settings, custom_conf),
             statements: statements(settings, custom_conf),
             arguments: Arguments::read(settings),
             of_extensions: extensions::read_files(settings, custom_conf),
@@ -68,6 +70,7 @@ impl ServerFiles {
             .extensions
             .in_files
             .clone_from(&self.of_extensions);
+        effective.end_command_in_files.clone_from(&self.end_command);
         let parameters = &mut effective.parameters;
         self.arguments
             .retain(|name| bootstrap.server_options.contains_key(name));
@@ -102,10 +105,23 @@ false => format!("{name} is {argument}, from the argument -c; the value {stored}
         }
     }
 
-    /// Marks the files for another read, because the scripts of a new cluster may write to them.
+    /// Marks the files for another read, because the scripts of a new cluster or the user who asks for a reload may have written to them.
     pub(in crate::host) fn expect_changes(&mut self) {
         self.is_stale = true;
     }
+}
+
+/// The `recovery_end_command` in the user's files. One from ALTER SYSTEM does not count, because it is removed like every recovery setting there.
+pub(in crate::host) fn end_command(settings: &Settings, custom_conf: Option<&str>) -> String {
+    let (directory, base) = (&settings.config_dir, &settings.config_base_name);
+    let all = server_files::of_member(&settings.data_dir, directory, base, custom_conf);
+    let counts = |it: &Statement| {
+        it.name == promotion_deadline::SETTING && !it.file.ends_with("postgresql.auto.conf")
+    };
+    all.into_iter()
+        .rfind(counts)
+        .map(|it| it.value)
+        .unwrap_or_default()
 }
 
 /// Returns the last statement of each setting that the cluster controls, or that the generated file always sets.
@@ -147,7 +163,7 @@ fn is_same(written: &str, used: &str) -> bool {
 }
 
 impl Host {
-    /// Reads the files again after a new cluster was created. See [`ServerFiles::expect_changes`].
+    /// Reads the files again if they may have changed. See [`ServerFiles::expect_changes`].
     pub(in crate::host) async fn read_changed_server_files(&mut self, agent: &mut Agent) {
         if std::mem::take(&mut self.server_files.is_stale) {
             self.read_server_files(agent).await;
@@ -191,18 +207,21 @@ impl Host {
                 statements(&settings, custom.as_deref()),
                 of_extensions,
                 keepalives::are_in_files(&settings, custom.as_deref()),
+                end_command(&settings, custom.as_deref()),
             )
         };
         let limit = agent.budget(FILE_IO_TIMEOUT);
         match self.instance.blocking_worker.run(limit, reading).await {
-            Ok((taken, found, of_extensions, has_keepalives)) => {
+            Ok((taken, found, of_extensions, has_keepalives, end_command)) => {
                 if let Err(error) = taken {
                     tracing::warn!("{error}");
                 }
                 if found != self.server_files.statements
                     || of_extensions != self.server_files.of_extensions
                     || has_keepalives != self.server_files.has_keepalives
+                    || end_command != self.server_files.end_command
                 {
+                    self.server_files.end_command = end_command;
                     self.server_files.of_extensions = of_extensions;
                     self.server_files.has_keepalives = has_keepalives;
                     self.server_files.statements = found;

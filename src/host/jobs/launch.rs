@@ -57,6 +57,10 @@ impl JobContext {
         let effective = &mut plan.effective;
         effective.extensions.in_files =
             extensions::read_files(self.settings(), effective.custom_conf.as_deref());
+        effective.end_command_in_files = crate::host::instance::server_files::end_command(
+            self.settings(),
+            effective.custom_conf.as_deref(),
+        );
         let level = effective.parameters.get("wal_level");
         if !level.is_some_and(|it| it.eq_ignore_ascii_case("logical"))
             && let Some(slot) = logical_slot_files::first(&self.settings().data_dir)

@@ -1,4 +1,4 @@
-//! Promotes the standby. The lease is checked right before the point of no return.
+//! Promotes the standby. The lease is checked right before the point of no return, and by the server at its end.
 
 use std::time::Duration;
 
@@ -12,7 +12,8 @@ use crate::host::instance::plan::StartAs;
 use crate::host::job::{Ended, Reporter};
 use crate::postgres::conflicts;
 use crate::postgres::control;
-use crate::postgres::directory::promotion;
+use crate::postgres::directory::{self, promotion};
+use crate::postgres::files::promotion_deadline;
 use crate::postgres::files::write::Recovery;
 use crate::postgres::process::{self, Postmaster};
 use crate::postgres::promote::{self, Promoted};
@@ -26,6 +27,8 @@ use super::JobContext;
 const HISTORY_FETCH_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a promotion with nothing to replay runs before the agent looks for sessions in its way. Looking costs processor time.
 const BLOCKER_CHECK_DELAY: Duration = Duration::from_millis(300);
+/// How often a promotion's deadline is brought in step with the lease.
+const DEADLINE_INTERVAL: Duration = Duration::from_millis(250);
 
 impl JobContext {
     pub(super) async fn promote(&self, reporter: &Reporter) -> anyhow::Result<Ended> {
@@ -51,7 +54,8 @@ impl JobContext {
         // With nothing left to replay, a reload would only make every process parse the files while clients wait.
         let is_at_end = self.is_caught_up && !self.plan.waits_for_standbys;
         let cutting = async {
-            match is_at_end {
+            // A server that has removed its signal file must not get it back.
+            match is_at_end || !directory::is_standby(&settings.data_dir) {
                 true => Ok(()),
                 false => self.stop_wal_receiver(&postmaster).await,
             }
@@ -65,9 +69,12 @@ impl JobContext {
                 .with_context(|| format!("make PostgreSQL take timeline {reserved}"))?;
         }
         // Data with this mark is promoted only if an operator has chosen it.
-        crate::postgres::directory::left_behind::unmark(&settings.data_dir)?;
-        // The point of no return. Nothing may come between these checks and the signal.
+        directory::left_behind::unmark(&settings.data_dir)?;
+        // The point of no return. From here on, only the deadline keeps the server from opening without the lease.
         self.clearance.check_promotion().map_err(Error::msg)?;
+        let set_deadline =
+            || promotion_deadline::set(&settings.data_dir, || self.clearance.lease_left());
+        set_deadline()?;
         promote::promote(settings, &postmaster).await?;
         self.caller
             .run_callback(&self.plan, CallbackState::promoted);
@@ -84,7 +91,16 @@ impl JobContext {
             }
             conflicts::end_blockers(settings, self.version, &postmaster).await
         };
+        let following_lease = async {
+            loop {
+                tokio::time::sleep(DEADLINE_INTERVAL).await;
+                if let Err(error) = set_deadline() {
+                    break error;
+                }
+            }
+        };
         let promoted = tokio::select! {
+            error = following_lease => return Err(error.into()),
             promoted = promote::finished(settings, &postmaster) => promoted,
             never = ending_blockers => match never {},
             never = silent_archive::give_up(&postmaster, is_fetch) => match never {},

@@ -24,7 +24,12 @@ impl Authority {
     /// Whether the authority holds at `now`.
     #[must_use]
     pub(crate) fn holds(&self, now: Moment) -> bool {
-        now.0 < Duration::from_nanos(self.0.load(Ordering::SeqCst))
+        !self.left(now).is_zero()
+    }
+
+    /// For how long after `now` it holds.
+    pub(crate) fn left(&self, now: Moment) -> Duration {
+        Duration::from_nanos(self.0.load(Ordering::SeqCst)).saturating_sub(now.0)
     }
 }
 

@@ -99,6 +99,12 @@ impl Clearance {
         self.leased && !self.authority.holds(clock::now())
     }
 
+    /// For how much longer the lease lets the server open for writes.
+    #[must_use]
+    pub fn lease_left(&self) -> std::time::Duration {
+        self.authority.left(clock::now())
+    }
+
     pub fn check_start(&self, is_standby: bool) -> Result<(), &'static str> {
         if !is_standby && self.has_lost_lease() {
             return Err(

@@ -7,7 +7,9 @@
 use std::fs;
 use std::path::Path;
 
+use crate::postgres::control::{self, ControlState};
 use crate::postgres::directory::is_standby;
+use crate::postgres::files::promotion_deadline;
 use crate::postgres::files::write::FileError;
 use crate::postgres::process::pidfile::PidFile;
 
@@ -33,11 +35,15 @@ pub fn write(data_dir: &Path) -> Result<(), FileError> {
 #[must_use]
 pub fn is_pending(data_dir: &Path) -> bool {
     let marker = fs::read_to_string(data_dir.join(MARKER_FILE)).ok();
-    marker.is_some() && marker == postmaster(data_dir) && is_standby(data_dir)
+    // The server removes its signal file before it runs `recovery_end_command`, which may take any time.
+    let is_ending =
+        || control::read_file(data_dir).is_ok_and(|it| it.state == ControlState::InArchiveRecovery);
+    marker.is_some() && marker == postmaster(data_dir) && (is_standby(data_dir) || is_ending())
 }
 
-/// Removes the marker once it is obsolete.
+/// Removes the marker and the deadline once they are obsolete.
 pub fn remove(data_dir: &Path) {
+    promotion_deadline::remove(data_dir);
     if let Err(error) = fs::remove_file(data_dir.join(MARKER_FILE)) {
         tracing::debug!("the mark of a promotion: {error}");
     }

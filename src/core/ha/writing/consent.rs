@@ -99,8 +99,11 @@ pub fn is_failover_requested(cluster: &Cluster, to: &MemberName) -> bool {
 
 fn could_serve(recipient: &Recipient<'_>) -> bool {
     let mine = recipient.cluster.members.get(recipient.me);
+    // A former primary stays stopped until it has been compared with the leader, which may never answer. It starts once the key is free.
+    let is_voter = recipient.cluster.sync.standbys.contains(recipient.me);
     mine.is_some_and(|it| {
-        it.state == Some(PgState::Running) && Eligibility::of_document(it).is_clear(Route::Election)
+        (it.state == Some(PgState::Running) || (is_voter && it.state == Some(PgState::Stopped)))
+            && Eligibility::of_document(it).is_clear(Route::Election)
     })
 }
 
@@ -210,6 +213,32 @@ mod tests {
         assert_eq!(said(true, None), Some(Objection::CannotServe));
         assert_eq!(said(false, None), None);
         assert_eq!(said(true, Some("no space")), None);
+    }
+
+    #[test]
+    fn a_stopped_member_could_serve_only_if_commits_wait_for_it() {
+        let (me, eligibility) = (name("b"), Eligibility::default());
+        let could = |state, voter| {
+            let mut cluster = led_by("a");
+            cluster.sync.standbys = vec![name(voter)];
+            cluster.members.insert(
+                me.clone(),
+                Member {
+                    state: Some(state),
+                    ..Member::unknown(me.clone())
+                },
+            );
+            could_serve(&Recipient {
+                me: &me,
+                eligibility: &eligibility,
+                cluster: &cluster,
+                answers: true,
+                lists_silent_members: false,
+                is_quorum_mode: true,
+            })
+        };
+        assert!(could(PgState::Stopped, "b"));
+        assert!(!could(PgState::Stopped, "c") && !could(PgState::StartFailed, "b"));
     }
 
     #[test]

@@ -207,15 +207,20 @@ impl Dynamic {
                 "silence_failover_timeout has no effect while fast_failover is off".to_owned(),
             );
         }
+        let synchronous_mode = match standby_cluster {
+            Some(_) => SynchronousMode::Off,
+            None => read.synchronous_mode(),
+        };
+        // A standby cluster keeps the setting for its promotion.
+        let can_cut_off = tunables.fast_failover
+            && (synchronous_mode != SynchronousMode::Off || standby_cluster.is_some());
+        if tunables.stall_failover_timeout.is_some() && !can_cut_off {
+            read.warnings.push("stall_failover_timeout has no effect while synchronous_mode or fast_failover is off; set it to 0 if they stay off".to_owned());
+        }
         tunables.synchronous_majority &= read.get("synchronous_node_count").is_none();
         let dynamic = Dynamic {
             tunables,
-            synchronous_mode: if standby_cluster.is_some() {
-                SynchronousMode::Off
-            } else {
-                read.synchronous_mode()
-            },
-
+            synchronous_mode,
             synchronous_cross_site: read.cross_site(),
 
             slots: read.slots(),

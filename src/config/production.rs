@@ -204,8 +204,11 @@ impl Production {
             .chain(router_defaults())
             .map(|(key, value)| (key.to_owned(), value)),
         );
-        defaults
-            .extend(cluster_defaults().map(|(key, value)| (format!("bootstrap.dcs.{key}"), value)));
+        let given = value::at(local, "bootstrap.dcs").and_then(Value::as_object);
+        defaults.extend(
+            defaults_for(given.unwrap_or(&Map::new()))
+                .map(|(key, value)| (format!("bootstrap.dcs.{key}"), value)),
+        );
         if is_from_file {
             let initdb = json!([{"encoding": "UTF8"}, "data-checksums"]);
             defaults.push(("bootstrap.initdb".to_owned(), initdb));
@@ -376,10 +379,18 @@ fn cluster_defaults() -> [(&'static str, Value); 11] {
 
 /// The mode's defaults that an existing cluster has no setting for, by their keys in the dynamic configuration.
 pub(crate) fn missed_defaults(existing: &Map<String, Value>) -> BTreeMap<String, Value> {
-    let missed = cluster_defaults()
-        .into_iter()
-        .filter(|(key, _)| value::at(existing, key).is_none());
-    missed.map(|(key, value)| (key.to_owned(), value)).collect()
+    defaults_for(existing)
+        .map(|(key, value)| (key.to_owned(), value))
+        .collect()
+}
+
+/// The defaults that this dynamic configuration lacks, and that would have an effect in it.
+fn defaults_for(given: &Map<String, Value>) -> impl Iterator<Item = (&'static str, Value)> {
+    let is_off = |key| given.get(key).and_then(value::parse_bool) == Some(false);
+    let can_cut_off = !is_off("synchronous_mode") && !is_off("fast_failover");
+    (cluster_defaults().into_iter()).filter(move |(key, _)| {
+        value::at(given, key).is_none() && (can_cut_off || *key != "stall_failover_timeout")
+    })
 }
 
 /// Templates leave empty values behind, and those must not turn a protection off.

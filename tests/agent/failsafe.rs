@@ -346,14 +346,14 @@ fn copies_of_slots_follow_in_a_cluster_that_archives_with_and_without_the_store(
             "SELECT restart_lsn FROM pg_replication_slots WHERE slot_name = '{slot}'"
         ))
     };
-    let advance_and_compare = || {
+    let advance_and_compare = |when: &str| {
         for _ in 0..2 {
             leader.query("CREATE TABLE t (); DROP TABLE t; SELECT pg_switch_wal()");
         }
         leader.query("CREATE TABLE t (); DROP TABLE t");
         leader.query("SELECT pg_replication_slot_advance('feed', pg_current_wal_lsn())");
         wait_until(
-            "the copies have the leader's positions",
+            &format!("the copies have the leader's positions {when}"),
             Duration::from_secs(10),
             || {
                 [(0, 1), (1, 0)].into_iter().all(|(one, other)| {
@@ -365,16 +365,16 @@ fn copies_of_slots_follow_in_a_cluster_that_archives_with_and_without_the_store(
             },
         );
     };
-    advance_and_compare();
+    advance_and_compare("at first");
 
     fs::write(leader.dir.join("archive-fails"), "").unwrap();
     let unarchived = leader.query("SELECT pg_walfile_name(pg_current_wal_lsn())");
-    advance_and_compare();
+    advance_and_compare("while the archive fails");
     wires.iter().for_each(Wire::cut);
     wait_until("failsafe mode is active", TIMEOUT, || {
         is_active(&cluster, at)
     });
-    advance_and_compare();
+    advance_and_compare("without the store");
     for standby in standbys {
         let held = position(standby, &leader.name);
         let held = leader.query(&format!("SELECT pg_walfile_name('{held}')"));

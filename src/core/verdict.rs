@@ -9,6 +9,10 @@ use crate::types::{MemberName, Moment};
 /// How long a leader that does not serve makes way for its standbys. If none has taken over by then, it leads as well as it can.
 pub const OFFER_TIME: Duration = Duration::from_secs(10);
 
+/// With no more of its lease left than this, a leader that makes way does all it can to extend it. Before, it neither waits long for the store nor
+/// asks for failsafe promises.
+pub const LEASE_RESERVE: Duration = Duration::from_secs(6);
+
 /// What keeps a leader's commits from completing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Ailment {

@@ -1,11 +1,12 @@
 //! A leader that does not serve is replaced within seconds, and one that only seems not to is left alone. `make bench` has the exact times.
 
+use std::process::Command;
 use std::time::Duration;
 
 use howdah::clock;
 use testkit::containers::judge;
 use testkit::containers::production::application::{Application, query};
-use testkit::containers::production::machines::{Machine, Machines};
+use testkit::containers::production::machines::{Machine, Machines, pid};
 
 use crate::docker::wait_until;
 
@@ -41,6 +42,13 @@ fn assert_first_leader_stays(application: &Application, time: Duration) {
     assert_eq!(application.await_commit(clock::now() + time), 1);
 }
 
+/// The command that fills a member's volume except for so much.
+fn leave(megabytes: u32) -> String {
+    format!(
+        "cd /var/lib/postgresql; fallocate -l $(($(df -m --output=avail . | tail -n 1) - {megabytes}))M junk"
+    )
+}
+
 #[test]
 fn a_hung_disk_counts_unless_it_is_brief_or_everywhere() {
     let application = Application::on(Machines::start());
@@ -70,11 +78,6 @@ fn a_full_disk_counts_if_the_standbys_have_room() {
     let application = Application::on(Machines::start());
     let members = application.machines.members();
     let leader = members[application.leader()];
-    let leave = |megabytes| {
-        format!(
-            "cd /var/lib/postgresql; fallocate -l $(($(df -m --output=avail . | tail -n 1) - {megabytes}))M junk"
-        )
-    };
     for member in members.iter().filter(|it| it.name != leader.name) {
         member.shell(&leave(60)).unwrap();
     }
@@ -88,6 +91,27 @@ fn a_full_disk_counts_if_the_standbys_have_room() {
     }
     assert_first_leader_stays(&application, Duration::from_secs(2));
     is_replaced(&application, "its volume is full", Machine::fill_disk);
+}
+
+#[test]
+fn a_leader_that_does_not_learn_of_its_successor_acknowledges_no_cancelled_commit() {
+    let application = Application::on(Machines::start());
+    let leader = application.machines.members()[application.leader()];
+    is_replaced(&application, "its volume is full", |it| {
+        it.member.shell(&leave(14)).unwrap();
+        // A full volume stops the store's node only once the last block of its log is used up.
+        let block = "ip rule add ipproto tcp dport 2222 blackhole && ip rule add ipproto tcp sport 2222 blackhole";
+        let blocked = Command::new("nsenter")
+            .args(["-t", &pid(&it.member), "-n", "sh", "-c", block])
+            .status();
+        assert!(blocked.unwrap().success());
+    });
+    let cancelled = "timeout -s INT -k 2 2 psql -U postgres -c 'CREATE TABLE lost ()' 2>&1 || true";
+    let said = leader.shell(cancelled).unwrap();
+    assert!(
+        said.contains("Cancel request sent") && !said.contains("CREATE TABLE"),
+        "{said}"
+    );
 }
 
 #[test]

@@ -6,6 +6,7 @@
 //! - `->` calls the core and records its step, reason and text.
 //! - `=>` and a member's name records that member's explanation. For this member it comes from the last decision. For the others it comes from the
 //!   snapshot and their answers.
+//! - `*>` records whether the last decision freezes the sessions whose commits wait.
 //! - `~>` records what this member logs when the leader key has moved from `b` to the current leader.
 //!
 //! `HOWDAH_UPDATE=1` rewrites the recorded answers. Review the diff before committing it.
@@ -58,6 +59,18 @@ fn tell(text: &str, file: &str) -> (String, BTreeSet<String>) {
         } else if let Some(who) = line.strip_prefix("=>") {
             let who = who.split_whitespace().next().expect("whom to explain");
             writeln!(out, "=> {}", explained(&picture, &last, who)).unwrap();
+            continue;
+        } else if line.starts_with("*>") {
+            writeln!(
+                out,
+                "*> waiting commits are {}",
+                if memory.freezes_commits() {
+                    "frozen"
+                } else {
+                    "not frozen"
+                }
+            )
+            .unwrap();
             continue;
         } else if line.starts_with("~>") {
             let mut before = picture.obs.cluster().cloned().unwrap();

@@ -2,6 +2,7 @@
 //! memory, and depend on none of the concerns.
 
 pub(super) mod election;
+pub(super) mod failures;
 pub(super) mod lease;
 pub(super) mod memory;
 pub(super) mod peers;

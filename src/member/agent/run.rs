@@ -14,7 +14,7 @@ use crate::dcs::{Freshness, wakeup};
 use crate::ha::observation::{Heard, Listed, Observation, Process, StoreView, Tried};
 use crate::ha::{self, Step};
 use crate::types::Moment;
-use crate::verdict::Verdicts;
+use crate::verdict::{LEASE_RESERVE, Verdicts};
 
 use super::act::Next;
 use super::announce::Attempt;
@@ -205,16 +205,25 @@ impl Agent {
         }
     }
 
-    /// Awaits the store or the other members for at most `budget`. Gives up shortly after all other members have fallen silent, because this leader
-    /// may then be isolated and its commits at risk. On a timeout, `Err` holds the time waited.
+    /// Awaits the store or the other members for at most `budget`. Gives up shortly after all other members have fallen silent, or this leader has
+    /// asked them to take over, because its commits are then at risk. On a timeout, `Err` holds the time waited.
     pub(crate) async fn await_within<F: Future>(
         &self,
         budget: Duration,
         call: F,
     ) -> Result<F::Output, Duration> {
         let began = clock::now();
+        let makes_way = async {
+            self.monitors.service.makes_way().await;
+            self.serve_until()
+                .is_some_and(|end| end > clock::now() + LEASE_RESERVE)
+        };
         let alone = async {
-            self.monitors.peers.silence().await;
+            tokio::select! {
+                biased;
+                () = self.monitors.peers.silence() => {}
+                true = makes_way => {}
+            }
             tokio::time::sleep(
                 self.monitors
                     .round_trips

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use crate::cluster::Cluster;
 use crate::ha::decision::{Job, Step, StopMode, StopPurpose, Why};
+use crate::ha::facts::failures::Cause;
 use crate::ha::facts::lease;
 use crate::ha::observation::{JobView, Malfunction, Process};
 use crate::ha::planned::switchover;
@@ -109,26 +110,11 @@ fn note_answers(turn: &mut Turn<'_>) {
     }
 }
 
-/// The time that clients have lost to crashes of this primary, once it has reached the limit.
-pub(in crate::ha) fn crashes_too_long(turn: &Turn<'_>) -> Option<Duration> {
-    let lost = total(turn.memory.health.lost_to_crashes);
-    (lost >= turn.obs.settings.start_time_limit()).then_some(lost)
-}
-
-/// The time that clients have lost to a server that is up, once it has reached the limit.
-pub(in crate::ha) fn fails_too_long(turn: &Turn<'_>) -> Option<Duration> {
-    let (lost, limit) = (
-        total(turn.memory.health.lost_to_silence),
-        turn.obs.settings.primary_answer_timeout,
-    );
-    (!limit.is_zero() && lost >= limit).then_some(lost)
-}
-
 /// Stops a primary that answers its agent and has failed its clients for too long. Another member takes over if one can. Otherwise a server with a
 /// malfunction is restarted, which usually ends it.
 pub(in crate::ha) fn replace_primary(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let malfunction = turn.obs.postgres.malfunction.as_ref();
-    let malfunction = malfunction.filter(|_| fails_too_long(turn).is_some());
+    let malfunction = malfunction.filter(|_| turn.overdue(Cause::NoAnswers).is_some());
     let because = match malfunction {
         Some(malfunction) => malfunction.to_string(),
         None if turn.memory.health.has_relapsed => "PostgreSQL keeps crashing".to_owned(),
@@ -159,7 +145,7 @@ pub(in crate::ha) fn restart_standby(turn: &Turn<'_>, cluster: &Cluster) -> Choi
         && (turn.leads || turn.leader(cluster).is_none());
     let is_urgent = is_promotable && matches!(malfunction, Malfunction::ReplayStuck { .. });
     let may_restart = !lease::may_write(turn) && turn.memory.health.disk_hangs.is_none();
-    (may_restart && (is_urgent || fails_too_long(turn).is_some())).then(|| {
+    (may_restart && (is_urgent || turn.overdue(Cause::NoAnswers).is_some())).then(|| {
         (
             stop(StopMode::Immediate, StopPurpose::Maintenance),
             Why::RestartingToRecover { malfunction },

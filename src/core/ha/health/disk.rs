@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use crate::cluster::Cluster;
 use crate::ha::decision::{Step, Why};
+use crate::ha::facts::failures::{Cause, Failure};
 use crate::ha::observation::{Outcome, Process};
 use crate::ha::turn::{Choice, PASS, Turn};
 
@@ -20,15 +21,13 @@ pub(in crate::ha) fn note(turn: &mut Turn<'_>) {
 
 /// How long the disk has hung, once that exceeds `disk_timeout`. Returns `None` in a paused cluster.
 fn hang_duration(turn: &mut Turn<'_>) -> Option<Duration> {
-    let limit = turn.obs.settings.disk_timeout?;
-    let since = turn.obs.disk_hangs_since.filter(|_| !turn.paused())?;
-    let after = turn.obs.now.since(since);
-    if after < limit {
-        turn.wake_by(since + limit);
+    let Failure { lasted, limit } = turn.failure(Cause::HungDisk).filter(|_| !turn.paused())?;
+    if lasted < limit {
+        turn.wake_by(turn.obs.now + limit.saturating_sub(lasted));
         return None;
     }
     turn.wake_in(POLL_INTERVAL_MILLIS);
-    Some(after)
+    Some(lasted)
 }
 
 /// Kills PostgreSQL and releases the key on a leader whose disk hangs, if another member can lead.

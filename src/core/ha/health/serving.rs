@@ -9,6 +9,7 @@
 
 use crate::cluster::Cluster;
 use crate::ha::decision::{Step, Why};
+use crate::ha::facts::failures::Cause;
 use crate::ha::planned::switchover;
 use crate::ha::turn::{Choice, PASS, Turn};
 
@@ -51,7 +52,7 @@ pub(in crate::ha) fn note(turn: &mut Turn<'_>) {
 pub(in crate::ha) fn switch_over_if_impaired(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let (now, settings) = (turn.obs.now, &turn.obs.settings);
     let impairment = turn.memory.health.impairment.as_ref()?;
-    let lasts = turn.obs.serving_problem.is_some() && now.since(impairment.since) >= settings.ttl;
+    let lasts = turn.overdue(Cause::Impairment).is_some();
     let busy = turn.paused() || cluster.failover.is_some() || settings.standby_cluster.is_some();
     let stays = turn
         .memory

@@ -5,6 +5,7 @@ use std::time::Duration;
 use crate::cluster::{Cluster, Initialize};
 use crate::ha::decision::{Job, Step, StopMode, StopPurpose, Why};
 use crate::ha::election::lone;
+use crate::ha::facts::failures::Cause;
 use crate::ha::facts::lease;
 use crate::ha::health::{availability, crash, serving};
 use crate::ha::history::{fork, rejoin, upgrade, waypoint};
@@ -100,7 +101,7 @@ pub(in crate::ha) fn silent(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Wh
         return choice;
     }
     let is_primary = turn.leads && lease::may_write(turn) && turn.obs.postgres.refusal.is_none();
-    let Some(after) = availability::fails_too_long(turn).filter(|_| is_primary) else {
+    let Some(after) = turn.overdue(Cause::NoAnswers).filter(|_| is_primary) else {
         return (Step::Rest, unanswered(turn));
     };
     match turn.able_to_lead(cluster, turn.candidates(cluster, None), None) {
@@ -129,7 +130,7 @@ pub(in crate::ha) fn starting(
     let timeout = turn.start_limit();
     let took = obs.now.since(since);
     let late = (took >= timeout).then_some(took);
-    if let Some(took) = late.or_else(|| availability::crashes_too_long(turn)) {
+    if let Some(took) = late.or_else(|| turn.overdue(Cause::Crashes)) {
         return too_slow(turn, cluster, took);
     }
     turn.wake_by(since + timeout);
@@ -211,7 +212,7 @@ pub(in crate::ha) fn lead(turn: &mut Turn<'_>, cluster: &Cluster, crashed: bool)
         || lone::may_resume(turn, cluster)
     {
         let is_out_of_time = turn.obs.settings.primary_start_timeout.is_zero()
-            || availability::crashes_too_long(turn).is_some();
+            || turn.overdue(Cause::Crashes).is_some();
         if is_out_of_time && crashed {
             match turn.able_to_lead(cluster, turn.candidates(cluster, None), None) {
                 Err(targets) => return (Step::AskPeers { targets }, Why::AskingCandidates),

@@ -20,6 +20,7 @@ use std::time::Duration;
 use crate::cluster::{Cluster, Leader, Member, Primaries};
 use crate::ha::decision::{Job, PeerTarget, Step, Why, Write};
 use crate::ha::eligibility::{Eligibility, Key, Route};
+use crate::ha::facts::failures::Cause;
 use crate::ha::facts::peers::MEMBER_TIMEOUT;
 use crate::ha::facts::{election, lease};
 use crate::ha::history::histories;
@@ -28,7 +29,9 @@ use crate::ha::observation::{
 };
 use crate::ha::sync;
 use crate::ha::turn::{Choice, PASS, Turn};
+use crate::lease::before;
 use crate::types::{MemberName, Moment, PgState, Revision, Role};
+use crate::verdict::LEASE_RESERVE;
 
 use super::isolation;
 use super::memory::FailsafeOff;
@@ -47,7 +50,7 @@ pub(in crate::ha) fn note(turn: &mut Turn<'_>) {
     note_mode(turn);
     note_commits(turn);
     turn.memory.writing.failsafe.should_be_replaced =
-        turn.obs.lease.is_some() && (turn.obs.verdicts.own.is_some() || fails_clients(turn));
+        turn.obs.lease.is_some() && fails_clients(turn);
 }
 
 // --- the leader ---------------------------------------------------------------------------------------------------------------
@@ -155,6 +158,12 @@ pub(in crate::ha) fn ask(turn: &mut Turn<'_>) -> Choice {
     {
         return PASS;
     }
+    // A standby would promise while the store elects a new leader of its own, and could then not take over for one `ttl`.
+    let asks_at = before(turn.deadline()?, LEASE_RESERVE);
+    if turn.failure(Cause::Stall).is_some() && turn.obs.now < asks_at {
+        turn.wake_by(asks_at);
+        return PASS;
+    }
     note_doubt(turn);
     let targets = members_to_ping(turn)?;
     // A snapshot from a watch may be old. A fresh read shows at once whether the store accepts this member at all.
@@ -183,23 +192,16 @@ fn note_commits(turn: &mut Turn<'_>) {
 
 /// Whether this leader has failed its clients for so long that one more promise would carry it past the limit that applies with the store.
 fn fails_clients(turn: &Turn<'_>) -> bool {
-    let (obs, settings, health) = (turn.obs, &turn.obs.settings, &turn.memory.health);
-    let is_due = |lasted: Option<Duration>, limit: Duration| {
-        let due = limit.saturating_sub(settings.ttl).max(settings.loop_wait);
-        !limit.is_zero() && lasted >= Some(due.min(limit))
-    };
-    let since = |at: Option<Moment>| at.map(|at| obs.now.since(at));
-    let impairment = health.impaired_since();
-    let impairment = impairment.filter(|_| obs.serving_problem.is_some());
-    let stalled = turn.memory.writing.failsafe.commits_stalled;
-
-    is_due(
-        since(obs.disk_hangs_since),
-        settings.disk_timeout.unwrap_or_default(),
-    ) || is_due(since(impairment), settings.ttl)
-        || is_due(since(stalled.map(|(_, since)| since)), settings.ttl)
-        || is_due(health.lost_to_silence(), settings.primary_answer_timeout)
-        || is_due(health.lost_to_crashes(), settings.start_time_limit())
+    let settings = &turn.obs.settings;
+    let mut failures = Cause::ALL.into_iter().filter_map(|it| turn.failure(it));
+    failures.any(|it| {
+        it.lasted
+            >= it
+                .limit
+                .saturating_sub(settings.ttl)
+                .max(settings.loop_wait)
+                .min(it.limit)
+    })
 }
 
 /// Releases the members from their promises once this member takes no writes and will take none without the key. Until they are released, none of

@@ -78,8 +78,8 @@ fn may_need_hold(obs: &Observation) -> bool {
     !commits_wait(obs) && !heartbeat_peers(obs).is_empty()
 }
 
-/// Freezes the sessions whose commits wait when this leader is isolated. They are thawed once the lease is confirmed and the standbys have had
-/// time to confirm those commits, because a cancel request may be waiting.
+/// Freezes the sessions whose commits wait when this leader is isolated, or its standbys have left at its request. They are thawed once the lease is
+/// confirmed and the standbys have had time to confirm those commits, because a cancel request may be waiting.
 pub(in crate::ha) fn note(turn: &mut Turn<'_>) {
     let (obs, now) = (turn.obs, turn.obs.now);
     if turn.paused() || !lease::may_write(turn) {
@@ -88,12 +88,16 @@ pub(in crate::ha) fn note(turn: &mut Turn<'_>) {
     }
     let silent_from = last_contact(obs).map(|last| last + timeout(turn.obs));
     let silent_from = silent_from.filter(|_| is_primary(obs) && !heartbeat_peers(obs).is_empty());
-    if silent_from.is_some_and(|at| at <= now)
+    let is_isolated = silent_from.is_some_and(|at| at <= now)
         && (commits_wait(obs) || is_held(obs))
-        && is_unanswered(obs)
-    {
+        && is_unanswered(obs);
+    let running = obs.postgres.replication.as_ref();
+    let acknowledged = running.and_then(|it| sync::acknowledged(it, turn.my_lsn()));
+    let was_deserted = has_made_way(turn) && running.is_some() && acknowledged.is_none();
+    if is_isolated || was_deserted {
         turn.memory.writing.frozen = Some(Frozen {
             since: now,
+            was_deserted,
             confirmed: None,
         });
         return;
@@ -101,23 +105,33 @@ pub(in crate::ha) fn note(turn: &mut Turn<'_>) {
     if let Some(at) = silent_from.filter(|at| *at > now && is_unanswered(obs)) {
         turn.wake_by(at);
     }
-    let Some(frozen) = turn
-        .memory
-        .writing
-        .frozen
-        .filter(|it| obs.lease.is_some_and(|lease| lease.sent >= it.since))
-    else {
+    let Some(frozen) = turn.memory.writing.frozen.filter(|it| {
+        obs.lease.is_some_and(|lease| lease.sent >= it.since)
+            || (it.was_deserted && acknowledged.is_some())
+    }) else {
         return;
     };
     let (since, end) = frozen.confirmed.unwrap_or((now, turn.my_lsn()));
-    let running = obs.postgres.replication.as_ref();
-    let is_confirmed = running.is_some_and(|it| sync::acknowledged(it, turn.my_lsn()) >= Some(end));
+    let is_confirmed = acknowledged >= Some(end);
     turn.memory.writing.frozen =
         (!is_confirmed && now.since(since) < THAW_TIMEOUT).then_some(Frozen {
             confirmed: Some((since, end)),
             ..frozen
         });
     turn.wake_in(THAW_POLL_MILLIS);
+}
+
+/// Whether this leader has asked its standbys to take over since its lease was last confirmed. It hears the members, but its failed volume may
+/// hold its node of the store, so it may never learn of a successor.
+fn has_made_way(turn: &mut Turn<'_>) -> bool {
+    let (obs, offered_at) = (turn.obs, &mut turn.memory.writing.offered_at);
+    *offered_at = obs.verdicts.own.map(|_| obs.now).or(*offered_at);
+    let has_made_way =
+        obs.settings.isolation_hold && obs.lease.is_some_and(|it| Some(it.sent) <= *offered_at);
+    if has_made_way {
+        turn.wake_in(THAW_POLL_MILLIS);
+    }
+    has_made_way
 }
 
 /// Whether the store has failed to answer in this turn.

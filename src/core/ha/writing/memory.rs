@@ -13,6 +13,8 @@ pub(in crate::ha) struct WritingMemory {
     pub(super) members_lease: MembersLeaseMemory,
     pub(super) unleased: UnleasedMemory,
     pub(super) frozen: Option<Frozen>,
+    /// When this leader last asked its standbys to take over.
+    pub(super) offered_at: Option<Moment>,
     pub(super) waits: Waits,
 }
 
@@ -89,8 +91,17 @@ pub(super) struct UnleasedMemory {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Frozen {
     pub(super) since: Moment,
+    /// The standbys had closed their connections, so their return shows that this member still leads.
+    pub(super) was_deserted: bool,
     /// When the lease was first seen confirmed again, and the position of the primary then.
     pub(super) confirmed: Option<(Moment, Lsn)>,
+}
+
+impl WritingMemory {
+    /// Since when commits have waited for standbys that confirm nothing.
+    pub(in crate::ha) fn unconfirmed_since(&self) -> Option<Moment> {
+        self.failsafe.commits_stalled.map(|(_, since)| since)
+    }
 }
 
 impl Memory {

@@ -81,6 +81,19 @@ impl ServiceMonitor {
         *self.verdict.borrow()
     }
 
+    /// Resolves as soon as there is a verdict.
+    pub(crate) async fn makes_way(&self) {
+        if self
+            .verdict
+            .clone()
+            .wait_for(Option::is_some)
+            .await
+            .is_err()
+        {
+            std::future::pending::<()>().await;
+        }
+    }
+
     /// Resolves when the verdict changes.
     pub(crate) async fn changed(&mut self) {
         if self.verdict.changed().await.is_err() {

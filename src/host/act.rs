@@ -34,7 +34,12 @@ impl Host {
             let sample = self.instance.take_sample(limit, checkpointer);
             let seen = sample.await.is_ok();
             match &self.instance.sample {
-                Some(sample) if sample.synchronous_standby_names == wanted => return Outcome::Done,
+                Some(sample) if sample.synchronous_standby_names == wanted => {
+                    if !sample.in_recovery && !wanted.is_empty() {
+                        self.prompt_standbys(agent).await;
+                    }
+                    return Outcome::Done;
+                }
                 Some(_) if seen => {}
                 Some(_) | None => return Outcome::Unknown,
             }
@@ -43,5 +48,26 @@ impl Host {
             "PostgreSQL has not taken up synchronous_standby_names within 250 ms; if it never does, ALTER SYSTEM or its command line sets another value: run ALTER SYSTEM RESET synchronous_standby_names and reload it"
         );
         Outcome::Unknown
+    }
+
+    /// Writes a little WAL if commits wait. A standby that has just been listed confirms them only with its next message, which takes 10 s if
+    /// nothing arrives.
+    async fn prompt_standbys(&mut self, agent: &Agent) {
+        const PROMPT_SQL: &str = "SELECT set_config('synchronous_commit', 'off', true), txid_current() \
+            FROM pg_stat_activity WHERE wait_event = 'SyncRep' LIMIT 1";
+        let Some(session) = self
+            .instance
+            .session()
+            .filter(|_| self.instance.version().0 >= 90_600)
+        else {
+            return;
+        };
+        let prompting = tokio::time::timeout(
+            agent.budget(Duration::from_secs(1)),
+            session.simple(PROMPT_SQL),
+        );
+        if !matches!(prompting.await, Ok(Ok(_))) {
+            tracing::debug!("the standbys could not be prompted to confirm the waiting commits");
+        }
     }
 }

@@ -292,3 +292,22 @@ fn commits_go_on_when_a_nat_has_forgotten_the_connections_of_the_standby() {
     let acks = writer.finish();
     assert_kept(&acks, &cluster.nodes[leader]);
 }
+
+/// No other commit follows that would make the second standby speak.
+#[test]
+fn a_waiting_commit_completes_as_soon_as_another_standby_is_listed() {
+    let cluster = synchronous(r#"{"synchronous_mode": true}"#, 1);
+    let leader = &cluster.nodes[cluster.await_primary()];
+    let listed = sync_standbys(&cluster);
+    // The background writer logs a snapshot every 15 s.
+    leader.freeze("background writer");
+    cluster
+        .nodes
+        .iter()
+        .find(|it| it.name == listed[0])
+        .unwrap()
+        .freeze("walreceiver");
+    let began = clock::now();
+    leader.query("CREATE TABLE t ()");
+    assert!(clock::now().since(began) < Duration::from_secs(9));
+}

@@ -216,3 +216,28 @@ fn a_successor_whose_disk_hangs_in_its_promotion_gives_the_key_back() {
         );
     }
 }
+
+#[test]
+fn commits_do_not_wait_for_the_replaced_leader_if_its_successor_was_the_only_voter() {
+    for seed in 0..5 {
+        let mut world = World::apart(seed, 3, 0);
+        world.nodes[2].tags.nofailover = Some(true);
+        world.after(60_000);
+        let leader = world.writer().expect("a leader");
+        world.break_host(leader, Lasting::PowerCut);
+        world.after(7000);
+        assert!(
+            world.writes(1 - leader) && world.violation.is_none(),
+            "seed {seed}"
+        );
+        assert!(
+            world
+                .store
+                .cluster
+                .sync
+                .standbys
+                .contains(&world.nodes[2].name),
+            "seed {seed}"
+        );
+    }
+}

@@ -186,7 +186,7 @@ pub(super) fn keep(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let culprit = active.intersection(&stalled).next().filter(|_| is_held_up);
     turn.memory.sync.holds_up_commits = culprit.map(|node| node.name.clone());
     let mut situation = PlanInput {
-        reconnecting: is_reconnecting(turn, cluster, &in_force, &listed, &found),
+        reconnecting: is_reconnecting(turn, cluster, &in_force, (needed, &listed), &found),
         ready: ready(&found, &in_force, &listed),
         state: State {
             me,
@@ -343,16 +343,23 @@ fn is_reconnecting(
     turn: &mut Turn<'_>,
     cluster: &Cluster,
     in_force: &InForce,
-    listed: &Nodes,
+    (needed, listed): (usize, &Nodes),
     found: &[Candidate],
 ) -> bool {
+    // The leader that was replaced still has its member key. If no commit can do without it, any other standby is awaited in its place.
+    let replaced = turn.memory.election.replaced().map(Node::from);
+    let replaced = replaced.filter(|it| listed.contains(it) && listed.len() <= needed);
+    let is_awaited = |node: &Node| match &replaced {
+        Some(replaced) => node != replaced && found.len() < needed,
+        None => listed.contains(node),
+    };
     let until = in_force.primary_since + turn.obs.settings.loop_wait;
     let missing = cluster.members.values().any(|member| {
         let node = Node::from(&member.name);
         member.state == Some(PgState::Running)
             && member.name != turn.obs.me
             && !member.tags.never_sync()
-            && listed.contains(&node)
+            && is_awaited(&node)
             && !found.iter().any(|candidate| candidate.node == node)
     });
     missing && turn.obs.now < until

@@ -99,6 +99,11 @@ impl ElectionMemory {
         self.takeover.previous_lease.is_some()
     }
 
+    /// The leader whose key this member took early, until it is back or its lease has ended.
+    pub(in crate::ha) fn replaced(&self) -> Option<&MemberName> {
+        self.takeover.previous_lease.as_ref().map(|(name, _)| name)
+    }
+
     pub(in crate::ha) fn stay_out_until(&mut self, until: Moment) {
         self.barred_until = Some(until);
     }

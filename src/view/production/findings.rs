@@ -6,7 +6,8 @@ use serde_json::Value;
 
 use super::clients::{PoolerState, Ports};
 use super::{Facts, Server};
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, CrossSite};
+use crate::config::dynamic::{Dynamic, SynchronousMode};
 use crate::stores::voters::StoreNode;
 
 const MEGABYTE: u64 = 1 << 20;
@@ -241,9 +242,17 @@ pub fn of_members(count: usize) -> Option<Finding> {
 /// Advice for a cluster whose elections survive fewer lost hosts than a majority of its members would.
 #[must_use]
 pub fn tolerance(cluster: &Cluster) -> Option<String> {
-    let (members, sync) = (cluster.members.len(), &cluster.sync);
+    // The settings decide, because `sync` also shrinks while members are down.
+    let (dynamic, _) = Dynamic::read(&cluster.config.as_ref()?.data).ok()?;
+    let follows_members = dynamic.synchronous_majority
+        && dynamic.synchronous_mode == SynchronousMode::Quorum
+        && dynamic.synchronous_cross_site == CrossSite::Any;
+    if follows_members || dynamic.synchronous_mode == SynchronousMode::Off {
+        return None;
+    }
+    let members = cluster.members.len();
     let (survived, possible) = (
-        sync.standbys.len().saturating_sub(sync.quorum as usize),
+        dynamic.synchronous_node_count.max(1) as usize,
         members.saturating_sub(1) / 2,
     );
     (1..possible).contains(&survived).then(|| {
@@ -427,6 +436,35 @@ mod tests {
             judged(|_, it| it.commits_wait = false),
             "synchronous-commit"
         );
+    }
+
+    #[test]
+    fn five_members_are_advised_only_if_their_settings_tolerate_one_loss() {
+        let is_advised = |settings: Value| {
+            let names =
+                ["a", "b", "c", "d", "e"].map(|it| crate::types::MemberName::new(it).unwrap());
+            let config = crate::cluster::ConfigDocument {
+                revision: crate::types::Revision(1),
+                data: settings.as_object().unwrap().clone(),
+            };
+            let members = names
+                .map(|it| (it.clone(), crate::cluster::Member::unknown(it)))
+                .into();
+            tolerance(&Cluster {
+                members,
+                config: Some(config),
+                ..Cluster::default()
+            })
+            .is_some()
+        };
+        assert!(is_advised(json!({"synchronous_mode": "quorum"})));
+        assert!(!is_advised(
+            json!({"synchronous_mode": "quorum", "synchronous_majority": true})
+        ));
+        assert!(!is_advised(
+            json!({"synchronous_mode": "quorum", "synchronous_node_count": 2})
+        ));
+        assert!(!is_advised(json!({})));
     }
 
     #[test]

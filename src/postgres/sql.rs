@@ -56,6 +56,8 @@ pub struct Target {
     personal: bool,
     /// Any database will do ([`Target::any_database`]).
     is_flexible: bool,
+    /// Settings that must be in force during the login.
+    at_login: &'static [(&'static str, &'static str)],
 }
 
 impl fmt::Debug for Target {
@@ -134,7 +136,15 @@ impl Target {
             system_id: None,
             personal: false,
             is_flexible: false,
+            at_login: &[],
         }
+    }
+
+    /// Fires no login triggers. It needs a superuser, and PostgreSQL 17.
+    #[must_use]
+    pub fn without_triggers(mut self) -> Target {
+        self.at_login = &[("event_triggers", "off")];
+        self
     }
 
     /// Prepares for a user's own statements, which run with the server's settings for that user and without our timeout.
@@ -413,7 +423,9 @@ impl Target {
         // A physical replication connection has no database, so there are no settings of a database owner to override.
         match self.replication && !self.is_logical {
             true => format!("-c statement_timeout={limit}"),
-            false => session_settings::options(&[("statement_timeout", &limit.to_string())]),
+            false => session_settings::options(
+                &[&[("statement_timeout", &*limit.to_string())], self.at_login].concat(),
+            ),
         }
     }
 }

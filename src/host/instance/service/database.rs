@@ -59,7 +59,14 @@ impl DatabaseCheck {
 /// Returns `None` if that cannot be told, as for a database that is dropped, closed or locked. `was_open` saves the look at the catalogue.
 pub(super) async fn is_broken(plan: Arc<Plan>, was_open: bool) -> Option<bool> {
     let database = &plan.bootstrap.application.as_ref()?.database;
-    let target = Target::local(&plan.effective.settings).named("Patroni login check");
+    let mut target = Target::local(&plan.effective.settings).named("Patroni login check");
+    if plan
+        .known_names
+        .as_ref()
+        .is_some_and(|it| it.contains("event_triggers"))
+    {
+        target = target.without_triggers();
+    }
     // A login to a database that is not open would be logged as an error each time.
     let is_open =
         "SELECT FROM pg_database WHERE datname = $1::text AND datallowconn AND datconnlimit <> -2";

@@ -75,6 +75,8 @@ pub struct Verdict {
     pub ailment: Ailment,
     /// When this member first knew of the ailment.
     pub since: Moment,
+    /// The member that holds this verdict has the ailment too.
+    pub is_shared: bool,
 }
 
 /// The verdicts that a member knows.
@@ -82,6 +84,6 @@ pub struct Verdict {
 pub struct Verdicts {
     /// This leader's heartbeats say that it does not serve.
     pub own: Option<Verdict>,
-    /// The heartbeats of this standby's leader say so, and a trial has shown that the standby is better off.
+    /// The heartbeats of this standby's leader say so, and a trial has shown whether the standby is better off.
     pub leader: Option<(MemberName, Verdict)>,
 }

@@ -74,7 +74,7 @@ fn a_hung_disk_counts_unless_it_is_brief_or_everywhere() {
 }
 
 #[test]
-fn a_full_disk_counts_if_the_standbys_have_room() {
+fn a_full_disk_counts_if_a_standby_has_room() {
     let application = Application::on(Machines::start());
     let members = application.machines.members();
     let leader = members[application.leader()];
@@ -86,7 +86,8 @@ fn a_full_disk_counts_if_the_standbys_have_room() {
         members.iter().any(|it| it.logs().contains("no better off"))
     });
     assert_first_leader_stays(&application, Duration::from_secs(1));
-    for member in [leader].iter().chain(&members) {
+    let roomy = members.iter().find(|it| it.name != leader.name).unwrap();
+    for member in [leader, roomy] {
         member.shell("rm -f /var/lib/postgresql/junk").unwrap();
     }
     assert_first_leader_stays(&application, Duration::from_secs(2));
@@ -151,6 +152,22 @@ fn a_broken_database_counts_unlike_a_closed_one() {
             ))
             .unwrap()
     };
+    let audit = "CREATE TABLE logins AS SELECT 0 AS n; CREATE FUNCTION audit() RETURNS event_trigger LANGUAGE plpgsql AS \
+        'BEGIN IF session_user = ''postgres'' THEN UPDATE public.logins SET n = n + 1; END IF; END'; CREATE EVENT TRIGGER audit ON login EXECUTE FUNCTION audit()";
+    let in_app = |sql| {
+        leader
+            .exec(&[
+                "psql",
+                "-qAt",
+                "user=postgres dbname=app options=--event_triggers=off",
+                "-c",
+                sql,
+            ])
+            .unwrap()
+    };
+    in_app(audit);
+    assert_first_leader_stays(&application, Duration::from_secs(6));
+    assert_eq!(in_app("DROP EVENT TRIGGER audit; TABLE logins").trim(), "0");
     allow(false);
     assert_first_leader_stays(&application, Duration::from_secs(8));
     assert!(!leader.logs().contains("does not serve"));

@@ -57,6 +57,8 @@ pub enum Reason {
     TimelineCheck,
     /// The start of its server or its agent has failed.
     StartFailed,
+    /// It has the ailment for which the leader asks to be replaced.
+    NoBetterOff,
 }
 
 /// A way in which a member comes to lead, or is counted on to.
@@ -101,7 +103,8 @@ pub enum Effect {
 
 /// The effect of a reason on each route, in the order of [`Route`]. The columns differ on purpose:
 ///
-/// - `TakeOver` is the strictest, because a member that it bars only waits for the election at the end of the lease.
+/// - `TakeOver` is the strictest, because a member that it bars only waits for the election at the end of the lease. One that is no better off
+///   cuts off last, and may then be the only one with every commit.
 /// - `Election` lets an impaired member lead, because that is better than no leader. It bars an older timeline only if Patroni would.
 /// - `Failover` is how an operator gives commits up. Like Patroni, it skips the watchdog, which the leader arms before it promotes.
 /// - `Switchover` relies on the leader, which has checked the candidate on the route `HandOver`.
@@ -140,6 +143,7 @@ fn effects(reason: Reason) -> [Effect; Route::RollCall as usize + 1] {
         Reason::Lags           => [Bars, Bars, ____, ____, ____, ____, ____, ____, ____, ____, Bars, ____, ____],
         Reason::TimelineCheck  => [Bars, Bars, ____, ____, ____, ____, ____, ____, ____, ____, Bars, ____, ____],
         Reason::StartFailed    => [____, ____, ____, ____, ____, ____, ____, ____, ____, ____, ____, ____, Bars],
+        Reason::NoBetterOff    => [____, Last, ____, ____, ____, ____, ____, ____, ____, ____, ____, ____, ____],
     }
 }
 

@@ -575,7 +575,7 @@ impl Why {
             ))
             .waits_for(format!("an answer, or the lease of {leader} to end")),
             Why::CannotCutOff { leader, able, needed } => says(format!(
-                "{leader} leads and answers no member; it is replaced when its lease ends, because only {able} of its synchronous standbys can turn away from it and {needed} would have to"
+                "{leader} leads and answers no member; an election begins when its lease ends, because only {able} of its synchronous standbys can turn away from it and {needed} would have to"
             ))
             .waits_for(format!("the lease of {leader} to end")),
             Why::CuttingOff { leader } => says(format!(

@@ -7,7 +7,8 @@ use howdah_core::verdict::{Ailment, Verdict};
 use super::{name, secs};
 
 /// Parses "malfunction logins", "malfunction commits", "malfunction replay", "malfunction none", "crash" (at the current time) and "stalled since 100"
-/// (the running job). "ails b disk-hangs" is the verdict on a leader from the current time on, and "ails b no" ends it.
+/// (the running job). "ails b disk-hangs" is the verdict on a leader from the current time on, and "ails b no" ends it. With "here too",
+/// this standby is no better off.
 pub(crate) fn change(obs: &mut Observation, words: &[&str]) -> Result<(), String> {
     match words {
         ["malfunction", kind] => {
@@ -19,11 +20,12 @@ pub(crate) fn change(obs: &mut Observation, words: &[&str]) -> Result<(), String
                 other => return Err(format!("which malfunction is {other}?")),
             }
         }
-        ["ails", who, word] => {
+        ["ails", who, word, rest @ ..] => {
             obs.settings.stall_failover_timeout = Some(secs("1.2")?);
             let verdict = Ailment::parse(word).map(|ailment| Verdict {
                 ailment,
                 since: obs.now,
+                is_shared: *rest == ["here", "too"],
             });
             match name(who) == obs.me {
                 true => obs.verdicts.own = verdict,

@@ -67,7 +67,16 @@ impl Eligibility {
         let bytes = histories::lag(turn, cluster);
         let lags = bytes > election::tolerated_lag(turn, cluster, &obs.me)
             && election::request_in_force(turn, cluster).is_none();
+        let verdict = cluster
+            .leader
+            .as_ref()
+            .and_then(|it| obs.verdict_on(&it.name));
+        let shared = verdict.filter(|it| it.is_shared && obs.silence.is_none());
         Eligibility::local(obs, &turn.memory)
+            .with_impairment(
+                Reason::NoBetterOff,
+                shared.map(|_| "it is no better off than the leader".to_owned()),
+            )
             .with(
                 Reason::Unidentified,
                 turn.system_id().is_none().then_some(Why::DirectoryBroken),

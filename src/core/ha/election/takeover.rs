@@ -434,6 +434,12 @@ fn decide_takeover(
         }
         let theirs = (answer.timeline, answer.lsn);
         let able = Eligibility::of_answer(answer).is_clear(Route::TakeOver);
+        if able
+            && theirs == mine
+            && let Some(why) = turn.eligibility.goes_last(Route::TakeOver)
+        {
+            return (Step::Rest, why);
+        }
         if election::ahead(theirs, mine) {
             let (peer, lsn) = (peer.clone(), answer.lsn);
             first = able.then_some(Why::PeerAhead { peer, lsn }).or(first);

@@ -9,7 +9,7 @@ use crate::types::Moment;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::ha) enum Cause {
-    /// The heartbeats say that this leader does not serve.
+    /// The heartbeats have said that this leader does not serve, and its lease has not been extended since.
     Stall,
     HungDisk,
     /// The member fails `candidate_checks`.
@@ -45,7 +45,7 @@ impl Turn<'_> {
         let since = |at: Moment| obs.now.since(at);
         let (lasted, limit) = match cause {
             // A verdict is given only once its limit has passed.
-            Cause::Stall => (since(obs.verdicts.own?.since), Duration::ZERO),
+            Cause::Stall => (since(health.stalled_since()?), Duration::ZERO),
             Cause::HungDisk => (since(obs.disk_hangs_since?), settings.disk_timeout?),
             Cause::Impairment => (
                 since(obs.serving_problem.as_ref().and(health.impaired_since())?),

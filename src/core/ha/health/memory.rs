@@ -5,6 +5,7 @@ use std::time::Duration;
 use crate::ha::memory::Memory;
 use crate::ha::observation::Malfunction;
 use crate::types::Moment;
+use crate::verdict::Verdict;
 
 /// Conditions that keep this member from serving, and how long they have lasted.
 #[derive(Debug, Clone, PartialEq, Default)]
@@ -23,6 +24,8 @@ pub(in crate::ha) struct HealthMemory {
     pub(super) lost_to_crashes: Option<LostTime>,
     /// The time that clients have lost to a server that is up and does not serve.
     pub(super) lost_to_silence: Option<LostTime>,
+    /// This leader's last verdict against itself, and when it was last in force. It is kept until the lease has been extended since.
+    pub(super) verdict: Option<(Verdict, Moment)>,
     /// The last crash that has been counted.
     pub(super) last_crash: Option<Moment>,
     /// The primary has crashed once more after `lost_to_crashes` had reached its limit.
@@ -63,6 +66,10 @@ pub(super) struct Impairment {
 impl HealthMemory {
     pub(in crate::ha) fn disk_hangs(&self) -> Option<Duration> {
         self.disk_hangs
+    }
+
+    pub(in crate::ha) fn stalled_since(&self) -> Option<Moment> {
+        self.verdict.map(|(it, _)| it.since)
     }
 
     pub(in crate::ha) fn is_damaged(&self) -> bool {

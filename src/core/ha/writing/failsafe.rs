@@ -160,7 +160,7 @@ pub(in crate::ha) fn ask(turn: &mut Turn<'_>) -> Choice {
     }
     // A standby would promise while the store elects a new leader of its own, and could then not take over for one `ttl`.
     let asks_at = before(turn.deadline()?, LEASE_RESERVE);
-    if turn.failure(Cause::Stall).is_some() && turn.obs.now < asks_at {
+    if turn.obs.verdicts.own.is_some() && turn.obs.now < asks_at {
         turn.wake_by(asks_at);
         return PASS;
     }

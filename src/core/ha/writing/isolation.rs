@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use crate::cluster::Cluster;
 use crate::ha::decision::{Step, Why};
+use crate::ha::facts::failures::Cause;
 use crate::ha::facts::lease;
 use crate::ha::observation::{
     Directory, JobView, Observation, Outcome, Position, StandbyNames, Synchronous,
@@ -93,7 +94,12 @@ pub(in crate::ha) fn note(turn: &mut Turn<'_>) {
         && is_unanswered(obs);
     let running = obs.postgres.replication.as_ref();
     let acknowledged = running.and_then(|it| sync::acknowledged(it, turn.my_lsn()));
-    let was_deserted = has_made_way(turn) && running.is_some() && acknowledged.is_none();
+    // Such a leader hears the members, but its failed volume may hold its node of the store, so it may never learn of a successor.
+    let has_made_way = obs.settings.isolation_hold && turn.failure(Cause::Stall).is_some();
+    if has_made_way {
+        turn.wake_in(THAW_POLL_MILLIS);
+    }
+    let was_deserted = has_made_way && running.is_some() && acknowledged.is_none();
     if is_isolated || was_deserted {
         turn.memory.writing.frozen = Some(Frozen {
             since: now,
@@ -119,19 +125,6 @@ pub(in crate::ha) fn note(turn: &mut Turn<'_>) {
             ..frozen
         });
     turn.wake_in(THAW_POLL_MILLIS);
-}
-
-/// Whether this leader has asked its standbys to take over since its lease was last confirmed. It hears the members, but its failed volume may
-/// hold its node of the store, so it may never learn of a successor.
-fn has_made_way(turn: &mut Turn<'_>) -> bool {
-    let (obs, offered_at) = (turn.obs, &mut turn.memory.writing.offered_at);
-    *offered_at = obs.verdicts.own.map(|_| obs.now).or(*offered_at);
-    let has_made_way =
-        obs.settings.isolation_hold && obs.lease.is_some_and(|it| Some(it.sent) <= *offered_at);
-    if has_made_way {
-        turn.wake_in(THAW_POLL_MILLIS);
-    }
-    has_made_way
 }
 
 /// Whether the store has failed to answer in this turn.

@@ -13,8 +13,6 @@ pub(in crate::ha) struct WritingMemory {
     pub(super) members_lease: MembersLeaseMemory,
     pub(super) unleased: UnleasedMemory,
     pub(super) frozen: Option<Frozen>,
-    /// When this leader last asked its standbys to take over.
-    pub(super) offered_at: Option<Moment>,
     pub(super) waits: Waits,
 }
 

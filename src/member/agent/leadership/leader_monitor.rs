@@ -122,7 +122,7 @@ impl LeaderMonitor {
     }
 }
 
-/// Passes the leader's ailment on once this standby has been found free of it.
+/// Passes the leader's ailment on once it is known whether this standby has it too. One that has may still cut off for another.
 async fn confirm(
     probe: Rc<dyn Probe>,
     mut reported: watch::Receiver<Option<(MemberName, Ailment)>>,
@@ -133,15 +133,22 @@ async fn confirm(
         let (report, since) = (reported.borrow_and_update().clone(), clock::now());
         let trial = async {
             let (leader, ailment) = report?;
-            if !probe.is_spared(ailment).await {
+            let is_shared = !probe.is_spared(ailment).await;
+            if is_shared {
                 tracing::warn!(
                     "{leader} does not serve, because {ailment}, and this member is no better off"
                 );
-                return None;
             }
             // All volumes may have stalled together, and the leader's may be the last to come back.
             tokio::time::sleep((clock::now().since(since) * 4).min(SHARED_STALL_GRACE)).await;
-            Some((leader, Verdict { ailment, since }))
+            Some((
+                leader,
+                Verdict {
+                    ailment,
+                    since,
+                    is_shared,
+                },
+            ))
         };
         let changed = tokio::select! {
             biased;

@@ -127,7 +127,11 @@ async fn judge(
                 .since(since)
                 .checked_sub(limit)
                 .is_some_and(is_offered)
-                .then_some(Verdict { ailment, since });
+                .then_some(Verdict {
+                    ailment,
+                    since,
+                    is_shared: true,
+                });
             // The embedded store may be on the same volume, and must work by the time that a standby takes the key.
             let is_of_volume = !matches!(ailment, Ailment::ServerHangs | Ailment::DatabaseBroken);
             if is_of_volume && (before..now).contains(&(since + limit / 4)) {

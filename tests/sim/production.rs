@@ -241,3 +241,13 @@ fn commits_do_not_wait_for_the_replaced_leader_if_its_successor_was_the_only_vot
         );
     }
 }
+
+#[test]
+fn the_last_candidate_replaces_a_leader_that_can_send_no_wal() {
+    for seed in [1095, 4621, 4715] {
+        assert!(
+            crate::history(seed, true).violation.is_none(),
+            "seed {seed}"
+        );
+    }
+}

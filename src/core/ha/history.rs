@@ -42,7 +42,7 @@ pub(super) fn remember(turn: &mut Turn<'_>, cluster: &Cluster) {
         history.data.was_primary_on = Some(*timeline);
         history.data.opened_by = Some(opened(obs, *timeline));
         history.received = None;
-        history.data.compared_with = None;
+        history.forget_comparison();
         history.data.diverged = None;
         history.data.restored = false;
     }

@@ -107,7 +107,8 @@ fn may_receive(turn: &Turn<'_>, cluster: &Cluster) -> bool {
     !may_differ && !turn.obs.tags.nostream
 }
 
-/// The standby with the most WAL among those that continue this member's history. There is none while a primary runs.
+/// The standby with the most WAL among those that continue this member's history. There is none while a primary runs. One that has
+/// left the store comes last, because the same fault may keep it from sending WAL.
 fn best_source(
     turn: &Turn<'_>,
     cluster: &Cluster,
@@ -127,7 +128,8 @@ fn best_source(
     let sources = answers
         .iter()
         .filter(|(_, it)| !it.cannot_serve && continues(it));
-    let (name, _) = sources.max_by_key(|(_, it)| (it.timeline, it.lsn))?;
+    let (name, _) = sources
+        .max_by_key(|(name, it)| (cluster.members.contains_key(name), it.timeline, it.lsn))?;
     let absent = turn.memory.facts.members_under_last_leader();
     let member = cluster.members.get(name).or_else(|| absent.get(name))?;
     Some((name.clone(), upstream::as_upstream(member)?))

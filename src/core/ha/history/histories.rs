@@ -81,11 +81,17 @@ pub(in crate::ha) fn proven(turn: &Turn<'_>, leader: &Reference) -> bool {
 
 /// Whether a comparison has shown that the cluster's newest timeline continues this history. That holds after the leader who answered it is gone.
 pub(in crate::ha) fn is_continued(turn: &Turn<'_>, cluster: &Cluster) -> bool {
-    let Some((name, timeline @ Some(_))) = &turn.memory.history.data.compared_with else {
-        return false;
-    };
-    *timeline == cluster.timeline()
-        && matches!(&turn.obs.postgres.divergence, Divergence::Prefix { of } if of == name)
+    agreed_on(turn).is_some_and(|it| Some(it) == cluster.timeline())
+}
+
+/// The leader's timeline at the last comparison that had a result, unless that was a divergence.
+pub(super) fn agreed_on(turn: &Turn<'_>) -> Option<Timeline> {
+    let data = &turn.memory.history.data;
+    match (&data.compared_with, &turn.obs.postgres.divergence) {
+        (Some((name, timeline)), Divergence::Prefix { of }) => timeline.filter(|_| of == name),
+        (None, Divergence::Prefix { .. } | Divergence::Unchecked) => data.agreed_on,
+        _ => None,
+    }
 }
 
 /// Whether this member restores WAL from an archive and is proven to be on the leader's history.
@@ -105,7 +111,7 @@ pub(in crate::ha) fn restores_the_same(
         let is_past = left_at(turn, cluster).is_some_and(|left| turn.my_lsn() > left);
         let now = Some((mine, is_past));
         if std::mem::replace(&mut turn.memory.history.comparison.restores_on, now) != now {
-            turn.memory.history.data.compared_with = None;
+            turn.memory.history.forget_comparison();
         }
     }
     proven(turn, leader)

@@ -55,6 +55,8 @@ pub(super) struct DataMemory {
     pub(super) recovered_standby: bool,
     /// The leader, and its timeline, in the last comparison of histories that completed.
     pub(super) compared_with: Option<(Source, Option<Timeline>)>,
+    /// The leader's timeline at an earlier comparison that found no divergence. A repetition that fails does not disprove it.
+    pub(super) agreed_on: Option<Timeline>,
 }
 
 /// What this member has prepared for its promotion. It is reset as a whole while there is no lease.
@@ -190,7 +192,7 @@ impl HistoryMemory {
     }
 
     pub(in crate::ha) fn forget_comparison(&mut self) {
-        self.data.compared_with = None;
+        (self.data.compared_with, self.data.agreed_on) = (None, None);
     }
 
     pub(in crate::ha) fn note_continued(&mut self, at: Lsn, by: BTreeSet<MemberName>) {

@@ -213,6 +213,7 @@ pub(in crate::ha) fn prove(turn: &mut Turn<'_>, leader: &Reference) -> (Step, Wh
             },
         );
     };
+    turn.memory.history.data.agreed_on = histories::agreed_on(turn);
     turn.memory.history.data.compared_with = None;
     turn.memory.history.comparison.has_streamed_since = false;
     turn.memory.history.comparison.begun_with = Some((leader.name.clone(), leader.timeline));

@@ -1,6 +1,7 @@
 //! Small tools that know nothing about clusters: files, sockets, text and the log. They use no other module.
 
 pub mod causes;
+pub mod control_groups;
 pub(crate) mod dial;
 pub(crate) mod durable;
 pub mod json_text;

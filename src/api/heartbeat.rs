@@ -1,5 +1,5 @@
 //! `GET /liveness` as server-sent events (not in Patroni): one line a second, until the response ends and the caller asks again. The line is empty,
-//! or a comment that says why this leader does not serve. A change of that is sent at once.
+//! or a comment that says that this member is throttled, or why it does not serve. A change of the latter is sent at once.
 //!
 //! A leader monitors another member all the time, and receiving heartbeats costs it less than polling. The number of listeners is limited. Their
 //! connections are never evicted, because a closed connection would look as if this member had gone.
@@ -22,7 +22,8 @@ use super::connections::{Busy, ConnectionState, IDLE_TIMEOUT};
 use super::health::Query;
 use super::tickets::Ticket;
 use crate::clock;
-use crate::verdict::Verdict;
+use crate::support::control_groups;
+use crate::verdict::{THROTTLED, Verdict};
 use crate::view::node::{Command, CommandSender};
 use crate::view::page;
 
@@ -124,6 +125,7 @@ pub(super) fn answer(
             }
             let line = match *verdict.borrow_and_update() {
                 Some(verdict) => Bytes::from(format!(":{}\n", verdict.ailment.word())),
+                None if control_groups::is_throttled() => Bytes::from(format!(":{THROTTLED}\n")),
                 // An empty line ends an event, so without an event before it, it has no effect.
                 None => Bytes::from_static(b"\n"),
             };

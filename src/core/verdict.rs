@@ -13,6 +13,9 @@ pub const OFFER_TIME: Duration = Duration::from_secs(10);
 /// asks for failsafe promises.
 pub const LEASE_RESERVE: Duration = Duration::from_secs(6);
 
+/// What a heartbeat says if the member serves, and its next heartbeat may be late because it has used up its processor time.
+pub const THROTTLED: &str = "throttled";
+
 /// What keeps a leader's commits from completing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Ailment {

@@ -115,6 +115,13 @@ impl Peers for Client {
         }
     }
 
+    async fn kernel_answers(&self, of: &Address) -> bool {
+        match peers::address_of(&of.api_url) {
+            Some((host, Some(port))) => TcpStream::connect((host.as_str(), port)).await.is_ok(),
+            Some((_, None)) | None => false,
+        }
+    }
+
     async fn watch_container(
         &self,
         of: &Address,
@@ -147,6 +154,10 @@ impl Connection for MonitoredPeer {
 
     fn ailment(&self) -> Option<crate::verdict::Ailment> {
         self.ailment
+    }
+
+    fn is_throttled(&self) -> bool {
+        self.is_throttled
     }
 }
 

@@ -54,6 +54,9 @@ pub trait Peers {
     fn connection(&self, to: &Address, every: Option<Duration>) -> Box<dyn Connection>;
     /// Returns `true` if this PostgreSQL answers, and `false` if its host refuses the connection. Otherwise it never returns.
     async fn server_answers(&self, conn_url: &str) -> bool;
+
+    /// Whether a connection to the member's API is accepted, which takes only its kernel.
+    async fn kernel_answers(&self, of: &Address) -> bool;
     /// Watches the container of the member that leads under `session`, and calls `watching` once its end would be noticed. Returns `Ok` when all
     /// its processes have ended, or else why it cannot be watched any longer. `round_trip` gives the present distance of that member.
     async fn watch_container(
@@ -76,6 +79,8 @@ pub trait Connection {
     async fn beats(&mut self) -> bool;
     /// Why the member does not serve, if its last heartbeat has said so.
     fn ailment(&self) -> Option<Ailment>;
+    /// Whether its last heartbeat has said that it is out of processor time.
+    fn is_throttled(&self) -> bool;
 }
 
 /// Where a member is reached, and who must answer there.

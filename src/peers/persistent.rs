@@ -12,7 +12,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use crate::clock;
 use crate::types::Moment;
-use crate::verdict::Ailment;
+use crate::verdict::{Ailment, THROTTLED};
 
 use super::{Client, Stream, Target};
 
@@ -41,6 +41,7 @@ pub(crate) struct MonitoredPeer {
     every: Option<Duration>,
     /// What the last heartbeat has said.
     pub(crate) ailment: Option<Ailment>,
+    pub(crate) is_throttled: bool,
 }
 
 /// Who answers at the peer's address.
@@ -73,6 +74,7 @@ impl MonitoredPeer {
             must_be_asked: false,
             every: None,
             ailment: None,
+            is_throttled: false,
         }
     }
 
@@ -208,6 +210,7 @@ impl MonitoredPeer {
             .find_map(|it| it.strip_suffix('\n'))
         {
             self.ailment = last.strip_prefix(':').and_then(Ailment::parse);
+            self.is_throttled = last.strip_prefix(':') == Some(THROTTLED);
         }
     }
 

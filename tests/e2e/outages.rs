@@ -8,7 +8,7 @@ use testkit::containers::judge;
 use testkit::containers::production::application::{Application, query};
 use testkit::containers::production::machines::{Machine, Machines, pid};
 
-use crate::docker::wait_until;
+use crate::docker::{docker, image, wait_until};
 
 /// Every other way of replacing such a leader takes longer.
 const LIMIT: Duration = Duration::from_secs(12);
@@ -178,4 +178,47 @@ fn a_broken_database_counts_unlike_a_closed_one() {
             .exec(&["rm", &query(&it.member, file).unwrap()])
             .unwrap();
     });
+}
+
+/// The limit holds a whole WAL segment back for three seconds.
+#[test]
+fn a_limit_on_the_write_rate_is_no_hang() {
+    let application = Application::on(Machines::start_with(&image(), |device| {
+        vec![format!("--device-write-bps={device}:5mb")]
+    }));
+    let leader = application.machines.members()[application.leader()];
+    for _ in 0..2 {
+        leader
+            .exec(&["psql", "-U", "postgres", "-c", "SELECT pg_switch_wal()"])
+            .unwrap();
+        assert_first_leader_stays(&application, Duration::from_secs(1));
+    }
+    assert!(!leader.logs().contains("does not serve"));
+}
+
+/// A pause stands for the seconds in which the kernel gives a throttled agent no processor.
+#[test]
+fn a_throttled_leader_may_be_late_but_not_for_long() {
+    let application = Application::on(Machines::start());
+    let leader = application.machines.members()[application.leader()];
+    docker(&["update", "--cpus=0.3", &leader.full]);
+    docker(&[
+        "exec",
+        "-d",
+        &leader.full,
+        "nice",
+        "sh",
+        "-c",
+        "while :; do :; done",
+    ]);
+    assert_first_leader_stays(&application, Duration::from_secs(2));
+    leader.pause();
+    let end = clock::now() + Duration::from_secs(3);
+    wait_until("the pause has lasted", LIMIT, || clock::now() >= end);
+    docker(&["unpause", &leader.full]);
+    assert_first_leader_stays(&application, Duration::from_secs(2));
+    leader.pause();
+    let began = clock::now();
+    application.await_timeline_after(1);
+    assert!(clock::now().since(began) < LIMIT);
 }

@@ -4,6 +4,7 @@
 //! for does any work. In every doubt it counts as busy, and the longer limits apply. No look writes WAL.
 
 mod database;
+mod device;
 mod pulse;
 mod volumes;
 

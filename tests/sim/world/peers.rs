@@ -341,6 +341,10 @@ impl Peers for Host {
         Host(to).node(|n| n.pg.postmaster().is_some())
     }
 
+    async fn kernel_answers(&self, _: &Address) -> bool {
+        unreachable!("no simulated member is throttled")
+    }
+
     async fn watch_container(
         &self,
         of: &Address,
@@ -400,6 +404,10 @@ impl Connection for Line {
 
     fn ailment(&self) -> Option<Ailment> {
         self.ailment
+    }
+
+    fn is_throttled(&self) -> bool {
+        false
     }
 
     fn is_taken(&self) -> bool {

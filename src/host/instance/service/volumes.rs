@@ -1,15 +1,15 @@
 //! Finds the volumes that are full, refuse writes or hang. Every access to them is on a thread that may block.
 
 use std::collections::BTreeMap;
-use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use rustix::fs::{Dev, StatVfsMountFlags, major, minor};
+use rustix::fs::{Dev, StatVfsMountFlags};
 use rustix::io::Errno;
 
 use super::Subject;
+use super::device::{Device, write_limit};
 use crate::clock;
 use crate::host::blocking_worker::BlockingWorker;
 use crate::host::instance::disk::probe_directory;
@@ -35,40 +35,8 @@ pub(super) struct Volumes {
 #[derive(Default)]
 struct Volume {
     directory: PathBuf,
-    counters: Option<Counters>,
-    /// The device has completed nothing between the last two looks.
-    is_still: bool,
+    device: Device,
     trial: BlockingWorker,
-}
-
-/// What the kernel has counted for a block device (Linux's Documentation/block/stat.rst).
-#[derive(Debug, Clone, Copy)]
-struct Counters {
-    reads: u64,
-    /// Completed writes, discards and flushes.
-    writes: u64,
-    in_flight: u64,
-}
-
-impl Counters {
-    fn parse(text: &str) -> Option<Counters> {
-        let fields: Vec<u64> = text
-            .split_whitespace()
-            .map_while(|it| it.parse().ok())
-            .collect();
-        let writes = [4, 11, 15].iter().filter_map(|at| fields.get(*at)).sum();
-        // A device whose statistics are turned off shows only zeros.
-        (writes > 0).then_some(Counters {
-            reads: *fields.first()?,
-            writes,
-            in_flight: *fields.get(8)?,
-        })
-    }
-
-    /// Reads count only while requests queue behind them, because a frozen file system is still read.
-    fn is_still_since(self, before: Counters) -> bool {
-        self.writes == before.writes && (self.reads == before.reads || self.in_flight == 0)
-    }
 }
 
 impl Volumes {
@@ -103,27 +71,18 @@ impl Volumes {
         refusal
     }
 
-    /// A file system without a device of its own, such as NFS, ZFS or Btrfs, has no counters and never counts as still.
     pub(super) fn read_counters(&mut self) {
-        for (device, volume) in &mut self.all {
-            let text = fs::read_to_string(format!(
-                "/sys/dev/block/{}:{}/stat",
-                major(*device),
-                minor(*device)
-            ));
-            let now = text.ok().and_then(|it| Counters::parse(&it));
-            let before = std::mem::replace(&mut volume.counters, now);
-            volume.is_still = now
-                .zip(before)
-                .is_some_and(|(now, before)| now.is_still_since(before));
+        for (id, volume) in &mut self.all {
+            volume.device.read(*id, clock::now());
         }
     }
 
     /// Whether a device completes nothing although a trial write waits for it. Starts that trial, because a still device may only be unused.
-    pub(super) fn is_any_hung(&self) -> bool {
+    pub(super) fn is_any_hung(&mut self) -> bool {
         let mut is_hung = false;
-        for volume in self.all.values().filter(|it| it.is_still) {
-            is_hung |= volume.trial.busy_since().is_some();
+        for (id, volume) in self.all.iter_mut().filter(|(_, it)| it.device.is_still) {
+            is_hung |= volume.trial.busy_since().is_some()
+                && volume.device.is_overdue(write_limit(*id), clock::now());
             let directory = volume.directory.clone();
             volume
                 .trial
@@ -135,7 +94,7 @@ impl Volumes {
     pub(super) fn trial_since(&self) -> Option<Moment> {
         self.all
             .values()
-            .filter(|it| it.is_still)
+            .filter(|it| it.device.is_still)
             .filter_map(|it| it.trial.busy_since())
             .min()
     }
@@ -180,28 +139,5 @@ fn refusal(directory: &Path, room: u64, tries: bool) -> Option<Ailment> {
         Errno::NOSPC | Errno::DQUOT => Some(Ailment::VolumeFull),
         Errno::ROFS | Errno::IO => Some(Ailment::VolumeReadOnly),
         _ => None,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::Counters;
-
-    #[test]
-    fn a_device_that_does_any_work_for_its_queue_is_not_still() {
-        let counters = |reads, writes, in_flight, flushes| {
-            Counters::parse(&format!(
-                "{reads} 0 0 0 {writes} 0 0 0 {in_flight} 0 0 0 0 0 0 {flushes} 0"
-            ))
-        };
-        let is_still =
-            |now: Option<Counters>| now.unwrap().is_still_since(counters(5, 5, 0, 5).unwrap());
-        assert!(is_still(counters(5, 5, 9, 5)) && is_still(counters(6, 5, 0, 5)));
-        assert!(
-            !is_still(counters(5, 6, 9, 5))
-                && !is_still(counters(5, 5, 9, 6))
-                && !is_still(counters(6, 5, 9, 5))
-        );
-        assert!(counters(0, 0, 0, 0).is_none());
     }
 }

@@ -33,6 +33,8 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How long after its last heartbeat a leader that may only be busy is spared new connections to its agent.
 const SPARING_TIME: Duration = Duration::from_secs(3);
+/// For how long after the last heartbeat of a throttled leader its kernel may answer for it. Its agent was seen to wait 3.7 s for a processor.
+const THROTTLED_TIME: Duration = Duration::from_secs(6);
 /// A connection counts as forgotten if a heartbeat is still missing on it this long after a new connection has worked.
 const LATE_HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(1500);
 /// The longest time that a leader gets to recover after this standby's own disk has stalled.
@@ -193,6 +195,8 @@ async fn listen(
 /// The result of a probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ProbeResult {
+    /// The kernel of a throttled leader has answered.
+    Kernel,
     /// The leader's agent answers.
     Agent,
     /// The leader's PostgreSQL answers.
@@ -241,6 +245,7 @@ async fn hear(
     let (mut heard, mut gone) = (clock::now(), false);
     // A busy leader sends a late heartbeat sooner than it completes a handshake, so its connection is kept.
     let mut overdue: Option<NextBeat> = None;
+    let mut excused_until = None;
     loop {
         let name = &leader.member.name;
         let time_limit = match gone {
@@ -250,7 +255,14 @@ async fn hear(
         };
         // Handshakes would make a busy agent later still. They can wait while its PostgreSQL is just as slow.
         let may_be_busy = overdue.is_some() && clock::now().since(heard) < SPARING_TIME;
+        let is_excused = overdue.is_some() && Some(clock::now()) < excused_until;
         let probing = async {
+            if is_excused
+                && tokio::time::timeout(time_limit, client.kernel_answers(&leader.member)).await
+                    == Ok(true)
+            {
+                return ProbeResult::Kernel;
+            }
             let server = client.server_answers(leader.conn_url.as_deref().unwrap_or_default());
             match may_be_busy && tokio::time::timeout(time_limit, server).await.is_err() {
                 true => ProbeResult::Nothing,
@@ -276,7 +288,7 @@ async fn hear(
             ));
         }
         match answer {
-            ProbeResult::Agent | ProbeResult::Server => {
+            ProbeResult::Agent | ProbeResult::Server | ProbeResult::Kernel => {
                 heard = clock::now();
                 gone = false;
                 silence.send_if_modified(|silence| silence.take().is_some());
@@ -301,6 +313,7 @@ async fn hear(
                 &findings.ailment,
                 line.ailment().map(|it| (name.clone(), it)),
             );
+            excused_until = line.is_throttled().then(|| heard + THROTTLED_TIME);
             let mut beat = next_beat(line);
             match tokio::time::timeout(HEARTBEAT_TIMEOUT + round_trips.to(name), &mut beat).await {
                 Ok((open, true)) => (line, heard) = (open, clock::now()),

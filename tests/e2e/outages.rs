@@ -193,7 +193,12 @@ fn a_limit_on_the_write_rate_is_no_hang() {
             .unwrap();
         assert_first_leader_stays(&application, Duration::from_secs(1));
     }
-    assert!(!leader.logs().contains("does not serve"));
+    // Every other write queues behind this one for longer than `disk_timeout`.
+    leader
+        .shell("dd if=/dev/zero of=/var/lib/postgresql/junk bs=200M count=1 oflag=direct")
+        .unwrap();
+    assert_first_leader_stays(&application, Duration::from_secs(1));
+    assert!(!leader.logs().contains("does not serve") && !leader.logs().contains("cannot serve"));
 }
 
 /// A pause stands for the seconds in which the kernel gives a throttled agent no processor.

@@ -56,11 +56,14 @@ impl Host {
             self.disk.trial.begin(move || probe_disks(&data_dir));
         }
         let blocking_workers = [&self.disk.trial, &self.instance.blocking_worker];
-        blocking_workers
+        let since = blocking_workers
             .into_iter()
             .filter_map(BlockingWorker::busy_since)
             .chain(self.health.probe.disk_hangs_since())
-            .min()
+            .min()?;
+        // A trial may queue for half a minute behind a checkpoint, on a device that works all the time.
+        let wrote_at = self.health.probe.disks_wrote_at().unwrap_or(since);
+        Some(wrote_at.clamp(since, since + agent.settings.primary_answer_timeout))
     }
 
     /// Whether a trial is safe: the data belongs to this cluster, and no job is filling or rewinding the directory. Such jobs fail on files that come

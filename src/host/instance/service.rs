@@ -41,6 +41,7 @@ pub(in crate::host) struct LocalProbe {
     /// Makes the trials of a standby. A disk that hangs for good holds up only one thread.
     trials: BlockingWorker,
     disk_hangs_since: Cell<Option<Moment>>,
+    disks_wrote_at: Cell<Option<Moment>>,
 }
 
 impl LocalProbe {
@@ -51,6 +52,11 @@ impl LocalProbe {
     /// When the trial write began that has yet to end.
     pub(super) fn disk_hangs_since(&self) -> Option<Moment> {
         self.disk_hangs_since.get()
+    }
+
+    /// When the volumes were last seen to work, however slowly.
+    pub(super) fn disks_wrote_at(&self) -> Option<Moment> {
+        self.disks_wrote_at.get()
     }
 
     fn subject(&self) -> Option<Rc<Subject>> {
@@ -72,6 +78,7 @@ impl Probe for LocalProbe {
             .or(database.ailment(&subject));
         let stall = stall(beat, &subject, &mut pulse, &mut volumes);
         self.disk_hangs_since.set(volumes.trial_since());
+        self.disks_wrote_at.set(volumes.wrote_at());
         self.kept.set((pulse, volumes, database));
         refusal.map_or(stall, Finding::Ails)
     }

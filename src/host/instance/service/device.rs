@@ -58,6 +58,8 @@ pub(super) struct Device {
     counters: Option<Counters>,
     /// The device has completed nothing between the last two looks.
     pub(super) is_still: bool,
+    /// When it was last seen to have completed a write.
+    pub(super) wrote_at: Option<Moment>,
     /// Since when a write is known to have waited for the still device.
     awaited_since: Option<Moment>,
     /// The bytes a second that the last pause has shown, and when.
@@ -78,6 +80,7 @@ impl Device {
         let bytes = both.map_or(0, |(after, before)| {
             after.written_bytes.saturating_sub(before.written_bytes)
         });
+        self.wrote_at = (bytes > 0).then_some(now).or(self.wrote_at);
         if let Some(since) = self.awaited_since.take_if(|_| !self.is_still)
             && bytes >= TELLING_BYTES
         {

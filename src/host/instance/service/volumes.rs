@@ -91,6 +91,11 @@ impl Volumes {
         is_hung
     }
 
+    /// The last time since which every device has completed a write.
+    pub(super) fn wrote_at(&self) -> Option<Moment> {
+        self.all.values().map(|it| it.device.wrote_at).min()?
+    }
+
     pub(super) fn trial_since(&self) -> Option<Moment> {
         self.all
             .values()

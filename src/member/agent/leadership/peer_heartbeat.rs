@@ -215,6 +215,10 @@ mod tests {
             self.0 || std::future::pending().await
         }
 
+        fn is_throttled(&self) -> bool {
+            false
+        }
+
         fn ailment(&self) -> Option<crate::verdict::Ailment> {
             None
         }

@@ -159,6 +159,10 @@ impl Server for Host {
         Host::set_synchronous_names(self, agent, names).await
     }
 
+    async fn record_membership(&mut self, agent: &Agent) {
+        self.cache_configuration(agent).await;
+    }
+
     async fn open_to_clients(&mut self, agent: &Agent) {
         let limit = agent.budget(FILE_IO_TIMEOUT);
         self.instance.open_to_clients(limit).await;

@@ -291,6 +291,11 @@ impl Agent {
         grant: Grant,
         why: &Why,
     ) {
+        // Without that record, an agent that follows this one would leave the primary running beyond its first lease.
+        if self.role == crate::types::Role::Primary && matches!(grant, Grant::Acquire | Grant::Take)
+        {
+            server.record_membership(self).await;
+        }
         let sent = clock::now();
         let leader = obs.cluster().and_then(|cluster| cluster.leader.clone());
         if !self.failsafe.promise_lock.may_try(sent) {

@@ -60,6 +60,8 @@ pub trait Server {
     async fn follow(&mut self, agent: &mut Agent, upstream: &Upstream);
     /// Writes `synchronous_standby_names` and waits briefly for a running server to apply it.
     async fn set_synchronous_names(&mut self, agent: &Agent, names: StandbyNames) -> Outcome;
+    /// Records with the data that it belongs to a cluster ([`LeftServer::was_in_a_cluster`]). `upkeep` does that too.
+    async fn record_membership(&mut self, agent: &Agent);
     /// Lets clients write, if the last decision allows it.
     async fn open_to_clients(&mut self, agent: &Agent);
     /// Writes the marker file, rewrites the configuration, and waits for the WAL receiver to exit. Members that learn of the cut-off rely on all

@@ -583,6 +583,9 @@ impl Server for Instance {
             .map_or(Outcome::Unknown, |()| Outcome::Done)
     }
 
+    /// `upkeep` caches the settings in the same turn.
+    async fn record_membership(&mut self, _: &Agent) {}
+
     /// `upkeep` writes the configuration in the same turn.
     async fn open_to_clients(&mut self, _: &Agent) {}
 

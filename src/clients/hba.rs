@@ -40,6 +40,8 @@ impl Files {
         let settings: BTreeMap<_, _> = statements.map(|it| (it.name, it.value)).collect();
         let file = (settings.get("hba_file"))
             .map_or_else(|| config_dir.join("pg_hba.conf"), |it| data_dir.join(it));
+        // Reading a pipe would take its content away from the server.
+        file.is_file().then_some(())?;
         let rules = String::from_utf8_lossy(&std::fs::read(&file).ok()?).into_owned();
         // A file that is moved into place keeps its time of modification.
         let changed = file.metadata().ok()?;

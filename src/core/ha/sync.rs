@@ -347,7 +347,13 @@ fn is_reconnecting(
     found: &[Candidate],
 ) -> bool {
     // The leader that was replaced still has its member key. If no commit can do without it, any other standby is awaited in its place.
-    let replaced = turn.memory.election.replaced().map(Node::from);
+    // Commits may then go on alone sooner, so this applies only where the short limit is set.
+    let replaced = turn
+        .obs
+        .settings
+        .stall_failover_timeout
+        .and(turn.memory.election.replaced())
+        .map(Node::from);
     let replaced = replaced.filter(|it| listed.contains(it) && listed.len() <= needed);
     let is_awaited = |node: &Node| match &replaced {
         Some(replaced) => node != replaced && found.len() < needed,

@@ -105,7 +105,7 @@ pub struct Remark {
 }
 
 /// For how many milliseconds an inventory counts as current, so that the repository need not be read again.
-const INVENTORY_TTL_MS: i64 = 5000;
+pub(crate) const INVENTORY_TTL_MS: i64 = 5000;
 
 impl Report {
     /// Whether the repository was read within the last few seconds.

@@ -164,7 +164,11 @@ impl Agent {
 
     fn warn_unwritten(&mut self, line: &str) {
         if self.logged.problems.member.is_new_line(line) {
-            tracing::warn!("{line}");
+            // The embedded store has no majority left for the last members of a cluster that is stopped.
+            match self.stopping {
+                true => tracing::info!("{line}"),
+                false => tracing::warn!("{line}"),
+            }
         }
     }
 

@@ -72,7 +72,15 @@ async fn directory_problems(backup: &Backup, context: &Context, report: &Report)
         )];
     }
     let view = context.view.borrow().clone();
-    let others = members_with_other_repository(&view, report, &context.client).await;
+    let mut others = members_with_other_repository(&view, report, &context.client).await;
+    // A backup is listed a moment after its end, so only a reading that is later than ours proves anything.
+    if !others.is_empty() {
+        tokio::time::sleep(Duration::from_millis(
+            2 * crate::backup::report::INVENTORY_TTL_MS.unsigned_abs(),
+        ))
+        .await;
+        others = members_with_other_repository(&view, report, &context.client).await;
+    }
     let others = others.into_iter().map(|name| {
         format!(
             "{name} and this member see different directories at {shown}, so neither can restore the other's backups: mount a volume there that all members share"

@@ -31,6 +31,7 @@ size=$(du -sk --exclude=DEBIAN "$root" | cut -f 1)
 sed "s/@VERSION@/$version/; s/@ARCHITECTURE@/$architecture/; s/@SIZE@/$size/" debian/control >"$root/DEBIAN/control"
 install -m 755 -t "$root/DEBIAN" debian/preinst debian/postinst debian/prerm
 
+mkdir -p target
 package=target/howdah_${version}_$architecture.deb
 # Build under a temporary name and rename, because another build may be running, or the previous package may be in use.
 dpkg-deb --root-owner-group -Zxz -z${COMPRESSION:-6} --build "$root" "$package.$$" >/dev/null

@@ -19,6 +19,7 @@ pub mod gate;
 pub mod inventory;
 pub mod options;
 pub mod planning;
+pub mod remedies;
 pub mod replica;
 pub mod report;
 pub mod restoring;

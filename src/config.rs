@@ -6,6 +6,7 @@
 
 pub mod address;
 pub mod backup;
+pub(crate) mod changes;
 pub mod cluster_secret;
 pub mod defaults;
 pub mod dynamic;
@@ -28,6 +29,7 @@ pub mod sample;
 pub mod secrets;
 pub mod sections;
 pub mod server_files;
+pub(crate) mod side_effects;
 mod sites;
 mod slips;
 pub mod store_table;
@@ -49,6 +51,7 @@ use serde_json::{Map, Value};
 
 pub use address::{HostPort, Listen};
 pub use backup::Backup;
+pub use changes::ignored_bootstrap_settings;
 pub use dynamic::Dynamic;
 pub use env::{Environment, FakeEnvironment, ProcessEnvironment};
 pub use official::Access;
@@ -156,6 +159,22 @@ impl Fault {
 /// All faults of a configuration, displayed one per line. The caller should exit with [`EXIT_BAD_CONFIGURATION`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Faults(pub Vec<Fault>);
+
+impl Faults {
+    /// Adds each warning about a variable's text to that variable's fault, because quotes or spaces are then the likely cause.
+    fn with_hints(mut self, warnings: &[String]) -> Faults {
+        for (name, hint) in warnings.iter().filter_map(|it| it.split_once(": ")) {
+            for fault in self
+                .0
+                .iter_mut()
+                .filter(|it| it.name.split(' ').next() == Some(name))
+            {
+                fault.reason += &format!("; {hint}");
+            }
+        }
+        self
+    }
+}
 
 impl fmt::Display for Faults {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -480,6 +499,7 @@ impl Config {
             path: path.map(Path::to_owned),
             environment: reading,
         };
+        let hints = sources.environment.warnings.clone();
         build(
             Source {
                 sources,
@@ -492,6 +512,7 @@ impl Config {
             faults,
             Some(environment),
         )
+        .map_err(|faults| faults.with_hints(&hints))
     }
 
     /// `/namespace/scope` with runs of slashes collapsed (spec/dcs.md §1.1); the group of Citus is not part of it.
@@ -516,7 +537,7 @@ impl Config {
         self.api_url_at(&address)
     }
 
-    fn api_url_at(&self, address: &HostPort) -> String {
+    pub(crate) fn api_url_at(&self, address: &HostPort) -> String {
         let scheme = if self.restapi.certfile.is_some() {
             "https"
         } else {
@@ -678,66 +699,11 @@ fn build(
     }
 }
 
-/// The warning about initial settings that came too late: the cluster exists and has other values.
-///
-/// `wanted` is [`Bootstrap::from_environment`], `existing` the store's `/config`. `None` when nothing differs.
-#[must_use]
-pub fn ignored_bootstrap_settings(
-    wanted: &Map<String, Value>,
-    existing: &Map<String, Value>,
-) -> Option<String> {
-    let mut differing = Vec::new();
-    collect_differences("", wanted, Some(existing), &mut differing);
-    (!differing.is_empty()).then(|| {
-        format!(
-            "the cluster already exists, so these settings of the environment are not used: {}. Change them in the cluster with \
-             `howdah ctl edit-config`, or make the environment agree",
-            differing.join(", ")
-        )
-    })
-}
-
-fn collect_differences(
-    prefix: &str,
-    wanted: &Map<String, Value>,
-    existing: Option<&Map<String, Value>>,
-    found: &mut Vec<String>,
-) {
-    for (key, value) in wanted {
-        let other = existing.and_then(|map| map.get(key));
-        let path = format!("{prefix}{key}");
-        match (value, other) {
-            (Value::Object(inner), other) => collect_differences(
-                &format!("{path}."),
-                inner,
-                other.and_then(Value::as_object),
-                found,
-            ),
-            (value, Some(other)) if same_setting(value, other) => {}
-            (value, Some(other)) => found.push(format!(
-                "{path} = {} (the cluster has {})",
-                shown(value),
-                shown(other)
-            )),
-            (value, None) => {
-                found.push(format!("{path} = {} (the cluster has none)", shown(value)))
-            }
-        }
-    }
-}
-
 /// Equal as a setting: `on` and true, `2` and "2" are the same.
 pub(crate) fn same_setting(left: &Value, right: &Value) -> bool {
     value::same(left, right)
         || (value::parse_bool(left).is_some()
             && value::parse_bool(left) == value::parse_bool(right))
-}
-
-fn shown(value: &Value) -> String {
-    match value {
-        Value::String(text) => text.clone(),
-        other => other.to_string(),
-    }
 }
 
 #[cfg(test)]

@@ -106,6 +106,8 @@ struct ReplicationTimes {
     settings_compared: Option<Moment>,
     /// When the standby's recovery settings were last found changed, and restored.
     settings_restored: Option<Moment>,
+    /// The last comparison found them changed.
+    settings_differed: bool,
     /// Until when this standby creates WAL segments without filling them.
     sparse_wal_until: Option<Moment>,
 }
@@ -114,6 +116,8 @@ struct ReplicationTimes {
 struct AppliedConfig {
     revision: Option<crate::types::Revision>,
     compared_initial_settings: bool,
+    /// The cluster-wide variables of this member's previous start.
+    previous_variables: serde_json::Map<String, serde_json::Value>,
     /// The warnings about the dynamic configuration in force. Each is logged once, however often other keys change.
     warnings: Vec<String>,
     /// The role for which the current settings were built.

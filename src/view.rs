@@ -6,5 +6,6 @@ pub(crate) mod page;
 pub mod production;
 pub mod readings;
 pub mod restart;
+pub mod space;
 pub mod topology;
 pub mod upgrade;

@@ -38,6 +38,7 @@ pub(super) async fn explain(
         }
         members.extend(topology::explanations(&cluster, &view.name, &answers));
     }
+    let disk = view.volumes.full().await;
     api.json(&json!({
         "scope": view.scope,
         "name": view.name.as_str(),
@@ -45,6 +46,7 @@ pub(super) async fn explain(
         "failover": view.leader_unwatched.as_ref().map(|why| {
             format!("a failover would wait for the lease, because the leader's container cannot be watched from here ({why})")
         }),
+        "disk": disk,
         "backups": backups::remarks(&view),
         "collations": view.upgrades.as_ref().map(|it| it.report.borrow().collations.clone()),
     }))

@@ -5,9 +5,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::extract::State;
+use axum::extract::{RawQuery, State};
 
 use crate::view::node::Command;
+use crate::view::production::clients::refused_parameter_advice;
 
 use super::Api;
 use super::actions::{Answer, ask};
@@ -15,9 +16,19 @@ use super::actions::{Answer, ask};
 /// Time for a connection to PostgreSQL and one query.
 const FACTS_TIMEOUT: Duration = Duration::from_secs(10);
 
-pub(super) async fn post(State(api): State<Arc<Api>>) -> Answer {
-    let mut facts = ask(&api, Some(FACTS_TIMEOUT), |reply| Command::Facts { reply }).await?;
+pub(super) async fn post(State(api): State<Arc<Api>>, RawQuery(query): RawQuery) -> Answer {
+    let logs_in = super::health::Query::parse(query.as_deref()).get("login") == Some("on");
+    let mut facts = ask(&api, Some(FACTS_TIMEOUT), |reply| Command::Facts {
+        logs_in,
+        reply,
+    })
+    .await?;
+    facts.full_disk = api.view().volumes.full().await;
     let reported = api.fresh_router_counters().and_then(|it| it.pooler);
+    let refused = reported.iter().flat_map(|it| &it.refused_parameters);
+    facts
+        .advice
+        .extend(refused.map(|name| refused_parameter_advice(name)));
     facts.ports.pooler = facts
         .ports
         .pooler

@@ -71,9 +71,12 @@ pub fn next_trial<Z: TimeZone>(
     made: &[&BackupInfo],
     now: &DateTime<Z>,
 ) -> Option<DateTime<Z>> {
-    let schedule = backup.trial_schedule.as_ref()?;
-    let last = last_trial(made.iter().copied()).unwrap_or(made.first()?.ended);
-    schedule.next_after(&in_zone(last, now)?)
+    let tried = last_trial(made.iter().copied());
+    let last = in_zone(tried.unwrap_or(made.first()?.ended), now)?;
+    if backup.trial_at_once && tried.is_none() {
+        return Some(last);
+    }
+    backup.trial_schedule.as_ref()?.next_after(&last)
 }
 
 /// When a restore of one of these backups was last tried.
@@ -280,6 +283,9 @@ mod tests {
         let tried = WallTime(at("09 05:10").timestamp_millis());
         first.trial_failure = Some((tried, "no".to_owned()));
         assert_eq!(next(&[&first, &second]), at("16 05:00"));
+        let eager = backup(&[("PATRONI_BACKUP_TRIAL_AT_ONCE", "on")]);
+        assert!(next_trial(&eager, &[&second], &now).is_some());
+        assert_eq!(next_trial(&eager, &[&first, &second], &now), None);
         let never = backup(&[]);
         assert_eq!(
             next_trial(&never, &[&made(Kind::Full, "02 15:00")], &now),

@@ -141,7 +141,13 @@ impl Pooler {
             .map(drop)
             .context("updates from the members have stopped")?;
         let start = self.upkeep.first_settings(&program).await?;
-        let started = Instance::start(&program, &start.settings, self.surroundings.server).await?;
+        let started = Instance::start(
+            &program,
+            &start.settings,
+            self.surroundings.server,
+            self.surroundings.counters.clone(),
+        )
+        .await?;
         let instance = &*self.instance.insert(started);
         announce(&program.title, &start.settings, instance);
         let mut primary = self.surroundings.primary.clone();

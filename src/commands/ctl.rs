@@ -17,14 +17,17 @@ mod interrupt;
 mod leader;
 mod members;
 mod moving;
+mod package;
 mod passfile;
 mod query;
 mod reindex;
 mod rejoin;
 mod restore;
+mod rolling;
 mod screen;
 mod settings;
 mod shell;
+mod storeless;
 mod table;
 mod upgrade;
 mod voters;
@@ -321,6 +324,8 @@ pub(super) struct Target {
 pub(super) struct View {
     cluster: Cluster,
     workers: BTreeMap<u32, Cluster>,
+    /// The members whose REST API took no connection. Only the table for people finds that out.
+    silent: Vec<crate::types::MemberName>,
 }
 
 impl View {
@@ -367,7 +372,11 @@ impl Target {
         {
             cluster.set_fallback_config(data);
         }
-        Ok(View { cluster, workers })
+        Ok(View {
+            cluster,
+            workers,
+            silent: Vec::new(),
+        })
     }
 
     /// `loop_wait` of the cluster, in seconds.

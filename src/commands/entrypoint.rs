@@ -56,7 +56,9 @@ pub fn read(words: &[OsString], variables: &BTreeMap<String, String>) -> Result<
         .get(TEST_CLUSTER_MEMBERS)
         .is_some_and(|count| !count.is_empty());
     let options = match first.as_str() {
-        "cluster" => return Ok(Entry::Command([&["howdah".into()], words].concat())),
+        "cluster" | "ctl" | "raft-controller" | "router" | "secret" => {
+            return Ok(Entry::Command([&["howdah".into()], words].concat()));
+        }
         // This is the image's default command.
         "patroni" if wants_cluster && words.len() == 1 => &[],
         "postgres" => &words[1..],

@@ -32,6 +32,8 @@ pub struct Backup {
     pub replica_wal: u64,
     /// When a trial restore is due, or `None` for never.
     pub trial_schedule: Option<Schedule>,
+    /// Whether a trial restore is due as long as no backup has had one.
+    pub trial_at_once: bool,
     /// Whether a cluster that has neither data nor an entry in the store is restored from these backups.
     pub restore_if_lost: bool,
     /// Whether such a cluster is created anew instead, and leaves these backups alone.
@@ -200,6 +202,7 @@ pub(super) fn section(
         restore_if_lost,
         start_anew,
         trial_schedule: schedule(reader, "backup.trial_schedule"),
+        trial_at_once: reader.boolean("backup.trial_at_once").unwrap_or_default(),
         from: reader
             .word(
                 "backup.from",

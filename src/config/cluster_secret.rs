@@ -108,7 +108,7 @@ impl ClusterSecret {
         }
     }
 
-    /// Reads the secrets of a file, which may be none.
+    /// Reads the secrets of a file, which may be none. Quotes and comments are skipped.
     ///
     /// # Errors
     /// A secret is weak, two have run together, or there are more than two.
@@ -120,7 +120,10 @@ impl ClusterSecret {
                 .then_some(secrets)
                 .ok_or(SecretsError::TooMany)
         }
-        let words: Vec<&str> = text.split_whitespace().collect();
+        let lines = text.lines().filter_map(|line| line.split('#').next());
+        let words = lines
+            .flat_map(|line| line.split(|it: char| it.is_whitespace() || it == '"' || it == '\''));
+        let words: Vec<&str> = words.filter(|word| !word.is_empty()).collect();
         if words.iter().any(|word| ends_with_another(word)) {
             return Err(SecretsError::RunTogether);
         }

@@ -2,12 +2,12 @@
 //!
 //! Reads everything, then reports all faults together. Never changes the environment: child processes get the part of it that [`inherited`] returns.
 
+mod children;
 mod syntax;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsString;
 use std::net::{IpAddr, ToSocketAddrs, UdpSocket};
-use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 
 use serde_json::{Map, Value};
@@ -15,6 +15,7 @@ use serde_json::{Map, Value};
 use super::store_table::STORE_SECTIONS;
 use super::variables::{self, Kind, PARAMETER_PREFIX, Variable};
 use super::{Fault, names, other_images, text, value, yaml};
+pub use children::{ChildKind, inherited, is_for_libpq, libpq_variables_of_server};
 pub(crate) use syntax::dict;
 use syntax::parse;
 
@@ -48,12 +49,18 @@ pub trait Environment {
             .ok()
             .is_some_and(|address| Some(address) == self.host_address())
     }
+    /// Whether the first of these names that leads anywhere does so only over IPv6.
+    fn needs_ipv6(&self, _hosts: Vec<String>) -> bool {
+        false
+    }
     fn host_name(&self) -> Option<String>;
     /// An address of this host that others can reach, IPv4 preferred.
     fn host_address(&self) -> Option<IpAddr>;
     /// Where `PATH` finds PostgreSQL's server, else the newest of `/usr/lib/postgresql/*/bin`.
     fn postgres_bin_dir(&self) -> Option<PathBuf>;
 }
+
+const LOOKUP_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(2);
 
 /// The image's volume.
 pub(super) const VOLUME: &str = "/var/lib/postgresql";
@@ -121,6 +128,27 @@ impl Environment for ProcessEnvironment {
             .into_iter()
             .flatten()
             .any(|address| UdpSocket::bind(address).is_ok())
+    }
+
+    fn needs_ipv6(&self, hosts: Vec<String>) -> bool {
+        let own = crate::support::listen::own_addresses().unwrap_or_default();
+        let has_ipv6 = own.iter().any(IpAddr::is_ipv6);
+        if !has_ipv6 || !own.iter().any(IpAddr::is_ipv4) {
+            return has_ipv6;
+        }
+        let only_ipv6 = |host: String| {
+            // Debian gives a host's own name a loopback address, and a link's addresses are of no use either.
+            let found = (host, 0).to_socket_addrs().ok()?.map(|it| it.ip());
+            let found = found.filter(|it| {
+                !it.is_loopback() && !matches!(it, IpAddr::V6(it) if it.is_unicast_link_local())
+            });
+            found.map(|it| it.is_ipv6()).min()
+        };
+        // Every command reads the configuration, and none may hang with a name server.
+        let (sender, answer) = std::sync::mpsc::channel();
+        let asking = std::thread::Builder::new()
+            .spawn(move || sender.send(hosts.into_iter().find_map(only_ipv6)));
+        asking.is_ok() && answer.recv_timeout(LOOKUP_TIMEOUT) == Ok(Some(true))
     }
 
     fn host_name(&self) -> Option<String> {
@@ -235,145 +263,6 @@ impl Environment for FakeEnvironment {
     }
 }
 
-/// The variables that libpq reads, from PostgreSQL 13 to 18: connection options, session settings and file locations.
-const LIBPQ_VARIABLES: [&str; 44] = [
-    "PGAPPNAME",
-    "PGCHANNELBINDING",
-    "PGCLIENTENCODING",
-    "PGCONNECT_TIMEOUT",
-    "PGDATABASE",
-    "PGDATESTYLE",
-    "PGGEQO",
-    "PGGSSDELEGATION",
-    "PGGSSENCMODE",
-    "PGGSSLIB",
-    "PGHOST",
-    "PGHOSTADDR",
-    "PGKRBSRVNAME",
-    "PGLOADBALANCEHOSTS",
-    "PGLOCALEDIR",
-    "PGMAXPROTOCOLVERSION",
-    "PGMINPROTOCOLVERSION",
-    "PGOAUTHDEBUG",
-    "PGOPTIONS",
-    "PGPASSFILE",
-    "PGPASSWORD",
-    "PGPORT",
-    "PGREQUIREAUTH",
-    "PGREQUIREPEER",
-    "PGREQUIRESSL",
-    "PGSERVICE",
-    "PGSERVICEFILE",
-    "PGSSLCERT",
-    "PGSSLCERTMODE",
-    "PGSSLCOMPRESSION",
-    "PGSSLCRL",
-    "PGSSLCRLDIR",
-    "PGSSLKEY",
-    "PGSSLMAXPROTOCOLVERSION",
-    "PGSSLMINPROTOCOLVERSION",
-    "PGSSLMODE",
-    "PGSSLNEGOTIATION",
-    "PGSSLROOTCERT",
-    "PGSSLSNI",
-    "PGSYSCONFDIR",
-    "PGTARGETSESSIONATTRS",
-    "PGTTY",
-    "PGTZ",
-    "PGUSER",
-];
-
-/// Whether libpq reads this variable.
-#[must_use]
-pub fn is_for_libpq(name: &OsStr) -> bool {
-    LIBPQ_VARIABLES.iter().any(|known| name == *known)
-}
-
-/// Whether a variable of libpq could break a standby's connection although that states all its options. libpq sends `PGTZ` and `PGGEQO` as they are,
-/// and refuses every connection if `PGSERVICE` names no service.
-fn cannot_be_overridden(name: &OsStr, all: &[(OsString, OsString)]) -> bool {
-    let get = |name: &str| {
-        all.iter()
-            .find(|it| it.0 == name)
-            .map(|it| PathBuf::from(&it.1))
-    };
-    let has_service = || {
-        let heading = format!("[{}]", get("PGSERVICE").unwrap_or_default().display());
-        let own = get("PGSERVICEFILE").or_else(|| Some(get("HOME")?.join(".pg_service.conf")));
-        let shared = get("PGSYSCONFDIR").unwrap_or_else(|| "/etc/postgresql-common".into());
-        let files = own.into_iter().chain([shared.join("pg_service.conf")]);
-        files
-            .filter_map(|file| std::fs::read_to_string(file).ok())
-            .any(|text| text.lines().any(|line| line.trim() == heading))
-    };
-    name == "PGTZ" || name == "PGGEQO" || (name == "PGSERVICE" && !has_service())
-}
-
-/// The names of libpq's variables that the server inherits.
-#[must_use]
-pub fn libpq_variables_of_server() -> &'static [String] {
-    static NAMES: std::sync::LazyLock<Vec<String>> = std::sync::LazyLock::new(|| {
-        let names = inherited(ChildKind::Server)
-            .into_iter()
-            .map(|(name, _)| name);
-        names
-            .filter(|name| is_for_libpq(name))
-            .filter_map(|name| name.into_string().ok())
-            .collect()
-    });
-    &NAMES
-}
-
-/// The kind of a child process, which decides what it inherits of the environment. No child inherits the agent's own settings.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ChildKind {
-    /// A user's command, which inherits everything but the agent's settings. A callback that moves a label or an address needs Kubernetes' variables,
-    /// and a command that connects to a server needs libpq's.
-    User,
-    /// A tool that the agent runs. It does not inherit libpq's variables, because the agent decides how it connects.
-    Tool,
-    /// The server and the commands that it would run. They do not inherit `KUBERNETES_*` (spec/configuration.md §2.2). Subscriptions and
-    /// foreign servers need libpq's variables, so a standby's connection overrides those instead.
-    Server,
-}
-
-/// The variables that a child process inherits. `PG_MALLOC_ARENA_MAX` is renamed to `MALLOC_ARENA_MAX`, which the C library reads.
-#[must_use]
-pub fn inherited(child_kind: ChildKind) -> Vec<(OsString, OsString)> {
-    left_to(child_kind, std::env::vars_os())
-}
-
-fn left_to(
-    child_kind: ChildKind,
-    all: impl Iterator<Item = (OsString, OsString)>,
-) -> Vec<(OsString, OsString)> {
-    let all = filtered(all);
-    let is_left = |name: &OsStr| match child_kind {
-        ChildKind::User => true,
-        ChildKind::Tool => !is_for_libpq(name),
-        ChildKind::Server => {
-            !name.as_bytes().starts_with(b"KUBERNETES_") && !cannot_be_overridden(name, &all)
-        }
-    };
-    all.iter()
-        .filter(|(name, _)| is_left(name))
-        .cloned()
-        .collect()
-}
-
-fn filtered(all: impl Iterator<Item = (OsString, OsString)>) -> Vec<(OsString, OsString)> {
-    let is_private = |name: &OsString| {
-        let name = name.as_bytes();
-        name == b"NOTIFY_SOCKET" || name.starts_with(b"PATRONI_")
-    };
-    all.filter(|(name, _)| !is_private(name))
-        .map(|(name, value)| match name.as_bytes() {
-            b"PG_MALLOC_ARENA_MAX" => ("MALLOC_ARENA_MAX".into(), value),
-            _ => (name, value),
-        })
-        .collect()
-}
-
 /// The directories of `PATH`.
 pub(crate) fn search_path() -> Vec<PathBuf> {
     std::env::var_os("PATH")
@@ -431,10 +320,12 @@ pub(crate) fn read(environment: &dyn Environment, faults: &mut Vec<Fault>) -> Pa
         if row.alias.is_some() && reading.origins.contains_key(&row.key) {
             continue;
         }
-        let quoted = in_quotes(&text);
+        // A cluster's secret may have quotes and comments.
+        let is_literal = row.key != "secret";
+        let quoted = is_literal && in_quotes(&text);
         match parse(row.kind, &text) {
             Ok(value) => {
-                if row.kind == Kind::Text {
+                if row.kind == Kind::Text && is_literal {
                     reading.warnings.extend(surplus_warning(&name, &text));
                 }
                 // A list of one item may well be quoted.
@@ -464,6 +355,7 @@ pub(crate) fn read(environment: &dyn Environment, faults: &mut Vec<Fault>) -> Pa
                     String::new()
                 };
                 faults.push(Fault::new(&name, reason + &hint));
+                reading.warnings.extend(surplus_warning(&name, &text));
                 reading.broken.insert(row.key.clone());
             }
         }
@@ -555,7 +447,11 @@ fn unreadable(path: &str, error: &std::io::Error) -> String {
         std::io::ErrorKind::PermissionDenied => format!(
             "cannot read {path}: {error}; this program runs as user {user}, so give the file to that user with `chown {user} FILE`, on the host if it is mounted"
         ),
-        _ => format!("cannot read {path}: {error}"),
+        _ if in_quotes(path) => format!("cannot read {path}: {error}; {QUOTED_VALUE_HINT}"),
+        _ => {
+            let text = format!("cannot read {path}: {error}");
+            surplus_warning(&text, path).unwrap_or(text)
+        }
     }
 }
 
@@ -580,6 +476,7 @@ fn surplus_warning(name: &str, text: &str) -> Option<String> {
 fn in_quotes(text: &str) -> bool {
     ['"', '\''].iter().any(|quote| {
         let inner = text
+            .trim()
             .strip_prefix(*quote)
             .and_then(|text| text.strip_suffix(*quote));
         inner.is_some_and(|inner| !inner.contains(*quote))
@@ -966,30 +863,5 @@ mod tests {
             crate::config::parent_of(Path::new(official)),
             Path::new(VOLUME)
         );
-    }
-
-    #[test]
-    fn settings_do_not_leak_into_children() {
-        let all = [
-            ("PATH", "/bin"),
-            ("PATRONI_SUPERUSER_PASSWORD", "x"),
-            ("KUBERNETES_SERVICE_HOST", "x"),
-            ("NOTIFY_SOCKET", "x"),
-            ("PG_MALLOC_ARENA_MAX", "1"),
-            ("PGPASSWORD", "x"),
-            ("PGDATESTYLE", "German"),
-            ("PGSERVICE", "absent"),
-        ];
-        let names = |child_kind: ChildKind| -> Vec<String> {
-            let all = all.iter().map(|(k, v)| ((*k).into(), (*v).into()));
-            let left = left_to(child_kind, all).into_iter();
-            left.map(|(name, _)| name.into_string().unwrap()).collect()
-        };
-        let of_tool = ["PATH", "KUBERNETES_SERVICE_HOST", "MALLOC_ARENA_MAX"];
-        assert_eq!(names(ChildKind::Tool), of_tool);
-        let of_user = [&of_tool[..], &["PGPASSWORD", "PGDATESTYLE", "PGSERVICE"]].concat();
-        assert_eq!(names(ChildKind::User), of_user);
-        let server_variables = ["PATH", "MALLOC_ARENA_MAX", "PGPASSWORD", "PGDATESTYLE"];
-        assert_eq!(names(ChildKind::Server), server_variables);
     }
 }

@@ -39,6 +39,8 @@ const CREDENTIALS: [&str; 4] = [
 ];
 
 const RULES: &str = "postgresql.pg_hba";
+/// The rule that debian/postinst adds to the sample configuration.
+const RULE_OF_PACKAGE: &str = "local all all peer # for psql on this host";
 
 /// A file that is made from the secret.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -72,6 +74,8 @@ pub struct Production {
     pub members: Vec<String>,
     /// This member's entry in `members`. A client on another machine has none.
     pub own_host: Option<String>,
+    /// The members' names have only IPv6 addresses. Otherwise no port opens on IPv6, which firewalls and access rules may not cover.
+    pub needs_ipv6: bool,
     pub secret: ClusterSecret,
     /// A second secret that is accepted during a rotation.
     pub other_secret: Option<ClusterSecret>,
@@ -164,6 +168,8 @@ impl Production {
         let has_sample_file =
             has_sample_rules(&reader.layers.local) && reader.layers.variable_of(RULES).is_none();
         Some(Production {
+            needs_ipv6: own_host.is_some()
+                && environment.needs_ipv6(own_host.iter().chain(&members).cloned().collect()),
             members,
             own_host,
             secret,
@@ -231,7 +237,12 @@ impl Production {
             HostPort { host, port }.to_string()
         };
         let has_ipv6 = self.members.iter().any(|host| host.contains(':'));
-        let everywhere = if has_ipv6 { "::" } else { "0.0.0.0" };
+        let everywhere = match (has_ipv6, self.needs_ipv6) {
+            (true, _) => "::",
+            (false, true) => "*",
+            (false, false) => "0.0.0.0",
+        };
+        let has_ipv6 = has_ipv6 || self.needs_ipv6;
         let mut all = Vec::from(LISTENERS.map(|(key, port)| (key, json!(at(everywhere, port)))));
         let is_embedded =
             !(STORE_SECTIONS.iter()).any(|it| *it != "raft" && local.contains_key(*it));
@@ -260,7 +271,10 @@ impl Production {
             ]);
             if is_embedded {
                 all.push(("raft.self_addr", json!(at(host, 2222))));
-                all.push(("raft.bind_addr", json!(at(everywhere, 2222))));
+                all.push((
+                    "raft.bind_addr",
+                    json!(at(if has_ipv6 { "::" } else { everywhere }, 2222)),
+                ));
             }
         } else {
             let urls = (self.members.iter()).map(|host| format!("https://{}", at(host, 8008)));
@@ -404,7 +418,12 @@ fn unset_if_empty(local: &mut Map<String, Value>, key: &str) {
 pub(crate) fn has_sample_rules(local: &Map<String, Value>) -> bool {
     let user = value::at(local, "postgresql.authentication.replication.username");
     let user = user.map_or_else(|| "replicator".to_owned(), value::text);
-    value::at(local, RULES) == Some(&sample::access_rules(&user, "scram-sha-256"))
+    let rules = value::at(local, RULES)
+        .and_then(Value::as_array)
+        .into_iter()
+        .flatten();
+    let rules: Value = rules.filter(|it| *it != RULE_OF_PACKAGE).cloned().collect();
+    rules == sample::access_rules(&user, "scram-sha-256")
 }
 
 /// Whether this data has run in the mode with the sample's rules, and has no mark of newer defaults. A clone has its source's files.

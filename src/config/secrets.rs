@@ -22,7 +22,7 @@ pub const FILE_NAME: &str = "howdah-secrets.json";
 
 /// The subdirectory of the data directory that holds a copy of the file, because the data directory may be a volume of its own. Base backups leave
 /// out this subdirectory's contents, and the server ignores plain files in it.
-pub(super) const COPY_DIR: &str = "pg_replslot";
+pub(crate) const COPY_DIR: &str = "pg_replslot";
 
 /// The key that marks the data as created in throwaway mode.
 const THROWAWAY_KEY: &str = "throwaway";

@@ -437,6 +437,41 @@ fn a_file_has_to_say_that_a_node_may_create_the_cluster() {
 }
 
 #[test]
+fn quotes_and_spaces_are_accepted_or_named() {
+    let secret = cluster_secret::ClusterSecret::generate();
+    let with = |members, name, text: &str| load(&[("PATRONI_MEMBERS", members), (name, text)]);
+    let plain = with("host1,b", "PATRONI_SECRET", &secret).unwrap();
+    let commented = with(
+        "host1,b ",
+        "PATRONI_SECRET",
+        &format!("# the cluster's\n\"{secret}\" # new"),
+    )
+    .unwrap();
+    assert_eq!(
+        (commented.config.production, commented.warnings),
+        (plain.config.production, plain.warnings)
+    );
+    for (members, name, text, cause) in [
+        (
+            "\"host1,b\"",
+            "PATRONI_SECRET",
+            secret.as_str(),
+            "the quotes",
+        ),
+        ("host1,b", "PATRONI_SECRET_FILE", "'/secret'", "the quotes"),
+        (
+            "host1,b",
+            "PATRONI_SECRET_FILE",
+            "/secret ",
+            "the white space",
+        ),
+    ] {
+        let said = with(members, name, text).unwrap_err().to_string();
+        assert!(said.contains(cause), "{said}");
+    }
+}
+
+#[test]
 fn late_bootstrap_settings_are_told() {
     let wanted = json!({"ttl": 20, "pause": "on", "synchronous_mode": true, "postgresql": {"parameters": {"max_connections": "200", "x": 1}}});
     let existing = json!({"ttl": 30, "pause": true, "synchronous_mode": "on", "postgresql": {"parameters": {"max_connections": 200}}});

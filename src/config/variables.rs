@@ -1,7 +1,7 @@
 //! The one table of environment variables: name, configuration key, type, default and one sentence each.
 //!
 //! `env` reads the environment according to this table, `layers` takes the defaults from it, and `reference` generates the table in docs/settings.md.
-//! A key below `bootstrap.dcs` is dynamic configuration: it counts only when this node bootstraps a new cluster.
+//! A key below `bootstrap.dcs` is dynamic configuration: it counts when this node bootstraps a new cluster, and later as [`super::changes`] allows.
 
 mod backups;
 mod bootstrap;

@@ -53,8 +53,8 @@ impl Host {
                 tokio::task::spawn_local(async move { send(reply, objections.await) });
                 false
             }
-            Command::Facts { reply } => {
-                let facts = self.production_facts(agent);
+            Command::Facts { logs_in, reply } => {
+                let facts = self.production_facts(agent, logs_in);
                 tokio::task::spawn_local(async move { send(reply, facts.await) });
                 false
             }

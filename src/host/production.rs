@@ -1,15 +1,25 @@
 //! Gathers this member's facts for `patronictl check`.
 
+use crate::config::address::local_host;
+use crate::config::defaults::Release;
 use crate::config::dynamic::SynchronousMode;
-use crate::config::production;
-use crate::postgres;
+use crate::config::{Config, production};
+use crate::postgres::application::{self, Role};
+use crate::postgres::files::conninfo::Upstream;
+use crate::postgres::wal::beside;
+use crate::postgres::{self};
 use crate::view::production::Facts;
+use crate::view::production::clients::FailedLogin;
 
 use super::{Agent, Host};
 
 impl Host {
     /// Returns a future that can run beside the loop.
-    pub(super) fn production_facts(&self, agent: &Agent) -> impl Future<Output = Facts> + use<> {
+    pub(super) fn production_facts(
+        &self,
+        agent: &Agent,
+        logs_in: bool,
+    ) -> impl Future<Output = Facts> + use<> {
         let config = self.loaded.config.clone();
         let settings = self.task_settings.postgres.borrow().clone();
         let is_synchronous = self.dynamic.synchronous_mode != SynchronousMode::Off
@@ -22,6 +32,19 @@ impl Host {
             .collect();
         let mut missed_defaults = production::missed_defaults(&self.dynamic.document);
         missed_defaults.retain(|_, _| config.production.is_some());
+        let stored = self
+            .view
+            .borrow()
+            .snapshot
+            .as_ref()
+            .and_then(|it| it.cluster.config.clone());
+        let stored = stored
+            .as_ref()
+            .map_or(&self.dynamic.document, |it| &it.data);
+        let mut advice =
+            super::tasks::variables::advice(&config, &self.applied.previous_variables, stored);
+        let logs_in = logs_in && !crate::moving::is_closed(stored);
+        let has_primary = self.dynamic.standby_cluster.is_none();
         async move {
             let asking = async {
                 // A default in the dynamic configuration would override what the user has written there.
@@ -30,7 +53,16 @@ impl Host {
                 }
                 postgres::production::facts(&settings).await
             };
-            let server = asking.await.map_err(|error| format!("{error:#}"));
+            let trying = async {
+                let application = config.bootstrap.application.as_ref().filter(|_| logs_in)?;
+                let role = application::compare(&settings, application).await.ok()?;
+                advice.extend(role.advice(application));
+                (has_primary && role != Role::Missing).then_some(())?;
+                try_ports(&config, role).await
+            };
+            let (server, failed_login) = tokio::join!(asking, trying);
+            let server = server.map_err(|error| format!("{error:#}"));
+            let mark = beside(&settings.data_dir, |it| Ok(Release::of_data(it))).await;
             // This file system is in memory, so the call cannot hang. One without a limit reports no blocks.
             let mount = rustix::fs::statvfs("/dev/shm").ok();
             let size = mount.map(|it| it.f_blocks.saturating_mul(it.f_frsize));
@@ -41,10 +73,40 @@ impl Host {
                 server,
             );
             Facts {
+                advice,
+                failed_login,
+                ignores_changed_variables: config.production.is_some()
+                    && facts.server.is_ok()
+                    && matches!(mark, Ok(None)),
                 round_trips,
                 missed_defaults,
                 ..facts
             }
         }
     }
+}
+
+/// Logs in as the application through this member's router, and then through its pooler.
+async fn try_ports(config: &Config, role: Role) -> Option<FailedLogin> {
+    let application = config.bootstrap.application.as_ref()?;
+    for (through, listen) in [
+        ("router", &config.router.listen),
+        ("pooler", &config.pooler.listen),
+    ] {
+        let Some(listen) = listen else { continue };
+        let address = Upstream {
+            host: local_host(&listen.host).to_owned(),
+            port: listen.port?.to_string(),
+            dbname: None,
+        };
+        if let Some(failure) = application::try_login(&address, application, role).await {
+            return Some(FailedLogin {
+                role: application.username.clone(),
+                database: application.database.clone(),
+                through: through.to_owned(),
+                failure,
+            });
+        }
+    }
+    None
 }

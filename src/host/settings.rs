@@ -108,16 +108,6 @@ impl Host {
         self.applied.revision = Some(document.revision);
         if !self.applied.compared_initial_settings {
             self.applied.compared_initial_settings = true;
-            let wanted = self
-                .loaded
-                .config
-                .bootstrap
-                .dynamic_without_server_options();
-            if let Some(warning) =
-                crate::config::ignored_bootstrap_settings(&wanted, &document.data)
-            {
-                tracing::warn!("{warning}");
-            }
             // Data from outside the mode lacks these two. Whatever else a cluster lacks is only advice.
             if self.loaded.config.production.is_some()
                 && crate::config::production::missed_defaults(&document.data)

@@ -72,6 +72,7 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
     let now = clock::now();
     let mut view = NodeView::starting(loaded.config.name.clone(), &loaded.config.scope, now);
     view.group = loaded.config.citus.as_ref().map(|citus| citus.group);
+    view.volumes = crate::view::space::Volumes::of(&loaded.config);
     let instance_id = view.instance.clone();
     let (view, views) = watch::channel(Arc::new(view));
     let (sender, commands) = mpsc::channel(64);
@@ -201,6 +202,19 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
         Predecessor::Known(None) | Predecessor::Unknown => None,
     };
 
+    let applying = async {
+        let mut variables = tasks::variables::Variables::read(&config, store.clone()).await;
+        if matches!(predecessor, Predecessor::Known(_)) {
+            variables.apply_before_start().await;
+        }
+        variables
+    };
+    let variables = tokio::select! {
+        variables = applying => variables,
+        () = signals.stop() => return Ok(End::Clean),
+    };
+    let previous_variables = variables.previous.clone();
+
     let programs = instance::programs::of_data(&effective.settings);
     let programs = tokio::select! {
         programs = programs => programs,
@@ -276,6 +290,7 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
         Arc::new(config.clone()),
         context.settings.clone(),
     ));
+    tokio::task::spawn_local(variables.keep(context.clone()));
     tokio::task::spawn_local(tasks::certificates::follow(context.clone()));
     tokio::task::spawn_local(tasks::prewarm::keep_warm(context.clone()));
     tokio::task::spawn_local(tasks::statistics::recount_after_promotions(context.clone()));
@@ -330,6 +345,7 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
         applied: super::AppliedConfig {
             revision: None,
             compared_initial_settings: false,
+            previous_variables,
             warnings: Vec::new(),
             role: None,
             cached_document: None,
@@ -392,6 +408,12 @@ async fn alone(lock: &DirectoryLock, settings: &Settings) -> std::io::Result<()>
     // A wrong owner is reported later, when the data directory is checked.
     if !matches!(access, Err(DirectoryError::WrongOwner { .. })) {
         contents::resume(&settings.data_dir).map_err(std::io::Error::other)?;
+    }
+    let lost_and_found = std::fs::read_dir(settings.data_dir.join("lost+found"));
+    if lost_and_found.is_err_and(|it| it.kind() == std::io::ErrorKind::PermissionDenied)
+        && let Err(error) = directory::remove_lost_and_found(&settings.data_dir)
+    {
+        tracing::warn!("{error}");
     }
     if let Err(error) = upgrade::abandon(&settings.data_dir).await {
         tracing::error!("cannot remove the leftovers of an upgrade: {error}");

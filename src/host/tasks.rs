@@ -14,6 +14,7 @@ pub(super) mod replication_role;
 pub(super) mod silent_clients;
 pub(super) mod statistics;
 pub(super) mod upgrade;
+pub(super) mod variables;
 
 use std::sync::Arc;
 

@@ -89,6 +89,7 @@ pub async fn initdb(
     }
     arguments.extend(words.iter().cloned());
     prepare(settings)?;
+    directory::remove_lost_and_found(&settings.data_dir)?;
     // If the version cannot be determined, initdb itself will report the problem.
     let version = introspect::programs_version(settings).await.ok().flatten();
     let inputs = InitdbInputs {
@@ -122,7 +123,13 @@ pub async fn initdb(
     let output = directory::fill(&settings.data_dir, FillMethod::Bootstrap, initdb).await;
     drop(password_file);
     let output = output?;
-    tracing::info!(status = %output.status, stdout = in_message(&output.stdout), "initdb");
+    tracing::info!(status = %output.status, "initdb");
+    for line in in_message(&output.stdout)
+        .lines()
+        .filter(|it| !it.is_empty())
+    {
+        tracing::debug!("initdb: {line}");
+    }
     if !output.status.success() {
         return Err(BootstrapError::Initdb {
             data_dir: settings.data_dir.clone(),
@@ -519,7 +526,7 @@ async fn write_role(
 }
 
 /// Hashes a password according to the server's `password_encryption`.
-async fn encrypted(
+pub(super) async fn encrypted(
     client: &Client,
     user: &str,
     password: &str,

@@ -362,6 +362,7 @@ fn clear(
 async fn base_backup(request: &CloneRequest<'_>, options: &[String]) -> anyhow::Result<()> {
     let settings = request.settings;
     let source = request.source.context("no source")?;
+    directory::remove_lost_and_found(&settings.data_dir)?;
     let may_delete = request.replace == Some(Removal::Reinitialise);
     let locations =
         CloneLocations::prepare(options, source.sql.as_ref(), source.version, may_delete).await?;

@@ -42,6 +42,11 @@ pub enum DirectoryError {
     /// The path exists but is not a directory.
     #[error("{} is not a directory; set postgresql.data_dir to one", path.display())]
     NotADirectory { path: PathBuf },
+    /// The data directory is the root of a file system whose `lost+found` has files, or is not ours to remove.
+    #[error(
+        "{0}; PostgreSQL's tools refuse a directory with lost+found, so move that away, or set the data directory to a subdirectory of the volume"
+    )]
+    LostAndFound(FileError),
     /// The directory was emptied or removed since it was last checked.
     #[error("{} is empty; not starting PostgreSQL there", path.display())]
     Emptied { path: PathBuf },
@@ -217,6 +222,16 @@ pub(in crate::postgres) fn name_of(path: &Path) -> std::borrow::Cow<'_, str> {
 /// Whether an entry with this name keeps a directory from counting as empty.
 fn is_content(name: &str) -> bool {
     !name.starts_with('.') && name != "lost+found"
+}
+
+/// Removes the empty `lost+found` of a new file system. initdb and pg_basebackup refuse to write beside it, and a server that cannot read it
+/// cannot be cloned. fsck makes another when it needs one.
+pub(crate) fn remove_lost_and_found(data_dir: &Path) -> Result<(), DirectoryError> {
+    let path = data_dir.join("lost+found");
+    match path.exists() {
+        true => disk::remove_dir(&path).map_err(DirectoryError::LostAndFound),
+        false => Ok(()),
+    }
 }
 
 /// Checks that a server may start in the directory. Call it before writing anything for a start, because our own files in an emptied directory would

@@ -26,6 +26,8 @@ const FACTS_SQL: &str = "
         'superusers', (SELECT coalesce(json_agg(names), '[]') FROM superusers),
         'commits_wait', NOT EXISTS (SELECT FROM pg_file_settings
             WHERE lower(name) = 'synchronous_commit' AND applied AND lower(setting) IN ('local', 'off', 'false', 'no', '0')),
+        'unsafe_settings', (SELECT coalesce(json_object_agg(name, boot_val), '{}') FROM pg_settings WHERE setting <> boot_val
+            AND name IN ('fsync', 'full_page_writes', 'ignore_checksum_failure', 'ignore_invalid_pages', 'zero_damaged_pages')),
         'index_build_memory', (SELECT setting::int8 * 1024 FROM pg_settings WHERE name = 'maintenance_work_mem'))";
 
 #[derive(Deserialize)]
@@ -34,6 +36,7 @@ struct Answer {
     rules: Vec<Rule>,
     superusers: Vec<Vec<String>>,
     commits_wait: bool,
+    unsafe_settings: std::collections::BTreeMap<String, String>,
     index_build_memory: u64,
 }
 
@@ -58,6 +61,7 @@ pub async fn facts(settings: &Settings) -> anyhow::Result<Server> {
             &crate::support::listen::own_addresses().unwrap_or_default(),
         ),
         commits_wait: answer.commits_wait,
+        unsafe_settings: answer.unsafe_settings,
         index_build_memory: answer.index_build_memory,
         hazards: hazards::query(&session).await?,
         has_older_pooler: pooler::defaults(&session)

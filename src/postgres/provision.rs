@@ -98,6 +98,7 @@ pub async fn application(
         username,
         password,
         database,
+        ..
     } = application;
     let owner = quote_identifier(username);
     let connected = session(settings, &settings.database).await;

@@ -595,7 +595,7 @@ impl SqlError {
     }
 
     /// The TLS handshake failed.
-    fn is_tls(&self) -> bool {
+    pub(super) fn is_tls(&self) -> bool {
         match self {
             SqlError::Tls(_) => true,
             SqlError::Postgres(error) => error.to_string().contains("TLS"),

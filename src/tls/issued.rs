@@ -357,6 +357,7 @@ mod tests {
 
     fn member(place: &Path, secret: &ClusterSecret, other: Option<&ClusterSecret>) -> Production {
         let production = Production {
+            needs_ipv6: false,
             members: vec!["db1".to_owned()],
             own_host: None,
             secret: secret.clone(),

@@ -207,6 +207,7 @@ pub struct NodeView {
     pub job: Option<RunningJob>,
     /// The last readings of volumes, connections and certificates, for `/metrics`.
     pub readings: readings::Cache,
+    pub volumes: crate::view::space::Volumes,
     /// PostgreSQL is about to stop as planned, and its sessions are being ended between transactions.
     pub draining: bool,
     /// Set once routers are to end their sessions to this draining server. It has the client ports of the sessions that must stay until the end.
@@ -404,6 +405,7 @@ impl NodeView {
             routers: RouterPresence::default(),
             waits_for_standbys: false,
             is_isolated: false,
+            volumes: Default::default(),
             log: Backlog::default(),
         }
     }
@@ -483,6 +485,8 @@ pub enum Command {
     },
     /// Report what `patronictl check` judges.
     Facts {
+        /// Whether to log in as the application, which shows in the server's log.
+        logs_in: bool,
         reply: oneshot::Sender<crate::view::production::Facts>,
     },
     /// End the sessions of these clients if they are idle and not in a transaction.

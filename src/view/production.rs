@@ -41,6 +41,18 @@ pub struct Facts {
     /// The sample configuration's access rules apply, which a new cluster ignores.
     #[serde(default)]
     pub has_sample_rules: bool,
+    /// This cluster of the production mode is too old to apply changed variables.
+    #[serde(default)]
+    pub ignores_changed_variables: bool,
+    /// Sentences about variables that the cluster does not follow, and about clients that were refused.
+    #[serde(default)]
+    pub advice: Vec<String>,
+    /// A sentence about a volume that is full.
+    #[serde(default)]
+    pub full_disk: Option<String>,
+    /// The login is tried only on request.
+    #[serde(default)]
+    pub failed_login: Option<clients::FailedLogin>,
     /// What PostgreSQL says, or why it could not be asked.
     pub server: Result<Server, String>,
 }
@@ -52,6 +64,9 @@ pub struct Server {
     pub access: access::Exposure,
     /// `synchronous_commit` waits for standbys.
     pub commits_wait: bool,
+    /// Which of `fsync`, `full_page_writes` and the like have a value that can damage the data, each with its safe value.
+    #[serde(default)]
+    pub unsafe_settings: BTreeMap<String, String>,
     /// The bytes of `/dev/shm` that a parallel index build can take.
     pub index_build_memory: u64,
     #[serde(default)]
@@ -74,6 +89,10 @@ impl Facts {
             (
                 self.server.as_ref().is_ok_and(|it| it.has_older_pooler),
                 "the pooler resets server connections between clients, and requires TLS if pg_hba.conf does",
+            ),
+            (
+                self.ignores_changed_variables,
+                "a cluster-wide variable that has changed is applied when its member starts",
             ),
             (
                 self.has_sample_rules,
@@ -129,6 +148,10 @@ impl Facts {
             round_trips: BTreeMap::new(),
             latest_defaults: Some(Release::LATEST.to_string()),
             missed_defaults: BTreeMap::new(),
+            advice: Vec::new(),
+            failed_login: None,
+            full_disk: None,
+            ignores_changed_variables: false,
             has_sample_rules: config
                 .production
                 .as_ref()

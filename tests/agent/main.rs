@@ -81,6 +81,7 @@ mod tags;
 mod takeover;
 mod test_cluster;
 mod unconfirmed;
+mod variables;
 mod versions;
 mod volumes;
 mod voters;

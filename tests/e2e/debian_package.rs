@@ -185,6 +185,10 @@ fn a_fresh_install_starts_as_the_user_of_its_service() {
     ))
     .unwrap();
     await_write(&host, "create table kept (v int)");
+    host.shell(
+        "cd / && runuser -u postgres -- psql -wX -c 'table kept' && patronictl list | grep Leader",
+    )
+    .unwrap();
     // A configuration that predates the install may have hooks that need more privileges, so the service must run unconfined.
     host.shell(
         "apt-get remove -y -qq howdah 2>&1

@@ -217,6 +217,7 @@ fn clocks_and_environment_have_one_reader() {
         (
             &[
                 "src/config/env.rs",
+                "src/config/env/children.rs",
                 "src/init/guard.rs",
                 "src/postgres/operations/tests.rs",
             ],

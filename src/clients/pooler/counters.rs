@@ -1,15 +1,16 @@
 //! The pooler's metrics. They are read from PgBouncer's console now and then, so that a scrape never waits for PgBouncer.
 
+use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::sync::{Arc, Mutex};
 
 use serde::{Deserialize, Serialize};
 
 use crate::mutex::lock;
-use crate::view::production::clients::PoolerState;
+use crate::view::production::clients::{PoolerState, refused_parameter_advice};
 
 /// The pooler's figures at one moment, summed over all pools.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PoolerCounters {
     /// Whether PgBouncer runs and answers.
@@ -28,6 +29,8 @@ pub struct PoolerCounters {
     pub lacks_program: bool,
     /// What a client leaves on a server connection reaches the next client.
     pub leaks_sessions: bool,
+    /// Startup parameters for which clients have been refused.
+    pub refused_parameters: BTreeSet<String>,
 }
 
 impl PoolerCounters {
@@ -99,18 +102,32 @@ pub(crate) struct SharedCounters(Arc<Mutex<Option<PoolerCounters>>>);
 
 impl SharedCounters {
     pub(crate) fn get(&self) -> Option<PoolerCounters> {
-        *lock(&self.0)
+        lock(&self.0).clone()
     }
 
     /// Records what PgBouncer has reported, or with `None` that it is down. What [`SharedCounters::note`] has set stays.
     pub(super) fn record(&self, reported: Option<PoolerCounters>) {
         let mut last = lock(&self.0);
-        let before = last.unwrap_or_default();
+        let before = last.take().unwrap_or_default();
         *last = Some(PoolerCounters {
             clients_limit: before.clients_limit,
             lacks_program: before.lacks_program,
             leaks_sessions: before.leaks_sessions,
+            refused_parameters: before.refused_parameters,
             ..reported.unwrap_or_default()
+        });
+    }
+
+    /// Records a refused startup parameter, and logs the remedy once.
+    pub(super) fn note_refused(&self, name: &str) {
+        // Anyone who reaches the port can send any name.
+        const MAX_NAMES: usize = 5;
+        self.note(|it| {
+            if it.refused_parameters.len() < MAX_NAMES
+                && it.refused_parameters.insert(name.to_owned())
+            {
+                tracing::warn!("{}", refused_parameter_advice(name));
+            }
         });
     }
 

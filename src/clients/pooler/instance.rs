@@ -16,6 +16,7 @@ use crate::clock;
 use crate::postgres::process::Process;
 
 use super::console::Console;
+use super::counters::SharedCounters;
 use super::files::RuntimeDir;
 use super::program::{self, Program};
 use super::settings::Settings;
@@ -47,9 +48,16 @@ impl Instance {
         program: &Program,
         settings: &Settings,
         server: SocketAddr,
+        counters: SharedCounters,
     ) -> anyhow::Result<Instance> {
         let home = RuntimeDir::prepare(settings)?;
-        Instance::launch(program, settings, server, home, program::forward_log_line).await
+        let show = move |line: &str| {
+            program::forward_log_line(line);
+            if let Some(name) = program::refused_parameter(line) {
+                counters.note_refused(name);
+            }
+        };
+        Instance::launch(program, settings, server, home, show).await
     }
 
     /// Starts a PgBouncer that no client can reach, to see whether it accepts these settings. A running one that is given a faulty file falls back
@@ -68,7 +76,7 @@ impl Instance {
         settings: &Settings,
         server: SocketAddr,
         home: RuntimeDir,
-        show: fn(&str),
+        show: impl Fn(&str) + Send + 'static,
     ) -> anyhow::Result<Instance> {
         home.write(settings, server)?;
         let port = settings.listen().port.unwrap_or_default();

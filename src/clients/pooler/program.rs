@@ -129,6 +129,16 @@ pub(super) fn complaint(line: &str) -> Option<&str> {
     matches!(level, "FATAL" | "ERROR").then_some(text)
 }
 
+/// The name in a log line about a startup parameter that PgBouncer does not take.
+pub(super) fn refused_parameter(line: &str) -> Option<&str> {
+    let (_, rest) = line.split_once("unsupported startup parameter")?;
+    let name = rest.split_once(": ")?.1.split(['=', ' ']).next()?;
+    let is_name = name
+        .bytes()
+        .all(|it| it.is_ascii_alphanumeric() || b"._".contains(&it));
+    (is_name && (1..64).contains(&name.len())).then_some(name)
+}
+
 /// Copies a line of PgBouncer's log to the router's log.
 pub(super) fn forward_log_line(line: &str) {
     let (printed, level, text) = parts(line);

@@ -67,6 +67,9 @@ impl Upkeep {
     /// Waits for SIGHUP, and reloads the configuration. An invalid one is logged and ignored.
     pub(super) async fn reloaded(&mut self) {
         self.hangups.recv().await;
+        self.surroundings
+            .counters
+            .note(|it| it.refused_parameters.clear());
         match self.loaded.reload() {
             Ok(loaded) => self.loaded = loaded,
             Err(faults) => tracing::error!("the pooler keeps its settings: {faults}"),

@@ -170,7 +170,7 @@ impl RouterCounters {
                 let _ = writeln!(text, "{name}{{{labels}}} {count}");
             }
         }
-        text.extend(self.pooler.map(|pooler| pooler.metrics(labels)));
+        text.extend(self.pooler.as_ref().map(|pooler| pooler.metrics(labels)));
         text
     }
 }

@@ -16,12 +16,15 @@ use crate::view::topology;
 use super::calls::{call, leader_first};
 use super::leader::{in_an_hour, leader_role};
 use super::members::{local_time, names_of};
-use super::{Done, Failure, RoleChoice, Session, Target, View, error};
+use super::rolling::Rolling;
+use super::{ClusterArgument, Done, Failure, RoleChoice, Session, Target, View, error};
 
 /// The timeout for requests that a node answers at once.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// The timeout for a restart, which is answered only when it has finished.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(3600);
+/// How long a rolling restart waits for a member, unless `--timeout` is given.
+const RETURN_TIMEOUT: Duration = Duration::from_secs(300);
 /// How long a member that is being rebuilt may fail to report its state before it counts as gone.
 const REINIT_SILENCE_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -49,7 +52,20 @@ pub(super) struct Reload {
     role: RoleChoice,
 }
 
+/// Patroni requires the cluster's name. A rolling restart defaults to the configured cluster, as Howdah's other commands do.
+fn cluster_unless_rolling(argument: clap::Arg) -> clap::Arg {
+    if argument.get_id() != "cluster" {
+        return argument;
+    }
+    argument
+        .required(false)
+        .required_unless_present("rolling")
+        .default_value("")
+        .hide_default_value(true)
+}
+
 #[derive(Debug, Args)]
+#[command(mut_args(cluster_unless_rolling))]
 pub(super) struct Restart {
     #[command(flatten)]
     selection: Selection,
@@ -71,6 +87,9 @@ pub(super) struct Restart {
     /// Seconds to wait for the start.
     #[arg(long)]
     timeout: Option<String>,
+    /// Restart the standbys one at a time, then switch over. Stop at the first member that does not return.
+    #[arg(long, conflicts_with_all = ["members", "role", "any", "scheduled", "pg_version"])]
+    rolling: bool,
 }
 
 #[derive(Debug, Args)]
@@ -294,7 +313,52 @@ impl Session<'_> {
         refused_if(refused)
     }
 
+    async fn confirm_rolling(&mut self, arguments: Restart) -> Done {
+        let Selection {
+            cluster,
+            group,
+            force,
+            ..
+        } = arguments.selection;
+        let timeout = arguments.timeout.map_or(Some(RETURN_TIMEOUT), |it| {
+            crate::config::value::parse_seconds(&it.into())
+        });
+        let timeout = timeout.ok_or_else(|| {
+            Failure::Usage("restart", "--timeout must be a positive time".to_owned())
+        })?;
+        let cluster = Some(cluster).filter(|it| !it.is_empty());
+        let target = self
+            .open_default(&ClusterArgument { cluster, group })
+            .await?;
+        let view = target.load().await?;
+        let peers = target.peers(view.system_ids())?;
+        self.print_members(&target, &view)?;
+        if let Some(leader) = view
+            .cluster
+            .leader_member()
+            .filter(|_| view.cluster.members.len() > 1)
+            && let Some(cost) = super::check::cost_of_leader_change(&peers, leader).await
+        {
+            self.screen
+                .complain(&format!("Warning: {}. {}", cost.problem, cost.remedy));
+        }
+        if !force {
+            self.screen
+                .confirm_or("Restart these members one at a time?", "Aborted restart")?;
+        }
+        let rolling = Rolling {
+            target: &target,
+            peers: &peers,
+            timeout,
+            only_pending: arguments.pending,
+        };
+        self.restart_rolling(&rolling, &view.cluster).await
+    }
+
     pub(super) async fn restart(&mut self, arguments: Restart) -> Done {
+        if arguments.rolling {
+            return self.confirm_rolling(arguments).await;
+        }
         let force = arguments.selection.force;
         let selection = &arguments.selection;
         let target = self.open(Some(&selection.cluster), selection.group).await?;

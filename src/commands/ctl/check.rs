@@ -1,6 +1,6 @@
 //! `check` (not in Patroni): lists what stands between the cluster and production. `crate::view::production` judges; this module asks and prints.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use clap::Args;
@@ -36,7 +36,7 @@ pub(super) struct Check {
 impl Session<'_> {
     pub(super) async fn check(&mut self, arguments: Check) -> Done {
         let target = self.open_default(&arguments.cluster).await?;
-        let view = target.load().await?;
+        let view = self.load_or_diagnose(&target).await?;
         let peers = target.peers(view.system_ids())?;
         let members = || view.cluster.members.values();
         let has_others = members().count() > 1;
@@ -50,7 +50,7 @@ impl Session<'_> {
             }
         };
         let (of_members, voters, backups) = tokio::join!(
-            join_all(members().map(|member| facts_of(&peers, member))),
+            join_all(members().map(|member| facts_at(&peers, member, "check?login=on"))),
             voters,
             of_backups(&peers, view.cluster.leader_member())
         );
@@ -96,6 +96,20 @@ impl Session<'_> {
             }
             for default in newer {
                 self.screen.line(&format!("    {default}"))?;
+            }
+        }
+        let mut advice: BTreeMap<String, Vec<&str>> = BTreeMap::new();
+        for (member, facts) in members().zip(&of_members) {
+            for line in facts.iter().flat_map(findings::advice) {
+                advice.entry(line).or_default().push(member.name.as_str());
+            }
+        }
+        for (line, names) in advice {
+            let line = format!("advice ({}): {line}", names.join(", "));
+            match arguments.format {
+                Format::Pretty => self.screen.line(&line)?,
+                // Scripts take every row for a finding.
+                _ => self.screen.complain(&line),
             }
         }
         self.show_findings(&found, arguments.format)?;
@@ -169,7 +183,11 @@ pub(super) async fn ask(
 }
 
 pub(super) async fn facts_of(peers: &Members, member: &Member) -> Result<Facts, String> {
-    let facts = ask(peers, member, Method::POST, "check").await?;
+    facts_at(peers, member, "check").await
+}
+
+async fn facts_at(peers: &Members, member: &Member, endpoint: &str) -> Result<Facts, String> {
+    let facts = ask(peers, member, Method::POST, endpoint).await?;
     let facts = facts.ok_or("it runs Patroni or an older Howdah, which reports no facts")?;
     serde_json::from_value(facts).map_err(|error| error.to_string())
 }

@@ -301,6 +301,10 @@ impl Session<'_> {
             .iter()
             .any(|source| source.as_deref() == Some("-"));
         crate::moving::check_change(&current.data, &data).or_else(error)?;
+        let local = super::settings::load(&self.arguments, None, self.environment)?;
+        for line in config::side_effects::of_change(&local, &current.data, &data) {
+            self.screen.complain(&format!("Warning: {line}"));
+        }
         if current.data.get("postgresql") != data.get("postgresql") {
             let asking = refused_by_postgresql(&target, &members, &data);
             let refused = tokio::time::timeout(CONFIG_QUERY_TIMEOUT, asking).await;

@@ -40,18 +40,20 @@ pub(super) struct Explain {
 impl Session<'_> {
     pub(super) async fn explain(&mut self, arguments: Explain) -> Done {
         let target = self.open_default(&arguments.cluster).await?;
-        let view = target.load().await?;
+        let view = self.load_or_diagnose(&target).await?;
         let peers = target.peers(view.system_ids())?;
         let cluster = view.cluster;
         let errors = Errors::default();
         let reports = reports(&peers, &cluster, &errors).await;
-        let rows: Vec<Vec<Value>> = cluster
+        let is_pretty = arguments.format == Format::Pretty;
+        let mut rows: Vec<Vec<Value>> = cluster
             .members
             .values()
             .map(|member| {
                 let mut row = row(&cluster, member, &reports);
                 if let (Some(error), Value::String(sentence)) =
                     (lock(&errors).get(&member.name), &mut row[2])
+                    && !sentence.contains(error)
                 {
                     sentence.push_str(&format!("; patronictl cannot ask it: {error}"));
                 }
@@ -65,9 +67,12 @@ impl Session<'_> {
             column("Waits for"),
             column("Told by"),
         ];
+        if is_pretty {
+            table::fit(&columns, &mut rows, self.screen.width());
+        }
         let text = table::render(&columns, &rows, arguments.format, "\t");
         self.screen.text(&text)?;
-        if arguments.format == Format::Pretty {
+        if is_pretty {
             let leader = cluster.leader.as_ref().map(|leader| leader.name.as_str());
             let reported = (reports.iter()).find(|report| Some(report.by.as_str()) == leader);
             for line in reported.into_iter().flat_map(|report| &report.backups) {
@@ -77,6 +82,9 @@ impl Session<'_> {
                 let reported = (reports.iter()).find(|report| report.by == member.as_str());
                 for line in reported.into_iter().flat_map(|report| &report.collations) {
                     self.screen.line(&format!("Collations: {member}: {line}"))?;
+                }
+                if let Some(line) = reported.and_then(|report| report.disk.as_ref()) {
+                    self.screen.line(&format!("Disk: {member}: {line}"))?;
                 }
                 if let Some(line) = reported.and_then(|report| report.failover.as_ref()) {
                     self.screen.line(&format!("Failover: {member}: {line}"))?;
@@ -100,6 +108,8 @@ struct Report {
     collations: Vec<String>,
     /// Why a failover to this member would wait for the lease.
     failover: Option<String>,
+    /// Which of its volumes is full.
+    disk: Option<String>,
 }
 
 /// Collects each member's report on itself. If a member does not answer, a few others are also asked to report on all members.
@@ -168,6 +178,7 @@ fn parse(member: &Member, body: &str) -> Option<Report> {
             .filter_map(Value::as_object)
             .cloned()
             .collect(),
+        disk: document["disk"].as_str().map(str::to_owned),
         failover: document["failover"].as_str().map(str::to_owned),
         backups: (document["backups"].as_array().into_iter().flatten())
             .filter_map(|remark| Some(remark["text"].as_str()?.to_owned()))

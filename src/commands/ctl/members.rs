@@ -58,7 +58,12 @@ impl Session<'_> {
             }
             for target in &targets {
                 match target.load().await {
-                    Ok(view) => text.push_str(&render(target, &view, options)),
+                    Ok(mut view) => {
+                        if matches!(options.format, Format::Pretty | Format::Topology) {
+                            view.silent = silent_members(&view).await;
+                        }
+                        text.push_str(&render(target, &view, options));
+                    }
                     // A brief outage of the store does not end the watch.
                     Err(Failure::Error(why)) if live => {
                         let line = format!("Error: {}: {why}\n", target.name);
@@ -94,6 +99,37 @@ impl Session<'_> {
         let text = render(target, view, self.table_options(Format::Pretty));
         self.screen.text(&text)
     }
+}
+
+/// The members that take no connection although another does. The store keeps what a dead member has published until its key expires.
+async fn silent_members(view: &View) -> Vec<MemberName> {
+    const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+    let members = view
+        .groups()
+        .flat_map(|(_, cluster)| cluster.members.values());
+    // Only Howdah's members have an instance. A cluster of Patroni's is shown as Patroni shows it.
+    let trying = members
+        .filter(|it| it.instance.is_some())
+        .map(async |member| {
+            let (host, port) = crate::peers::address_of(member.api_url.as_deref()?)?;
+            Some((
+                &member.name,
+                crate::support::dial::dial(&host, port?, CONNECT_TIMEOUT)
+                    .await
+                    .is_ok(),
+            ))
+        });
+    let tried: Vec<_> = futures_util::future::join_all(trying)
+        .await
+        .into_iter()
+        .flatten()
+        .collect();
+    let reaches_any = tried.iter().any(|(_, answers)| *answers);
+    tried
+        .into_iter()
+        .filter(|(_, answers)| reaches_any && !answers)
+        .map(|(name, _)| name.clone())
+        .collect()
 }
 
 /// The members' names, separated by commas.
@@ -150,7 +186,13 @@ pub(super) fn render(target: &Target, view: &View, options: Options) -> String {
             Part::Group(group) => group,
             Part::Whole | Part::Groups => group,
         };
-        let members = topology::rows(cluster);
+        let mut members = topology::rows(cluster);
+        for row in members
+            .iter_mut()
+            .filter(|it| view.silent.contains(&it.name) && it.state != "stopped")
+        {
+            "unknown".clone_into(&mut row.state);
+        }
         let labelled = if options.format == Format::Topology {
             as_tree(members)
         } else {
@@ -367,7 +409,11 @@ fn footers(part: Part, view: &View) -> String {
             Part::Groups | Part::Group(_) | Part::Whole => footer,
         }
     });
-    footers.collect()
+    let silent = view
+        .silent
+        .iter()
+        .map(|name| format!(" {name}: does not answer from here\n"));
+    silent.chain(footers).collect()
 }
 
 fn footer(cluster: &Cluster) -> String {

@@ -30,6 +30,13 @@ impl Screen {
         }
     }
 
+    /// The columns that a table may take. Without a terminal, it is enough for the usual sentences to stay on one line, where scripts look for them.
+    pub(super) fn width(&self) -> usize {
+        let size = rustix::termios::tcgetwinsize(std::io::stdout()).ok();
+        size.filter(|it| self.is_terminal && it.ws_col > 0)
+            .map_or(160, |it| it.ws_col.into())
+    }
+
     /// Prints one line for users, with control characters escaped.
     pub fn line(&mut self, text: &str) -> Result<(), Failure> {
         self.exact_line(&on_terminal(text))

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use crate::config::store_table::{AddressKeys, STORES, StoreKind};
 use crate::config::{self, Config, Environment, FakeEnvironment, Purpose};
 
-use super::{Failure, Globals, error};
+use super::{Failure, Globals, error, package};
 
 /// The configuration for one cluster.
 pub(super) fn load(
@@ -16,7 +16,17 @@ pub(super) fn load(
     environment: &dyn Environment,
 ) -> Result<Config, Failure> {
     let path = config_path(globals, environment)?;
-    let mut config = Config::load_for(Purpose::Client, path.as_deref(), environment)
+    let service =
+        package::Service::find(environment).filter(|_| path.is_none() && globals.dcs_url.is_none());
+    let loaded = match service {
+        Some(service) => Config::load_for(
+            Purpose::Client,
+            Some(package::CONFIGURATION.as_ref()),
+            &service,
+        ),
+        None => Config::load_for(Purpose::Client, path.as_deref(), environment),
+    };
+    let mut config = loaded
         .map_err(|faults| Failure::Error(faults.to_string()))?
         .config;
     crate::tls::issued::provide_in_memory(&mut config)?;

@@ -166,6 +166,55 @@ pub(super) fn boxed(
     out
 }
 
+/// Wraps the widest columns until the boxed table has this width, or its columns would be too narrow to read.
+pub(super) fn fit(columns: &[Column], rows: &mut [Vec<Value>], width: usize) {
+    const MIN_WIDTH: usize = 20;
+    let widest = |at: usize| {
+        rows.iter()
+            .map(|row| display_width(&plain(&row[at])))
+            .fold(columns[at].heading.len(), usize::max)
+    };
+    let widths: Vec<usize> = (0..columns.len()).map(widest).collect();
+    let fits = |limit: &usize| widths.iter().map(|it| it.min(limit) + 3).sum::<usize>() < width;
+    let limit = (MIN_WIDTH..width).rfind(fits).unwrap_or(MIN_WIDTH);
+    for cell in rows.iter_mut().flatten() {
+        if let Value::String(text) = cell {
+            *text = wrapped(text, limit);
+        }
+    }
+}
+
+/// Breaks lines between clauses, or within a clause that is too long for a line.
+fn wrapped(text: &str, limit: usize) -> String {
+    let fits = |text: &str| display_width(text.trim_end()) <= limit;
+    let mut pieces = vec![text];
+    for separator in ["; ", ": ", ", ", " "] {
+        let split = |piece| {
+            if fits(piece) {
+                vec![piece]
+            } else {
+                str::split_inclusive(piece, separator).collect()
+            }
+        };
+        pieces = pieces.into_iter().flat_map(split).collect();
+    }
+    let mut lines: Vec<String> = Vec::new();
+    for piece in pieces {
+        match lines
+            .last_mut()
+            .filter(|line| fits(&format!("{line}{piece}")))
+        {
+            Some(line) => line.push_str(piece),
+            None => lines.push(piece.to_owned()),
+        }
+    }
+    lines
+        .iter()
+        .map(|it| it.trim_end())
+        .collect::<Vec<_>>()
+        .join("\n")
+}
+
 /// Escapes a cell's text. Line breaks stay, but tabs are escaped because their width varies.
 fn cell(text: &str) -> String {
     on_terminal(text).replace('\t', "\\t")

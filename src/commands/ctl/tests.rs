@@ -850,11 +850,11 @@ async fn options_are_taken_as_patronis_command_line_takes_them() {
     let ran = run_with(&store, line, "").await;
     assert!(ran.out.starts_with("Cluster\tMember\t"), "{}", ran.err);
     // Options that may be repeated accumulate.
-    let line = "edit-config -s ttl=20 -s loop_wait=5 -p work_mem=8MB -p max_connections=50 --force --force";
+    let line = "edit-config -s ttl=40 -s loop_wait=5 -p work_mem=8MB -p max_connections=50 --force --force";
     let ran = run_with(&store, line, "").await;
     assert_eq!((ran.code, ran.err.as_str()), (0, ""));
     let (_, value, _) = store.written.lock().unwrap().pop().unwrap();
-    let want = r#"{"ttl":20,"loop_wait":5,"postgresql":{"parameters":{"work_mem":"8MB","max_connections":50}}}"#;
+    let want = r#"{"ttl":40,"loop_wait":5,"postgresql":{"parameters":{"work_mem":"8MB","max_connections":50}}}"#;
     assert_eq!(value, want);
     // A value may begin with a hyphen.
     let line = "query -c --comment -m nobody --delimiter -|-";

@@ -48,6 +48,16 @@ pub struct Application {
     pub password: Option<Secret>,
     /// The database that the role owns, together with its schema `public`.
     pub database: String,
+    pub(in crate::config) is_password_from_variable: bool,
+}
+
+impl Application {
+    /// The password, unless it is generated or from a configuration file.
+    pub(crate) fn password_variable(&self) -> Option<&Secret> {
+        self.password
+            .as_ref()
+            .filter(|_| self.is_password_from_variable)
+    }
 }
 
 /// Section `bootstrap` (§3.4).
@@ -266,6 +276,11 @@ pub(super) fn application(reader: &mut Reader<'_>) -> Option<Application> {
     let password = reader.secret(&format!("{KEY}.password"));
     if let Some(username) = username {
         return Some(Application {
+            is_password_from_variable: password.is_some()
+                && reader
+                    .layers
+                    .variable_of(&format!("{KEY}.password"))
+                    .is_some(),
             database: database.unwrap_or_else(|| username.clone()),
             username,
             password,

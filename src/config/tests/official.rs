@@ -106,6 +106,7 @@ fn an_application_has_a_role_and_a_database() {
     let name = ("PATRONI_APPLICATION_USERNAME", "shop");
     let loaded = load(&[("PATRONI_SCOPE", "s"), name]).unwrap();
     let expected = Application {
+        is_password_from_variable: false,
         username: "shop".to_owned(),
         password: None,
         database: "shop".to_owned(),

@@ -18,6 +18,9 @@ use crate::host::{Agent, Host};
 /// The pause after the settings were restored. A value that returns comes from a place that the agent cannot write, such as the command line.
 const MIN_RESET_INTERVAL: Duration = Duration::from_secs(600);
 
+/// A difference counts if it lasts this long, because the agent's own reload may not have reached its session.
+const RELOAD_TIME: Duration = Duration::from_secs(1);
+
 impl Instance {
     /// Whether the standby may have been pointed at another upstream.
     fn may_have_wrong_upstream(&self) -> bool {
@@ -73,18 +76,28 @@ impl Host {
             self.replication.settings_compared,
             self.replication.settings_restored,
         );
+        let interval = if self.replication.settings_differed {
+            RELOAD_TIME
+        } else {
+            agent.settings.loop_wait
+        };
         // Before version 12 the settings are in recovery.conf, and cannot change while the server runs.
-        let is_due = since(looked).is_none_or(|past| past >= agent.settings.loop_wait)
+        let is_due = since(looked).is_none_or(|past| past >= interval)
             && since(restored).is_none_or(|past| past >= MIN_RESET_INTERVAL)
             && self.instance.version().at_least(12)
             && !agent.settings.pause
             && self.instance.cut().is_none();
+        let differed = is_due && std::mem::take(&mut self.replication.settings_differed);
         if !is_due || self.instance.is_unsettled() || !self.instance.may_have_wrong_upstream() {
             return;
         }
         self.replication.settings_compared = Some(now);
         match tokio::time::timeout(limit, self.instance.recovery_need()).await {
             Ok(Ok(RequiredAction::Nothing)) => {}
+            Ok(Ok(RequiredAction::Reload | RequiredAction::Restart)) if !differed => {
+                self.replication.settings_differed = true;
+                agent.wake_by(now + RELOAD_TIME);
+            }
             Ok(Ok(RequiredAction::Reload | RequiredAction::Restart)) => {
                 tracing::warn!(
                     "the recovery settings of this standby (such as primary_conninfo) differ from the expected ones: applying them again"

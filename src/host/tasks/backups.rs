@@ -70,6 +70,8 @@ use unmounted::MissingRepositories;
 
 /// How often the repository's contents are read again. Other members or programs may change the repository too.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(600);
+/// The same while the first trial restore is awaited. The interval grows with the wait.
+const FIRST_TRIAL_INTERVAL: Duration = Duration::from_secs(3);
 /// How often the leader checks the state of WAL archiving.
 const ARCHIVE_CHECK_INTERVAL: Duration = Duration::from_secs(15);
 /// The first and the longest delay before a retry after a failure.
@@ -168,6 +170,7 @@ pub(in crate::host) fn start(
     );
     let (sender, requests) = mpsc::channel(16);
     let worker = BackupWorker {
+        began: clock::now(),
         ownership,
         backup_config,
         context,
@@ -198,6 +201,7 @@ pub(in crate::host) fn start(
 }
 
 struct BackupWorker {
+    began: crate::types::Moment,
     backup_config: watch::Receiver<Option<Arc<Backup>>>,
     context: Context,
     delegate: Delegate,
@@ -294,12 +298,17 @@ impl BackupWorker {
             let next = next.into_iter().chain(trial).min();
             let left = next.map(|next| next.0.saturating_sub(clock::wall().0));
             let left = left.map(|left| u64::try_from(left).unwrap_or_default());
-            return left.map_or(REFRESH_INTERVAL, |left| {
-                REFRESH_INTERVAL.min(Duration::from_millis(left))
-            });
+            let awaits_trial = backup.trial_at_once && self.report.borrow().trial().is_none();
+            let longest = match awaits_trial {
+                true => (clock::now().since(self.began) / 10)
+                    .clamp(FIRST_TRIAL_INTERVAL, REFRESH_INTERVAL),
+                false => REFRESH_INTERVAL,
+            };
+            return left.map_or(longest, |left| longest.min(Duration::from_millis(left)));
         };
         if self.logged.is_new_line(&trouble) {
-            tracing::error!("backups: {trouble}");
+            let remedy = crate::backup::remedies::of(&trouble).map(|it| format!(". {it}"));
+            tracing::error!("backups: {trouble}{}", remedy.unwrap_or_default());
         }
         self.failed = self.failed.saturating_add(1);
         RETRY_DELAYS.after(self.failed - 1)

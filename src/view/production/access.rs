@@ -31,6 +31,9 @@ pub struct Exposure {
     /// By an address rule that does not hold behind a router: it rejects some addresses, or admits this host's and so everybody's.
     #[serde(default)]
     pub by_address: BTreeSet<u32>,
+    /// By an address rule that covers no client behind this host's router, for whom no other line stands in.
+    #[serde(default)]
+    pub not_behind_router: BTreeSet<u32>,
 }
 
 /// A class of connections from other hosts.
@@ -98,6 +101,28 @@ impl Rule {
         !network.is_loopback() && (self.auth_method == "reject" || covers_this_host)
     }
 
+    /// Whether this line admits clients from some other hosts, whom `rules` would shut out if they came from one of the addresses `own`.
+    fn shuts_out_behind_router(&self, rules: &[Rule], own: &[IpAddr]) -> bool {
+        let admits = |it: &Rule| it.kind.starts_with("host") && it.auth_method != "reject";
+        let covers = |list: &[String], wanted: &[String]| {
+            has(list, "all") || wanted.iter().all(|it| list.contains(it))
+        };
+        let stands_in = |it: &Rule| {
+            admits(it)
+                && (it.is_for_anywhere() || it.is_defeated_by(own))
+                && covers(&it.database, &self.database)
+                && covers(&it.user_name, &self.user_name)
+        };
+        let network = self
+            .address
+            .as_deref()
+            .and_then(|it| it.parse::<IpAddr>().ok());
+        admits(self)
+            && self.database != ["replication"]
+            && network.is_some_and(|it| !it.is_loopback())
+            && !rules.iter().any(stands_in)
+    }
+
     fn names(&self, user: &[String]) -> bool {
         self.user_name
             .iter()
@@ -134,6 +159,11 @@ impl Exposure {
         let defeated = rules.iter().filter(|rule| rule.is_defeated_by(own));
         let mut exposure = Exposure {
             by_address: defeated.map(|rule| rule.line_number).collect(),
+            not_behind_router: rules
+                .iter()
+                .filter(|rule| rule.shuts_out_behind_router(rules, own))
+                .map(|rule| rule.line_number)
+                .collect(),
             ..Exposure::default()
         };
         for bits in 0..8 {
@@ -207,6 +237,16 @@ mod tests {
             "host all all all reject",
         ];
         assert_eq!(exposure(&lines).by_address, [4, 5, 6].into());
+    }
+
+    #[test]
+    fn an_address_rule_is_named_if_nothing_admits_its_clients_behind_a_router() {
+        let named = |last| {
+            exposure(&["host app report 192.0.2.0/255.255.255.0 md5", last]).not_behind_router
+        };
+        assert_eq!(named("host app app all md5"), [1].into());
+        assert_eq!(named("host all all all md5"), [].into());
+        assert_eq!(named("host all report 10.0.0.0/255.0.0.0 md5"), [].into());
     }
 
     #[test]

@@ -31,3 +31,31 @@ impl Ports {
         }
     }
 }
+
+/// A login as the application that has failed.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FailedLogin {
+    pub role: String,
+    pub database: String,
+    /// The port, as a message names it.
+    pub through: String,
+    pub failure: LoginFailure,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum LoginFailure {
+    /// pg_hba.conf does not admit the application.
+    NoRule,
+    ReadOnly,
+    Other(String),
+}
+
+/// What to do about clients that the pooler has refused for this startup parameter.
+#[must_use]
+pub fn refused_parameter_advice(name: &str) -> String {
+    format!(
+        "the pooler has refused a client for the startup parameter {name}. Remove it from the connection and use `ALTER ROLE … SET {name}`, or use \
+         the router's port. To drop it unread, add it to ignore_startup_parameters in PATRONI_POOLER_PARAMETERS, beside extra_float_digits"
+    )
+}

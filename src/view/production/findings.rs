@@ -4,8 +4,9 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 
-use super::clients::{PoolerState, Ports};
+use super::clients::{LoginFailure, PoolerState, Ports};
 use super::{Facts, Server};
+use crate::backup::remedies;
 use crate::cluster::{Cluster, CrossSite};
 use crate::config::dynamic::{Dynamic, SynchronousMode};
 use crate::stores::voters::StoreNode;
@@ -42,7 +43,7 @@ pub fn unchecked(what: &str, why: &str) -> Finding {
     finding(
         "unchecked",
         format!("{what} could not be checked: {why}"),
-        "Put that right, and run the check again.",
+        "See what `patronictl explain` and the member's log say, and run the check again.",
     )
 }
 
@@ -55,6 +56,13 @@ pub fn of_member(api_url: &str, facts: &Facts) -> Vec<Finding> {
             "open-port",
             ports,
             "Set PATRONI_RESTAPI_USERNAME and PATRONI_RESTAPI_PASSWORD for the REST API, and PATRONI_RAFT_PASSWORD for the embedded store.",
+        ));
+    }
+    if let Some(problem) = &facts.full_disk {
+        found.push(finding(
+            "disk",
+            problem,
+            "Look for old copies of the data, inactive slots and a failing archive.",
         ));
     }
     if facts.store_is_open {
@@ -108,6 +116,33 @@ pub fn of_member(api_url: &str, facts: &Facts) -> Vec<Finding> {
     found
 }
 
+/// What may be a mistake on this member, and may as well be meant. It does not fail the check.
+#[must_use]
+pub fn advice(facts: &Facts) -> Vec<String> {
+    let mut lines = facts.advice.clone();
+    if let Some(login) = &facts.failed_login {
+        let (role, through) = (&login.role, &login.through);
+        lines.extend(match &login.failure {
+            LoginFailure::NoRule => None,
+            LoginFailure::ReadOnly => Some(format!("the role {role} cannot write through the {through}. Look for default_transaction_read_only in the settings of the role, the database and the cluster")),
+            LoginFailure::Other(why) => Some(format!("the role {role} cannot log in through the {through}: {why}. The logs of this member and of the leader have more")),
+        });
+    }
+    let bypassed = facts
+        .server
+        .iter()
+        .flat_map(|it| &it.access.not_behind_router);
+    let bypassed: Vec<String> = bypassed.map(|line| format!("line {line}")).collect();
+    if (facts.ports.has_router || facts.ports.pooler.is_some()) && !bypassed.is_empty() {
+        lines.push(format!(
+            "an address rule in pg_hba.conf admits no client of this member's router or pooler, because those arrive from the member's address ({}). \
+             Let such clients use a router on their own host or PostgreSQL's port, or write `all` as the address and use a firewall",
+            bypassed.join(", ")
+        ));
+    }
+    lines
+}
+
 /// The findings about the router and the pooler.
 fn of_ports(facts: &Facts) -> Vec<Finding> {
     let Ports { has_router, pooler } = facts.ports;
@@ -129,6 +164,18 @@ fn of_ports(facts: &Facts) -> Vec<Finding> {
             "Move such applications to the router's port, and set PATRONI_POOLER_PARAMETERS='{server_reset_query_always: 1}', which turns this into errors.",
         )),
         Some(PoolerState::Sound) | None => {}
+    }
+    if let Some(login) = facts
+        .failed_login
+        .as_ref()
+        .filter(|it| it.failure == LoginFailure::NoRule)
+    {
+        let (role, database) = (&login.role, &login.database);
+        found.push(finding(
+            "application",
+            format!("the application is locked out of the {}: pg_hba.conf has no rule that admits {role} to the database {database} from a member's address, where its clients arrive from", login.through),
+            format!("Add `hostssl {database} {role} all scram-sha-256` to postgresql.pg_hba, whose list replaces the default rule. Restrict addresses with a firewall, or turn that port off."),
+        ));
     }
     let lines = facts.server.iter().flat_map(|it| &it.access.by_address);
     let lines: Vec<String> = lines.map(u32::to_string).collect();
@@ -184,6 +231,13 @@ fn of_server(server: &Server) -> Vec<Finding> {
         "a superuser log in from anywhere",
         "Admit superusers from the members' addresses, and reject them in the next line",
     );
+    for (name, safe) in &server.unsafe_settings {
+        found.push(finding(
+            "unsafe-setting",
+            format!("{name} is not {safe}, so a power cut or a bad page can damage the data without a warning"),
+            format!("Run `patronictl edit-config -p {name}={safe}`, and remove any other setting of it. Then run `sync` on every host."),
+        ));
+    }
     if !server.commits_wait {
         found.push(finding(
             "synchronous-commit",
@@ -305,7 +359,12 @@ pub fn of_backups(report: Option<&Value>) -> Vec<Finding> {
         found.push(finding(
             "backup",
             format!("backups fail: {trouble}"),
-            "Put that right, and run `patronictl backup now`.",
+            format!(
+                "{}. Then run `patronictl backup now`.",
+                remedies::of(trouble).unwrap_or(
+                    "Look for lines with \"backups:\" in the leader's log, and remove their cause"
+                )
+            ),
         ));
     } else if report["backups"].as_array().is_none_or(Vec::is_empty) {
         found.push(finding(
@@ -337,13 +396,17 @@ pub fn of_backups(report: Option<&Value>) -> Vec<Finding> {
         found.push(finding(
             "restore",
             "no restore has been tried",
-            "Set PATRONI_BACKUP_TRIAL_SCHEDULE, and wait for its first trial.",
+            "Set PATRONI_BACKUP_TRIAL_SCHEDULE, and wait for its first trial. PATRONI_BACKUP_TRIAL_AT_ONCE=true brings that forward.",
         ));
     } else if let Some(why) = trial["failed"].as_str() {
         found.push(finding(
             "restore",
             format!("the last trial restore failed: {why}"),
-            "Put that right, run `patronictl backup now`, and wait for the next trial.",
+            format!(
+                "{}. Then run `patronictl backup now`, and wait for the next trial.",
+                remedies::of(why)
+                    .unwrap_or("Look for the trial in the standbys' logs, and remove the cause")
+            ),
         ));
     }
     found
@@ -393,10 +456,15 @@ mod tests {
                 commits_wait: true,
                 index_build_memory: 64 * MEGABYTE,
                 hazards: Default::default(),
+                unsafe_settings: Default::default(),
                 unlogged: None,
                 broken_databases: None,
             };
             let mut facts = Facts {
+                advice: Vec::new(),
+                failed_login: None,
+                full_disk: None,
+                ignores_changed_variables: false,
                 latest_defaults: None,
                 missed_defaults: Default::default(),
                 has_sample_rules: false,

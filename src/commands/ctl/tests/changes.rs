@@ -287,7 +287,7 @@ async fn only_commands_that_talk_to_members_need_certificates() {
         "query -c x -m nobody",
         "history",
         "show-config",
-        "edit-config -s ttl=20 --force",
+        "edit-config -s ttl=40 --force",
         "flush demo switchover",
     ] {
         let ran = run_in(&variables, &store, line, "").await;

@@ -132,12 +132,12 @@ async fn on_a_terminal_the_pager_shows_what_changes() {
         ("PAGER", &pager),
     ];
     let (store, out) = (FixedStore::new(plain()), CapturedOutput::default());
-    let line = "edit-config -s ttl=20";
+    let line = "edit-config -s ttl=40";
     let code = run_on(&variables, &store, line, "n\n", (&out, &out), true).await;
     assert_eq!(
         (code, out.text().as_str()),
         (0, "Apply these changes? [y/N]: ")
     );
     let page = std::fs::read_to_string(page).unwrap();
-    assert!(page.contains("\n-ttl: 30\n+ttl: 20\n"), "{page}");
+    assert!(page.contains("\n-ttl: 30\n+ttl: 40\n"), "{page}");
 }

@@ -1,0 +1,278 @@
+//! Compares a member's cluster-wide variables with the dynamic configuration, and with those of its previous start (docs/change-settings.md).
+
+use serde_json::{Map, Value};
+
+use super::dynamic::{PARAMETER_KEYS, PERMANENT_SLOT_KEYS};
+use super::{env, same_setting, value};
+use crate::tunables::DECLARATIONS;
+
+type Document = Map<String, Value>;
+
+/// One value of the dynamic configuration. The path is a list, because a parameter's name may have dots.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct Setting {
+    path: Vec<String>,
+    value: Value,
+}
+
+/// The settings of a document. A slot counts as one setting.
+fn settings(document: &Document) -> Vec<Setting> {
+    fn collect(above: &[String], map: &Document, found: &mut Vec<Setting>) {
+        for (key, value) in map {
+            let setting = Setting {
+                path: [above, std::slice::from_ref(key)].concat(),
+                value: value.clone(),
+            };
+            match value {
+                _ if setting.is_slot() => found.push(setting),
+                Value::Object(inner) => collect(&setting.path, inner, found),
+                Value::Null => {}
+                _ => found.push(setting),
+            }
+        }
+    }
+    let mut found = Vec::new();
+    collect(&[], document, &mut found);
+    found
+}
+
+/// The settings that `other` lacks, or has with another value.
+pub(crate) fn differing(document: &Document, other: &Document) -> Vec<Setting> {
+    let mut all = settings(document);
+    all.retain(|it| !it.holds_in(other));
+    all
+}
+
+/// The key as the map spells it. PostgreSQL ignores the case of a parameter's name, and a variable cannot express it.
+fn spelling<'a>(map: &'a Document, key: &'a str) -> &'a str {
+    map.keys()
+        .rfind(|it| it.eq_ignore_ascii_case(key))
+        .map_or(key, String::as_str)
+}
+
+impl Setting {
+    fn is_slot(&self) -> bool {
+        matches!(&self.path[..], [key, _] if PERMANENT_SLOT_KEYS.contains(&key.as_str()))
+    }
+
+    fn key(&self) -> String {
+        self.path.join(".")
+    }
+
+    fn value_in<'a>(&self, document: &'a Document) -> Option<&'a Value> {
+        let (last, above) = self.path.split_last()?;
+        let map = above
+            .iter()
+            .try_fold(document, |map, key| map.get(key)?.as_object())?;
+        map.get(spelling(map, last))
+    }
+
+    fn holds_in(&self, document: &Document) -> bool {
+        self.value_in(document)
+            .is_some_and(|it| same_setting(it, &self.value))
+    }
+
+    /// Whether a variable may make this change. It must neither create a second writer nor drop a slot, so unknown keys are left alone too.
+    fn may_change(&self, cluster: &Document) -> bool {
+        let path: Vec<&str> = self.path.iter().map(String::as_str).collect();
+        let present = self.value_in(cluster);
+        match path[..] {
+            ["pause"] => false,
+            ["synchronous_mode" | "synchronous_cross_site"] | ["postgresql", "use_pg_rewind"] => {
+                true
+            }
+            ["keep_user_slots"] | ["postgresql", "use_slots"] => {
+                value::parse_bool(&self.value) == Some(true)
+            }
+            ["ignore_slots"] => {
+                let mut kept = present.and_then(Value::as_array).into_iter().flatten();
+                self.value
+                    .as_array()
+                    .is_some_and(|new| kept.all(|it| new.contains(it)))
+            }
+            // A slot whose definition changes is dropped and made again.
+            ["slots", _] => present.is_none(),
+            ["postgresql", section, _] => PARAMETER_KEYS.contains(&section),
+            [key] => DECLARATIONS.iter().any(|it| it.key == key),
+            _ => false,
+        }
+    }
+
+    /// Makes the change if it is one and is allowed. Returns a description for the log.
+    pub(crate) fn apply(&self, cluster: &mut Document) -> Option<String> {
+        if self.holds_in(cluster) || !self.may_change(cluster) {
+            return None;
+        }
+        let (last, above) = self.path.split_last()?;
+        let map = above
+            .iter()
+            .fold(cluster, |map, key| env::section(map, key));
+        let before = map.insert(spelling(map, last).to_owned(), self.value.clone());
+        Some(format!(
+            "{} = {} (the cluster had {})",
+            self.key(),
+            shown(Some(&self.value)),
+            shown(before.as_ref())
+        ))
+    }
+}
+
+fn shown(value: Option<&Value>) -> String {
+    match value {
+        None => "none".to_owned(),
+        Some(Value::String(text)) => text.clone(),
+        Some(other) => other.to_string(),
+    }
+}
+
+/// The command that sets these values, quoted for YAML and for a shell.
+fn command<'a>(settings: impl Iterator<Item = (String, &'a Value)>) -> String {
+    let is_plain = |text: &str| {
+        !text.is_empty()
+            && text
+                .chars()
+                .all(|it| it.is_ascii_alphanumeric() || "._-=".contains(it))
+    };
+    let option = |(key, value): (String, &Value)| {
+        let word = match value {
+            Value::String(text) if is_plain(text) => format!("{key}={text}"),
+            other => format!("{key}={other}"),
+        };
+        match is_plain(&word) {
+            true => format!(" -s {word}"),
+            false => format!(" -s '{}'", word.replace('\'', r"'\''")),
+        }
+    };
+    format!(
+        "patronictl edit-config{}",
+        settings.map(option).collect::<String>()
+    )
+}
+
+/// Says which variables the cluster does not follow, and how to make it follow them. `None` when nothing differs.
+#[must_use]
+pub fn ignored_bootstrap_settings(variables: &Document, cluster: &Document) -> Option<String> {
+    let all = differing(variables, cluster);
+    let describe = |it: &Setting| {
+        format!(
+            "{} = {} (the cluster has {})",
+            it.key(),
+            shown(Some(&it.value)),
+            shown(it.value_in(cluster))
+        )
+    };
+    let list: Vec<String> = all.iter().map(describe).collect();
+    // A promoted site still has the variables of a standby cluster, and a pasted command must not demote it.
+    let (of_standby, others): (Vec<_>, Vec<_>) =
+        all.iter().partition(|it| it.path[0] == "standby_cluster");
+    let mut remedy = "Make the environment agree".to_owned();
+    if !others.is_empty() {
+        remedy += &format!(
+            ", or run `{}`",
+            command(others.iter().map(|it| (it.key(), &it.value)))
+        );
+    }
+    if !of_standby.is_empty() {
+        remedy += "; only `patronictl demote-cluster`, `promote-cluster` and `edit-config` change standby_cluster";
+    }
+    (!all.is_empty()).then(|| format!("the cluster already exists, so these settings of the environment are not used: {}. {remedy}", list.join(", ")))
+}
+
+/// Says which settings the cluster keeps although their variables are gone since the `previous` start.
+pub(crate) fn outlived_settings(
+    previous: &Document,
+    variables: &Document,
+    cluster: &Document,
+) -> Option<String> {
+    let mut kept = settings(previous);
+    kept.retain(|it| it.value_in(variables).is_none() && it.holds_in(cluster));
+    let keys: Vec<String> = kept.iter().map(Setting::key).collect();
+    let remedy = match kept.iter().any(|it| it.path[0] == "standby_cluster") {
+        true => "Once the other site takes no writes, `patronictl promote-cluster` ends a standby cluster".to_owned(),
+        false => format!("To remove them, run `{}`", command(keys.iter().map(|key| (key.clone(), &Value::Null)))),
+    };
+    (!kept.is_empty()).then(|| {
+        format!(
+            "the cluster keeps these settings although their variables were removed: {}. {remedy}",
+            keys.join(", ")
+        )
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn map(value: &Value) -> &Document {
+        value.as_object().unwrap()
+    }
+
+    fn applied(previous: &Value, variables: &Value, cluster: &Value) -> Value {
+        let mut cluster = map(cluster).clone();
+        for setting in differing(map(variables), map(previous)) {
+            setting.apply(&mut cluster);
+        }
+        cluster.into()
+    }
+
+    #[test]
+    fn only_what_differs_from_the_previous_start_is_applied() {
+        let previous = json!({"ttl": 30, "loop_wait": 5, "failsafe_mode": "on"});
+        let variables = json!({"ttl": 40, "loop_wait": "5", "failsafe_mode": true, "postgresql": {"parameters": {"timezone": "UTC", "a.b": 1}}});
+        let cluster = json!({"ttl": 35, "loop_wait": 2, "failsafe_mode": false, "postgresql": {"parameters": {"TimeZone": "CET"}}});
+        assert_eq!(
+            applied(&previous, &variables, &cluster),
+            json!({"ttl": 40, "loop_wait": 2, "failsafe_mode": false, "postgresql": {"parameters": {"TimeZone": "UTC", "a.b": 1}}})
+        );
+    }
+
+    #[test]
+    fn no_variable_promotes_pauses_or_drops_a_slot() {
+        let cluster = json!({
+            "ttl": 20, "standby_cluster": {"host": "a"}, "keep_user_slots": true, "ignore_slots": [{"name": "x"}],
+            "slots": {"one": {"type": "physical"}, "two": {"database": "d", "plugin": "p"}},
+        });
+        for variables in [
+            json!({}),
+            json!({"ttl": null, "standby_cluster": null, "slots": null}),
+            json!({"standby_cluster": {"host": ""}, "pause": true}),
+            json!({"standby_cluster": false, "slots": false, "postgresql": 1}),
+            json!({"slots": {"two": null, "one": {"cluster_type": "primary"}}}),
+            json!({"permanent_slots": {"three": {}}, "ignore_slots": []}),
+            json!({"keep_user_slots": false, "postgresql": {"use_slots": false, "remove_data_directory_on_rewind_failure": true}}),
+        ] {
+            assert_eq!(
+                applied(&cluster, &variables, &cluster),
+                cluster,
+                "{variables}"
+            );
+        }
+        let more =
+            json!({"slots": {"three": null}, "ignore_slots": [{"name": "y"}, {"name": "x"}]});
+        let grown = applied(&cluster, &more, &cluster);
+        assert_eq!(
+            (map(&grown["slots"]).len(), &grown["ignore_slots"]),
+            (3, &more["ignore_slots"])
+        );
+    }
+
+    #[test]
+    fn advice_has_a_command_that_can_be_pasted() {
+        let variables = json!({"ttl": 9, "standby_cluster": {"host": "a"}, "postgresql": {"parameters": {"x": "it's %m"}}});
+        let advice = ignored_bootstrap_settings(map(&variables), &Map::new()).unwrap();
+        assert!(
+            advice.contains(
+                r#"`patronictl edit-config -s ttl=9 -s 'postgresql.parameters.x="it'\''s %m"'`"#
+            ),
+            "{advice}"
+        );
+        let previous = json!({"ttl": 9, "loop_wait": 1});
+        let advice = outlived_settings(map(&previous), &Map::new(), map(&variables)).unwrap();
+        assert!(
+            advice.ends_with("`patronictl edit-config -s ttl=null`"),
+            "{advice}"
+        );
+    }
+}

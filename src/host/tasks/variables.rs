@@ -1,0 +1,294 @@
+//! Applies the cluster-wide variables that differ from this member's previous start, and names those that the cluster does not follow
+//! (docs/change-settings.md). A change is recorded only once the cluster has it, so a member that is stopped earlier tries again.
+
+mod record;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, bail};
+use serde_json::{Map, Value};
+
+use super::Context;
+use crate::clock;
+use crate::cluster::wire;
+use crate::config::defaults::Release;
+use crate::config::{Config, Dynamic, Secret, changes};
+use crate::host::log_dedup::LogDedup;
+use crate::postgres::application;
+use crate::postgres::files::conninfo::Upstream;
+use crate::postgres::sql::Target;
+use crate::postgres::wal::beside;
+use crate::stores::{Document, Expect, Freshness, Refusal, Store, Write};
+use crate::types::PgState;
+use crate::view::node::NodeView;
+
+use record::Record;
+
+const START_TIMEOUT: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Failures are logged from this attempt on, because a rollout has moments without a leader.
+const FIRST_LOGGED_ATTEMPT: u32 = 20;
+/// Members that start together write the configuration at the same moment.
+const MAX_CONFLICTS: usize = 5;
+/// The commit of a password may wait for a standby.
+const PASSWORD_TIMEOUT: Duration = Duration::from_secs(30);
+
+pub(in crate::host) struct Variables {
+    config: Config,
+    store: Store,
+    /// The settings at the previous start.
+    pub(in crate::host) previous: Map<String, Value>,
+    current: Record,
+    /// What needs no more work.
+    done: Record,
+}
+
+/// What the log and `check` say about variables that the cluster does not follow.
+pub(in crate::host) fn advice(
+    config: &Config,
+    previous: &Map<String, Value>,
+    cluster: &Map<String, Value>,
+) -> Vec<String> {
+    let variables = config.bootstrap.dynamic_without_server_options();
+    let ignored = changes::ignored_bootstrap_settings(&variables, cluster);
+    ignored
+        .into_iter()
+        .chain(changes::outlived_settings(previous, &variables, cluster))
+        .collect()
+}
+
+impl Variables {
+    pub(in crate::host) async fn read(config: &Config, store: Store) -> Variables {
+        let reading = beside(config, |config| {
+            let follows = config.production.is_some()
+                && Release::of_data(&config.postgresql.data_dir).is_some();
+            Ok(Record::read(config).filter(|_| follows))
+        });
+        let current = Record::of(config);
+        let done = reading
+            .await
+            .ok()
+            .flatten()
+            .unwrap_or_else(|| current.clone());
+        Variables {
+            config: config.clone(),
+            store,
+            previous: done.settings.clone(),
+            current,
+            done,
+        }
+    }
+
+    /// Applies the changed settings in time for PostgreSQL's start. After a failure, [`Variables::keep`] tries again and reports it.
+    pub(in crate::host) async fn apply_before_start(&mut self) {
+        let _ = tokio::time::timeout(
+            START_TIMEOUT,
+            until_done("variables", async || self.apply_settings().await),
+        )
+        .await;
+    }
+
+    async fn apply_settings(&mut self) -> anyhow::Result<()> {
+        let changed = changes::differing(&self.current.settings, &self.done.settings);
+        if !changed.is_empty() {
+            self.write(&changed).await?;
+        }
+        self.done.settings.clone_from(&self.current.settings);
+        // PostgreSQL may fail to start with the new value, and the rollback must count as a change.
+        if !changed.is_empty() {
+            self.save().await;
+        }
+        Ok(())
+    }
+
+    async fn write(&self, changed: &[changes::Setting]) -> anyhow::Result<()> {
+        for _ in 0..MAX_CONFLICTS {
+            let cluster = self.store.load(Freshness::Latest).await?;
+            let stored = cluster
+                .config
+                .context("the store has no dynamic configuration")?;
+            let mut data = stored.data.clone();
+            let lines: Vec<String> = changed
+                .iter()
+                .filter_map(|it| it.apply(&mut data))
+                .collect();
+            if lines.is_empty() {
+                return Ok(());
+            }
+            Dynamic::read(&data)?;
+            crate::moving::check_change(&stored.data, &data).map_err(anyhow::Error::msg)?;
+            match self
+                .store
+                .put(
+                    Document::Config,
+                    &wire::config_text(&data),
+                    Expect::At(stored.revision),
+                )
+                .await
+            {
+                Write::Done(_) => {
+                    tracing::info!(
+                        "applied changed variables to the cluster: {}",
+                        lines.join(", ")
+                    );
+                    return Ok(());
+                }
+                Write::Refused(Refusal::Precondition) => {}
+                Write::Refused(Refusal::Rejected(why)) => bail!("the store refuses them: {why}"),
+                Write::Unknown(error) => return Err(error.into()),
+            }
+        }
+        bail!("others keep changing the dynamic configuration")
+    }
+
+    /// The role and its new password, if only the password has changed.
+    fn changed_password(&self) -> Option<(&str, &Secret)> {
+        let (application, before) = (
+            self.config.bootstrap.application.as_ref()?,
+            self.done.login.as_ref()?,
+        );
+        let password = application.password_variable()?;
+        (before.role == application.username && !before.has(password))
+            .then_some((&application.username, password))
+    }
+
+    /// Returns whether the primary has a changed password afterwards.
+    async fn apply_password(&self, context: &Context) -> anyhow::Result<bool> {
+        let Some((role, password)) = self.changed_password() else {
+            return Ok(false);
+        };
+        let (view, settings) = (context.view.borrow().clone(), context.settings());
+        let cluster = view
+            .current_cluster(clock::now())
+            .context("the store does not answer")?;
+        if !has_own_roles(&view) {
+            return Ok(false);
+        }
+        let leader = cluster
+            .leader_member()
+            .context("the cluster has no leader")?;
+        let target = match leader.name == view.name {
+            true => Target::local(&settings),
+            false => {
+                let address = Upstream::from_url(leader.conn_url.as_deref().unwrap_or_default())?;
+                Target::remote(&address, &settings.database, &settings.superuser)
+                    .of_system(view.system_id.clone())
+            }
+        };
+        let setting = application::set_password(target, role, password);
+        let before = tokio::time::timeout(PASSWORD_TIMEOUT, setting)
+            .await
+            .context("the leader does not commit it")??;
+        if matches!(
+            before,
+            application::Role::HasOtherPassword | application::Role::Incomparable
+        ) {
+            tracing::info!("applied the changed PATRONI_APPLICATION_PASSWORD to the role {role}");
+        }
+        Ok(before != application::Role::Missing)
+    }
+
+    async fn save(&self) {
+        if self.config.production.is_none() {
+            return;
+        }
+        let record = self.done.clone();
+        match beside(&self.config.postgresql.data_dir, move |it| record.write(it)).await {
+            // Data that is being replaced gets the record when its server has started.
+            Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
+                tracing::warn!(
+                    "cannot record this member's variables, so its next start may miss a change: {error}"
+                );
+            }
+            Ok(()) | Err(_) => {}
+        }
+    }
+
+    /// Applies what is left, and keeps the record in the data directory. Runs until the agent ends.
+    pub(in crate::host) async fn keep(mut self, context: Context) {
+        let mut view = context.view.clone();
+        let has_configuration = |it: &Arc<NodeView>| {
+            it.snapshot
+                .as_ref()
+                .is_some_and(|it| it.cluster.config.is_some())
+        };
+        let Ok(mut first) = view.wait_for(has_configuration).await.map(|it| {
+            it.snapshot
+                .as_ref()
+                .and_then(|it| it.cluster.config.clone())
+        }) else {
+            return;
+        };
+        let changed = changes::differing(&self.current.settings, &self.done.settings);
+        until_done("variables", async || self.apply_settings().await).await;
+        if let Some(cluster) = &mut first {
+            for setting in changed {
+                setting.apply(&mut cluster.data);
+            }
+            for line in advice(&self.config, &self.previous, &cluster.data) {
+                tracing::warn!("{line}");
+            }
+        }
+        let mut is_compared = until_done("PATRONI_APPLICATION_PASSWORD", async || {
+            self.apply_password(&context).await
+        })
+        .await;
+        self.done = self.current.clone();
+        if is_compared {
+            self.save().await;
+        }
+        // A rewind, a clone, a restore and an upgrade each lose the record, and each ends with a start.
+        let started = |it: &NodeView| {
+            it.postgres
+                .as_ref()
+                .filter(|_| it.state == PgState::Running)
+                .map(|it| it.postmaster_start_time)
+        };
+        let mut last = None;
+        while view
+            .wait_for(|it| started(it).is_some_and(|at| Some(at) != last))
+            .await
+            .is_ok()
+        {
+            last = started(&view.borrow());
+            self.save().await;
+            if !std::mem::replace(&mut is_compared, true)
+                && let Some(application) = &self.config.bootstrap.application
+                && let Ok(role) = application::compare(&context.settings(), application).await
+                && let Some(line) = role.advice(application)
+                && !view
+                    .borrow()
+                    .configuration
+                    .as_deref()
+                    .is_some_and(crate::moving::is_closed)
+            {
+                tracing::warn!("{line}");
+            }
+        }
+    }
+}
+
+/// A standby cluster, and the copy of a move, have the roles of their source.
+fn has_own_roles(view: &NodeView) -> bool {
+    !view.settings.standby_cluster
+        && !view
+            .configuration
+            .as_deref()
+            .is_some_and(crate::moving::is_closed)
+}
+
+async fn until_done<T>(what: &str, mut attempt: impl AsyncFnMut() -> anyhow::Result<T>) -> T {
+    let (mut logged, mut attempts) = (LogDedup::default(), 0_u32);
+    loop {
+        let why = match attempt().await {
+            Ok(done) => return done,
+            Err(error) => crate::support::causes::line(&error),
+        };
+        attempts = attempts.saturating_add(1);
+        if attempts >= FIRST_LOGGED_ATTEMPT && logged.is_new_line(&why) {
+            tracing::warn!("cannot apply the changed {what} yet, and will keep trying: {why}");
+        }
+        tokio::time::sleep(RETRY_DELAY * (1 + attempts / FIRST_LOGGED_ATTEMPT).min(10)).await;
+    }
+}

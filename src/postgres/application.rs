@@ -1,0 +1,173 @@
+//! The application's role in a running cluster: its password, and whether it can log in.
+
+use std::time::Duration;
+
+use super::bootstrap::{encrypted, quote_identifier, quote_literal, suppress_logging};
+use super::files::conninfo::Upstream;
+use super::sql::{Session, SqlError, Target};
+use super::{Credentials, Settings};
+use crate::config::superusers::is_password;
+use crate::config::{Application, Secret};
+use crate::view::production::clients::LoginFailure;
+
+const PASSWORD_SQL: &str = "SELECT rolpassword FROM pg_catalog.pg_authid WHERE rolname = $1::text";
+/// A router lets a connection wait for a primary much longer than `check` waits for its facts.
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// How a role compares with the configured password.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Role {
+    Missing,
+    HasPassword,
+    HasOtherPassword,
+    /// Only a login would tell.
+    Incomparable,
+}
+
+impl Role {
+    /// What to tell an operator, who may have changed the role on purpose.
+    pub(crate) fn advice(self, application: &Application) -> Option<String> {
+        let role = quote_identifier(&application.username);
+        match self {
+            Role::Missing => Some(format!(
+                "the role {role} does not exist, because PATRONI_APPLICATION_USERNAME creates it only in a new cluster. Run `CREATE ROLE {role} LOGIN PASSWORD '…'` on the leader, or make the variable agree"
+            )),
+            Role::HasOtherPassword if application.password_variable().is_some() => Some(format!(
+                "PATRONI_APPLICATION_PASSWORD is not the password of the role {role}. Run `ALTER ROLE {role} PASSWORD '…'` on the leader, or make the variable agree"
+            )),
+            Role::HasOtherPassword | Role::HasPassword | Role::Incomparable => None,
+        }
+    }
+}
+
+async fn read(
+    session: &Session,
+    query: &str,
+    role: &str,
+    password: Option<&Secret>,
+) -> Result<Role, SqlError> {
+    let Some(row) = session.query(query, &[&role]).await?.pop() else {
+        return Ok(Role::Missing);
+    };
+    let (Some(stored), Some(password)) = (
+        row.try_get::<_, Option<&str>>(0)?,
+        password.map(Secret::expose),
+    ) else {
+        return Ok(Role::HasOtherPassword);
+    };
+    let is_same = match stored.starts_with("md5") {
+        true => Some(stored == postgres_protocol::password::md5(password.as_bytes(), role)),
+        false => is_password(stored, password),
+    };
+    Ok(match is_same {
+        Some(true) => Role::HasPassword,
+        Some(false) => Role::HasOtherPassword,
+        None => Role::Incomparable,
+    })
+}
+
+/// Compares the role on the local server with the configuration.
+pub(crate) async fn compare(
+    settings: &Settings,
+    application: &Application,
+) -> Result<Role, SqlError> {
+    let session = Target::local(settings).connect().await?;
+    read(
+        &session,
+        PASSWORD_SQL,
+        &application.username,
+        application.password.as_ref(),
+    )
+    .await
+}
+
+/// Gives an existing role this password and changes nothing else. Returns how the role compared before.
+pub(crate) async fn set_password(
+    primary: Target,
+    role: &str,
+    password: &Secret,
+) -> Result<Role, SqlError> {
+    let session = primary.writable().statement_limit(None).connect().await?;
+    session.execute(&suppress_logging()).await?;
+    session
+        .execute("SET synchronous_commit = on; SET lock_timeout = '10s'; BEGIN")
+        .await?;
+    // The lock makes members take turns. A second change would bring a new salt, with which poolers cannot log in for their present clients.
+    let before = read(
+        &session,
+        &format!("{PASSWORD_SQL} FOR UPDATE"),
+        role,
+        Some(password),
+    )
+    .await?;
+    if matches!(before, Role::HasOtherPassword | Role::Incomparable) {
+        let verifier = encrypted(session.client(), role, password.expose()).await?;
+        session
+            .execute(&format!(
+                "ALTER ROLE {} PASSWORD {}",
+                quote_identifier(role),
+                quote_literal(&verifier)
+            ))
+            .await?;
+    }
+    session.execute("COMMIT").await?;
+    Ok(before)
+}
+
+/// Logs in as the application does, with TLS or else without. It counts as shut out only if neither has a rule.
+pub(crate) async fn try_login(
+    address: &Upstream,
+    application: &Application,
+    role: Role,
+) -> Option<LoginFailure> {
+    let trying = async {
+        let first = match attempt(address, application, role, "require").await {
+            Err(error) if error.is_tls() => LoginFailure::NoRule,
+            result => judge(result)?,
+        };
+        match first {
+            LoginFailure::NoRule => judge(attempt(address, application, role, "disable").await),
+            LoginFailure::ReadOnly | LoginFailure::Other(_) => Some(first),
+        }
+    };
+    let tried = tokio::time::timeout(LOGIN_TIMEOUT, trying).await;
+    tried.unwrap_or_else(|_| judge(Err(SqlError::Timeout("logging in"))))
+}
+
+/// Returns whether the session may write. A password that is known to be wrong is not sent, because the server may count failures.
+async fn attempt(
+    address: &Upstream,
+    application: &Application,
+    role: Role,
+    sslmode: &str,
+) -> Result<bool, SqlError> {
+    let credentials = Credentials {
+        username: Some(application.username.clone()),
+        password: application
+            .password
+            .clone()
+            .filter(|_| role != Role::HasOtherPassword),
+        sslmode: Some(sslmode.to_owned()),
+        ..Credentials::default()
+    };
+    let target = Target::remote(address, &application.database, &credentials)
+        .personal()
+        .named("patronictl check");
+    let session = target.connect_limit(LOGIN_TIMEOUT).connect().await?;
+    Ok(session.simple("SHOW transaction_read_only").await? == [[Some("off".to_owned())]])
+}
+
+fn judge(result: Result<bool, SqlError>) -> Option<LoginFailure> {
+    let text = match result {
+        Ok(may_write) => return (!may_write).then_some(LoginFailure::ReadOnly),
+        Err(error) => error.to_string(),
+    };
+    // The server's message names the file in every language.
+    if text.contains("pg_hba.conf") {
+        Some(LoginFailure::NoRule)
+    } else if text.ends_with("password missing") {
+        None
+    } else {
+        Some(LoginFailure::Other(text))
+    }
+}

@@ -1,0 +1,163 @@
+//! Changed variables and rolling restarts, in the production mode.
+
+use std::fs;
+
+use howdah::config::defaults;
+
+use crate::best_copy::{ALL, app, await_leader, await_rows, start};
+use crate::cluster::{Cluster, Node, TIMEOUT, wait_until};
+use crate::restore::ctl;
+
+const WORK_MEM: &str = "POSTGRESQL_PARAMETERS_WORK_MEM";
+
+fn restart_with(node: &mut Node, variables: &[(&str, &str)]) {
+    assert!(node.stop().success());
+    node.environment.extend(
+        variables
+            .iter()
+            .map(|(name, value)| (format!("PATRONI_{name}"), (*value).to_owned())),
+    );
+    node.start();
+}
+
+/// Restarts one member with these variables, and waits until it serves.
+fn change(cluster: &mut Cluster, at: usize, variables: &[(&str, &str)]) {
+    restart_with(&mut cluster.nodes[at], variables);
+    await_rows(cluster, &ALL, "0");
+}
+
+#[track_caller]
+fn await_setting(cluster: &Cluster, name: &str, value: &str) {
+    wait_until(
+        &format!("every member has {name} = {value}"),
+        TIMEOUT,
+        || {
+            cluster
+                .nodes
+                .iter()
+                .all(|it| app(it, &format!("SHOW {name}")).as_deref() == Ok(value))
+        },
+    );
+}
+
+fn checked(node: &Node) -> String {
+    ctl(node, &["check"]).unwrap_or_else(|said| said)
+}
+
+#[test]
+fn only_a_change_since_the_members_own_last_start_is_applied() {
+    let (mut cluster, [leader, one, other]) = start();
+    for at in [one, other, leader] {
+        change(
+            &mut cluster,
+            at,
+            &[
+                (WORK_MEM, "8MB"),
+                ("POSTGRESQL_PARAMETERS_MAX_CONNECTIONS", "120"),
+            ],
+        );
+    }
+    await_setting(&cluster, "max_connections", "120");
+    let leader = await_leader(&cluster, &ALL);
+    let [one, other] = [1, 2].map(|n| (leader + n) % 3);
+
+    change(&mut cluster, one, &[(WORK_MEM, "9MB")]);
+    change(&mut cluster, other, &[]);
+    cluster.nodes[other].await_log("work_mem = 8MB (the cluster has 9MB)");
+    await_setting(&cluster, "work_mem", "9MB");
+    change(&mut cluster, one, &[(WORK_MEM, "8MB")]);
+    await_setting(&cluster, "work_mem", "8MB");
+
+    let cloned = &mut cluster.nodes[other];
+    assert!(cloned.stop().success());
+    fs::remove_dir_all(cloned.data()).unwrap();
+    fs::create_dir_all(cloned.data().join("lost+found")).unwrap();
+    crate::cluster::give(&cloned.data());
+    cloned
+        .environment
+        .insert(format!("PATRONI_{WORK_MEM}"), "7MB".to_owned());
+    cloned.start();
+    cloned.await_log("work_mem = 7MB (the cluster has 8MB)");
+    await_rows(&cluster, &ALL, "0");
+
+    change(
+        &mut cluster,
+        one,
+        &[
+            (WORK_MEM, ""),
+            ("PAUSE", "true"),
+            ("STANDBY_CLUSTER_HOST", "127.0.0.1"),
+        ],
+    );
+    let said = checked(&cluster.nodes[leader]);
+    for advice in [
+        "-s pause=true",
+        "standby_cluster.host = 127.0.0.1 (the cluster has none)",
+        "work_mem=null",
+        "work_mem=7MB",
+    ] {
+        assert!(said.contains(advice), "{said}");
+    }
+    await_setting(&cluster, "work_mem", "8MB");
+}
+
+#[test]
+fn an_older_cluster_names_a_changed_password_and_a_newer_one_applies_it() {
+    let (mut cluster, [leader, one, other]) = start();
+    fs::remove_file(cluster.nodes[one].data().join(defaults::FILE)).unwrap();
+    change(
+        &mut cluster,
+        one,
+        &[("APPLICATION_PASSWORD", "new"), (WORK_MEM, "8MB")],
+    );
+    cluster.nodes[one].await_log("PATRONI_APPLICATION_PASSWORD is not the password");
+    assert!(checked(&cluster.nodes[leader]).contains("ALTER ROLE \"app\" PASSWORD"));
+    await_setting(&cluster, "work_mem", "4MB");
+
+    restart_with(
+        &mut cluster.nodes[other],
+        &[("APPLICATION_PASSWORD", "n'é\\w")],
+    );
+    cluster.nodes[other].await_log("applied the changed PATRONI_APPLICATION_PASSWORD");
+    assert!(
+        app(&cluster.nodes[leader], "SELECT")
+            .unwrap_err()
+            .contains("password authentication failed")
+    );
+    change(&mut cluster, other, &[("APPLICATION_PASSWORD", "app")]);
+}
+
+#[test]
+fn a_rolling_restart_raises_and_lowers_limits_and_stops_at_a_failure() {
+    let (cluster, [first, ..]) = start();
+    let node = &cluster.nodes[0];
+    let roll = |parameters: &[&str], timeout| {
+        ctl(node, &[&["edit-config", "--force"], parameters].concat()).unwrap();
+        ctl(
+            node,
+            &["restart", "--rolling", "--force", "--timeout", timeout],
+        )
+    };
+    roll(&["-pmax_connections=120"], "60").unwrap();
+    await_setting(&cluster, "max_connections", "120");
+    assert_ne!(await_leader(&cluster, &ALL), first);
+
+    roll(
+        &["-pmax_connections=60", "-pmax_prepared_transactions=5"],
+        "60",
+    )
+    .unwrap();
+    await_setting(&cluster, "max_connections", "60");
+    await_setting(&cluster, "max_prepared_transactions", "5");
+
+    let said = roll(&["-phuge_pages=on", "-pshared_buffers=1TB"], "10").unwrap_err();
+    assert!(said.contains("the rolling restart stops"), "{said}");
+    assert_eq!(
+        cluster
+            .nodes
+            .iter()
+            .filter(|it| app(it, "SELECT").is_ok())
+            .count(),
+        2
+    );
+}

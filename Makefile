@@ -2,7 +2,7 @@
 .DEFAULT_GOAL := help
 SHELL := /bin/sh
 PG_MAJOR ?= 17
-DEMO ?= raft
+DEMO ?= production
 export PG_MAJOR
 
 .PHONY: help deb image images stores demo demo-down test features bench chaos kubelet sim planted archive fmt lint readme binary
@@ -30,7 +30,7 @@ stores: ## Build the Consul, ZooKeeper and Kubernetes servers, for bench
 	@docker/image.sh zookeeper
 	@tests/dcs/kubernetes.sh
 
-demo: ## Start three members and a router locally; DEMO=consul, etcd, etcd2, exhibitor, kubernetes or zookeeper selects another store
+demo: ## Start the cluster of compose.yaml from a debug build; DEMO=consul, etcd, etcd2, exhibitor, kubernetes, raft or zookeeper selects a file in compose/
 	@case $(DEMO) in consul|etcd|zookeeper) docker/image.sh $(DEMO) ;; etcd2) docker/image.sh etcd ;; exhibitor) docker/image.sh zookeeper; docker/image.sh haproxy ;; kubernetes) docker/image.sh control-plane ;; esac
 	@docker/image.sh postgresql >/dev/null & docker/debug.sh || { wait; exit 1; }; wait
 	@BINARY=target/debug/howdah docker/image.sh howdah howdah-demo:pg$(PG_MAJOR)

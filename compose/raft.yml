@@ -1,4 +1,4 @@
-# Three members with the embedded store and a router in front. `make demo` starts it with generated passwords.
+# Three members with the embedded store and a router in front. `make demo DEMO=raft` starts it with generated passwords.
 x-member: &member
   image: ${HOWDAH_IMAGE:-howdah}
   restart: unless-stopped

@@ -1,6 +1,7 @@
-# The Howdah image: PostgreSQL with common extensions, pgBackRest, PgBouncer and Howdah. `make image` builds it and supplies the binary. It also works
-# with the classic builder, which starts a container for every instruction. The first stage needs no binary, so it is built once.
+# The Howdah image: PostgreSQL with common extensions, pgBackRest, PgBouncer and Howdah. `make image` supplies the binary. A build from the
+# repository's root, as by `docker compose up`, compiles it. The first stage needs no binary, so it is built once.
 ARG BASE=debian:trixie-slim
+ARG RUST=rust:1-bookworm
 FROM ${BASE} AS postgresql
 
 ARG PG_MAJOR=17
@@ -69,13 +70,18 @@ STOPSIGNAL SIGTERM
 ENTRYPOINT ["docker-entrypoint.sh"]
 CMD ["patroni"]
 
+FROM ${RUST} AS programs
+USER 0
+COPY . /source
+RUN ["sh", "/source/docker/compile.sh", "/programs"]
+
 FROM postgresql
-COPY howdah own-volume /usr/local/bin/
+COPY --from=programs /programs /usr/local/bin/
 # Fail the build here, with a clear error, if the binary needs a different C library.
 RUN ["/bin/sh", "-c", "howdah --version"]
 USER 0
 # The scripts that images derived from the official `postgres` image expect.
-COPY docker-entrypoint.sh docker-ensure-initdb.sh gosu /tmp/official/
+COPY docker/docker-entrypoint.sh docker/docker-ensure-initdb.sh docker/gosu /tmp/official/
 RUN set -eu; \
     /sbin/setcap cap_chown+ep /usr/local/bin/own-volume; \
     rm -f /usr/local/bin/docker-entrypoint.sh; \

@@ -1,11 +1,12 @@
 #!/bin/sh
-# base.sh [trixie|bullseye|bookworm|forky|experimental]: makes sure that a base image exists, and prints its name.
+# base.sh [trixie|bullseye|bookworm|forky|experimental|rust]: makes sure that a base image exists, and prints its name.
 # All other output goes to standard error.
 #
 # It uses a local image if there is one, and otherwise tries `docker pull`. If no registry answers in time, it builds an equivalent image from
 # Debian's packages with mmdebstrap, which needs root and downloads about 40 MB.
 #
 # `experimental` is Debian unstable with PostgreSQL from the experimental suite. No registry has such an image.
+# `rust` compiles Howdah. Without a registry, it gets this machine's toolchain and certificate authorities.
 set -eu
 
 suite=${1:-trixie}
@@ -17,6 +18,7 @@ say() { echo "base.sh: $*" >&2; }
 case $suite in
     trixie|bullseye|bookworm|forky) ;;
     experimental) official=$ours ;;
+    rust) official=rust:1-bookworm ;;
     *) say "no such Debian release here: $suite (trixie, bullseye, bookworm, forky and experimental are known)"; exit 64 ;;
 esac
 
@@ -34,6 +36,23 @@ if [ "$official" != "$ours" ]; then
         exit 0
     fi
     say "no registry answers"
+fi
+
+if [ "$suite" = rust ]; then
+    base=$("$0" bookworm)
+    context=$(mktemp -d "${TMPDIR:-/tmp}/howdah-base.XXXXXX")
+    trap 'rm -rf "$context"' EXIT
+    toolchain=$(rustc --print sysroot)
+    cp -R "$toolchain/bin" "$toolchain/lib" /etc/ssl/certs/ca-certificates.crt "$context/"
+    cat >"$context/Dockerfile" <<END
+FROM $base
+RUN apt-get update -qq && apt-get install -y -qq --no-install-recommends gcc libc6-dev >/dev/null
+COPY . /usr/local/
+ENV CARGO_HTTP_CAINFO=/usr/local/ca-certificates.crt
+END
+    docker build --quiet -t "$ours" "$context" >&2
+    echo "$ours"
+    exit 0
 fi
 
 say "building $ours from Debian's packages (a minute)"

@@ -1,14 +1,16 @@
 #!/bin/sh
-# demo.sh up|down [raft|consul|etcd|etcd2|exhibitor|kubernetes|zookeeper]
+# demo.sh up|down [production|raft|consul|etcd|etcd2|exhibitor|kubernetes|zookeeper]
 # `up` starts the demo cluster, shows its progress until it is healthy, and prints how to use it. `down` removes it with its data.
 set -eu
 cd "$(dirname "$0")/.."
 action=${1:-up}
-flavour=${2:-raft}
+flavour=${2:-production}
+file=compose/$flavour.yml
+[ "$flavour" != production ] || file=compose.yaml
 secrets=${DEMO_SECRETS:-target/demo.env}
 project=${DEMO_PROJECT:-howdah-demo}
-if [ ! -e "compose/$flavour.yml" ]; then
-    echo "demo: there is no demo of $flavour; these there are: $(cd compose && ls -- *.yml | sed 's/\.yml$//' | paste -sd' ' -)" >&2
+if [ ! -e "$file" ]; then
+    echo "demo: there is no demo of $flavour; these there are: production $(cd compose && ls -- *.yml | sed 's/\.yml$//' | paste -sd' ' -)" >&2
     exit 64
 fi
 export HOWDAH_PRIMARY_PORT="${HOWDAH_PRIMARY_PORT:-5000}" HOWDAH_REPLICA_PORT="${HOWDAH_REPLICA_PORT:-5001}" HOWDAH_STATS_PORT="${HOWDAH_STATS_PORT:-7000}"
@@ -22,7 +24,7 @@ else
     exit 1
 fi
 # shellcheck disable=SC2086  # two words
-compose() { $tool -p "$project" --env-file "$secrets" -f "compose/$flavour.yml" "$@"; }
+compose() { $tool -p "$project" --env-file "$secrets" -f "$file" "$@"; }
 
 password() { od -An -N12 -tx1 /dev/urandom | tr -d ' \n'; }
 
@@ -97,5 +99,5 @@ Try next:
   docker exec $(member 1) patronictl list
   docker exec -it $(member 1) patronictl switchover
   docker kill $(member "$leader")      # the leader: writes go on in a moment, with everything that was acknowledged
-  make demo-down$([ "$flavour" = raft ] || echo " DEMO=$flavour")
+  make demo-down$([ "$flavour" = production ] || echo " DEMO=$flavour")
 TEXT

@@ -68,7 +68,7 @@ if [ "$what" = postgresql ] && [ -n "$overlay" ]; then
     exit 0
 fi
 if [ "$what" = postgresql ]; then
-    build --quiet --target postgresql --build-arg "BASE=$base" --build-arg "PG_MAJOR=$major" -t "${2:-howdah-postgresql:$major}" - <docker/Dockerfile
+    build --quiet --target postgresql --build-arg "BASE=$base" --build-arg "RUST=$base" --build-arg "PG_MAJOR=$major" -t "${2:-howdah-postgresql:$major}" - <docker/Dockerfile
     exit 0
 fi
 if [ "$what" != howdah ] && [ "$what" != overlay ]; then
@@ -82,12 +82,8 @@ fi
 # Use a separate build context, so that the whole target directory is not sent to the builder.
 context=$(mktemp -d "${TMPDIR:-/tmp}/howdah-image.XXXXXX")
 trap 'rm -rf "$context"' EXIT
-if [ -n "$overlay" ]; then
-    cp -R --parents docker/overlay docker/docker-entrypoint.sh docker/docker-ensure-initdb.sh "$context/"
-    cp docker/overlay/Dockerfile "$context/"
-else
-    cp docker/Dockerfile docker/docker-entrypoint.sh docker/docker-ensure-initdb.sh docker/gosu "$context/"
-fi
+cp -R --parents docker/overlay docker/compile.sh docker/docker-entrypoint.sh docker/docker-ensure-initdb.sh docker/gosu "$context/"
+cp "docker/${overlay:+overlay/}Dockerfile" "$context/"
 cp "${BINARY:-target/release/howdah}" "$context/howdah"
 # own-volume is a separate program, because changing a volume's owner is the only task that needs a capability.
 rustc --edition 2024 -C opt-level=s -C panic=abort -C lto=fat -C strip=symbols -C target-feature=+crt-static \
@@ -105,8 +101,9 @@ revision=$(git rev-parse --short HEAD 2>/dev/null || echo unknown)
 # Each major version has its own tag. The default version is also tagged `latest` at the end.
 tag=${2:-howdah:pg$major}
 set -- --build-arg "BASE=$base" --label "org.opencontainers.image.version=$version" --label "org.opencontainers.image.revision=$revision"
-# The context holds the programs, so the overlay's first stage needs only a shell, which the base has.
-[ -z "$overlay" ] || set -- "$@" --build-arg "RUST=$base" --build-arg "PACKAGES=$packages"
+# The context holds the programs, so their stage needs only a shell, which the base has.
+set -- "$@" --build-arg "RUST=$base"
+[ -z "$overlay" ] || set -- "$@" --build-arg "PACKAGES=$packages"
 if [ "$what" = howdah ]; then
     PG_MAJOR=$major BASE=$base docker/image.sh postgresql >/dev/null
     # shellcheck disable=SC2016  # the container's shell and dpkg-query expand the variables

@@ -6,7 +6,8 @@ ARG RUST=rust:1-bookworm
 FROM ${RUST} AS programs
 USER 0
 COPY . /source
-RUN ["sh", "/source/docker/overlay/compile.sh", "/programs"]
+# A static binary also runs on Alpine, and on a base whose C library is older than this stage's.
+RUN ["sh", "/source/docker/compile.sh", "/programs", "-C", "target-feature=+crt-static"]
 
 FROM ${BASE} AS base
 

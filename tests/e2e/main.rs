@@ -14,6 +14,7 @@ mod backups;
 mod bad_input;
 mod bootstrap_single;
 mod busy;
+mod compose;
 mod container;
 mod debian_package;
 mod demos;

@@ -1,0 +1,99 @@
+# `docker compose up` starts three members in the production mode, with backups and a router on localhost (docs/compose.md).
+# Change a variable and run it again to change the cluster.
+x-variables: &variables
+  PATRONI_MEMBERS: howdah1,howdah2,howdah3
+  PATRONI_SECRET_FILE: /secret/cluster
+  PATRONI_SCOPE: demo
+  PATRONI_APPLICATION_USERNAME: &user app
+  PATRONI_APPLICATION_PASSWORD: &password ${PATRONI_APPLICATION_PASSWORD:-demo}
+  PATRONI_POSTGRESQL_PARAMETERS_WORK_MEM: 8MB
+  PATRONI_POSTGRESQL_PARAMETERS_MAX_CONNECTIONS: "100"
+  PATRONI_BACKUP_REPOSITORY: /backups
+  PATRONI_BACKUP_TRIAL_SCHEDULE: 0 3 * * 6
+  PATRONI_BACKUP_TRIAL_AT_ONCE: "true"
+  # The members share one machine, so none may size its memory settings for the whole of it.
+  PATRONI_TUNE_BY_MEMORY: "false"
+  PATRONI_LOG_DEDUPLICATE_HEARTBEAT_LOGS: "true"
+
+x-confined: &confined
+  image: ${HOWDAH_IMAGE:-howdah}
+  read_only: true
+  cap_drop: [ALL]
+  security_opt: ["no-new-privileges:true"]
+
+x-member: &member
+  <<: *confined
+  environment: *variables
+  restart: unless-stopped
+  stop_grace_period: 60s
+  shm_size: 1g
+  depends_on:
+    secret: {condition: service_completed_successfully}
+
+services:
+  # Makes the cluster's secret, once. Compose builds the image for this service if there is none.
+  secret:
+    <<: *confined
+    build:
+      context: .
+      dockerfile: docker/Dockerfile
+      args:
+        BASE: ${HOWDAH_BASE:-debian:trixie-slim}
+        RUST: ${HOWDAH_RUST:-rust:1-bookworm}
+    command: [sh, -ec, "umask 077; [ -s cluster ] || { howdah secret >draft; sync draft; mv draft cluster; }"]
+    volumes: [secret:/var/lib/postgresql]
+    network_mode: none
+    healthcheck: {disable: true}
+  howdah1:
+    <<: *member
+    hostname: howdah1
+    volumes: [data1:/var/lib/postgresql, backups:/backups, secret:/secret:ro]
+  howdah2:
+    <<: *member
+    hostname: howdah2
+    volumes: [data2:/var/lib/postgresql, backups:/backups, secret:/secret:ro]
+  howdah3:
+    <<: *member
+    hostname: howdah3
+    volumes: [data3:/var/lib/postgresql, backups:/backups, secret:/secret:ro]
+  router:
+    <<: *confined
+    restart: unless-stopped
+    depends_on:
+      howdah1: {condition: service_healthy}
+      howdah2: {condition: service_healthy}
+      howdah3: {condition: service_healthy}
+    environment:
+      PATRONI_MEMBERS: howdah1,howdah2,howdah3
+      PATRONI_ROUTER_STATUS_LISTEN: 0.0.0.0:7000
+      DEMO_USER: *user
+      DEMO_PASSWORD: *password
+    tmpfs: [/var/lib/postgresql]
+    ports:
+      - 127.0.0.1:${HOWDAH_PRIMARY_PORT:-5000}:5000
+      - 127.0.0.1:${HOWDAH_REPLICA_PORT:-5001}:5001
+      - 127.0.0.1:${HOWDAH_STATS_PORT:-7000}:7000
+    command:
+      - sh
+      - -c
+      - |
+        printf '%s\n' "
+        Connect (the router follows the primary):
+          read-write  postgres://$$DEMO_USER:$$DEMO_PASSWORD@localhost:${HOWDAH_PRIMARY_PORT:-5000}/$$DEMO_USER
+          read-only   postgres://$$DEMO_USER:$$DEMO_PASSWORD@localhost:${HOWDAH_REPLICA_PORT:-5001}/$$DEMO_USER
+          the page    http://localhost:${HOWDAH_STATS_PORT:-7000}/ui
+
+        Break something:
+          docker compose exec howdah1 patronictl list    # shows which member leads
+          docker compose kill howdah1                    # name the leader: writes go on in a moment
+          docker compose start howdah1                   # it rejoins as a standby
+          docker compose down --volumes                  # removes the demo and its data
+        "
+        exec howdah router
+
+volumes:
+  secret:
+  backups:
+  data1:
+  data2:
+  data3:

@@ -1,0 +1,230 @@
+//! `docker compose up` in a copy of the repository, and what a new user does next.
+
+use std::fs;
+use std::process::Command;
+
+use tempfile::TempDir;
+
+use crate::docker::{image, setting, try_docker, wait_until};
+use crate::hosts::shell;
+use crate::port::free_port;
+use crate::production::PATIENCE;
+
+const ROOT: &str = env!("CARGO_MANIFEST_DIR");
+const MEMBERS: [&str; 3] = ["howdah1", "howdah2", "howdah3"];
+
+/// The tracked files, with an `.env` that keeps this demo apart from others. Dropping it removes the containers and volumes.
+struct Checkout {
+    folder: TempDir,
+    port: u16,
+}
+
+impl Checkout {
+    fn new(name: &str, variables: &str) -> Checkout {
+        let (folder, [port, replica, page]) =
+            (TempDir::new().unwrap(), [(); 3].map(|()| free_port()));
+        shell(&format!(
+            "cd '{ROOT}' && git ls-files -z | xargs -0 cp --parents -t '{}'",
+            folder.path().display()
+        ))
+        .unwrap();
+        let run =
+            setting("HOWDAH_TEST_RUN").unwrap_or_else(|| format!("run{}", std::process::id()));
+        let ports = format!(
+            "HOWDAH_PRIMARY_PORT={port}\nHOWDAH_REPLICA_PORT={replica}\nHOWDAH_STATS_PORT={page}"
+        );
+        fs::write(
+            folder.path().join(".env"),
+            format!("COMPOSE_PROJECT_NAME={run}-demo-{name}\n{ports}\n{variables}\n"),
+        )
+        .unwrap();
+        Checkout { folder, port }
+    }
+
+    /// Returns both output streams.
+    fn compose(&self, arguments: &str) -> Result<String, String> {
+        let tool =
+            try_docker(&["compose", "version"]).map_or("docker-compose", |_| "docker compose");
+        let mut command = Command::new("sh");
+        command
+            .args(["-c", &format!("{tool} {arguments} 2>&1")])
+            .current_dir(self.folder.path());
+        let output = command.env_remove("HOWDAH_IMAGE").output().unwrap();
+        let said = String::from_utf8_lossy(&output.stdout).into_owned();
+        if output.status.success() {
+            Ok(said)
+        } else {
+            Err(said)
+        }
+    }
+
+    fn ctl(&self, arguments: &str) -> Result<String, String> {
+        self.compose(&format!("exec -T howdah1 patronictl {arguments}"))
+    }
+
+    fn url(&self, password: &str) -> String {
+        format!("postgres://app:{password}@localhost:{}/app", self.port)
+    }
+
+    fn sql(&self, password: &str, statement: &str) -> Result<String, String> {
+        shell(&format!(
+            "psql -wXAt {} -c '{statement}'",
+            self.url(password)
+        ))
+        .map(|it| it.trim().to_owned())
+    }
+
+    /// Starts the demo, and waits until `check` has nothing to say.
+    fn up(&self, password: &str) {
+        self.compose("up -d").unwrap();
+        wait_until("the application logs in", PATIENCE, || {
+            self.sql(password, "SELECT").is_ok()
+        });
+        self.await_check(|said| said.is_ok_and(|it| !it.contains("advice")));
+    }
+
+    #[track_caller]
+    fn await_check(&self, is_wanted: impl Fn(Result<String, String>) -> bool) {
+        wait_until("check says what is expected", PATIENCE, || {
+            let said = self.ctl("check");
+            println!("{said:?}");
+            is_wanted(said)
+        });
+    }
+
+    fn assert_quiet(&self) {
+        let logs = self.compose("logs --no-color").unwrap();
+        let is_complaint = |line: &&str| {
+            ["WARNING", "ERROR", "CRITICAL"]
+                .iter()
+                .any(|it| line.contains(it))
+                || line.contains("\\n")
+        };
+        assert_eq!(
+            logs.lines().filter(is_complaint).collect::<Vec<_>>(),
+            [""; 0],
+            "{logs}"
+        );
+    }
+}
+
+impl Drop for Checkout {
+    fn drop(&mut self) {
+        if let Err(said) = self.compose("down --volumes --timeout 0") {
+            println!("{said}");
+        }
+    }
+}
+
+#[test]
+fn a_changed_file_takes_effect() {
+    let demo = Checkout::new("change", &format!("HOWDAH_IMAGE={}", image()));
+    demo.up("demo");
+    assert!(
+        demo.compose("logs router")
+            .unwrap()
+            .contains(&demo.url("demo"))
+    );
+    demo.sql("demo", "CREATE TABLE kept ()").unwrap();
+    demo.assert_quiet();
+
+    let file = demo.folder.path().join("compose.yaml");
+    let text = fs::read_to_string(&file).unwrap();
+    fs::write(
+        file,
+        text.replace("8MB", "16MB")
+            .replace("\"100\"", "\"150\"")
+            .replace(":-demo}", ":-changed}"),
+    )
+    .unwrap();
+    demo.up("changed");
+    assert_eq!(demo.sql("changed", "SHOW work_mem").unwrap(), "16MB");
+    assert_eq!(demo.sql("changed", "SHOW max_connections").unwrap(), "150");
+    demo.sql("changed", "TABLE kept").unwrap();
+    assert!(!demo.ctl("list").unwrap().contains("Pending restart"));
+    demo.assert_quiet();
+    assert!(demo.sql("demo", "SELECT").is_err());
+}
+
+#[test]
+fn mistakes_are_named_with_their_remedies() {
+    let demo = Checkout::new("mistakes", &format!("HOWDAH_IMAGE={}", image()));
+    demo.up("demo");
+    let with_option = "exec -T howdah2 psql 'postgres://app:demo@howdah1:6432/app?options=-cstatement_timeout%3D5' -c SELECT";
+    demo.compose(with_option).unwrap_err();
+    demo.await_check(|said| said.is_ok_and(|it| it.contains("SET statement_timeout")));
+
+    let rule = "'postgresql.pg_hba=[hostssl app app 192.0.2.0/24 scram-sha-256]'";
+    let said = demo
+        .ctl(&format!(
+            "edit-config --force -q -p fsync=off -s loop_wait=0 -s {rule}"
+        ))
+        .unwrap();
+    assert!(
+        said.contains("removes the access rule `hostssl all all all")
+            && said.contains("loop_wait=0 can't be smaller"),
+        "{said}"
+    );
+    let expected = ["locked out of the router", "an address rule", "-p fsync=on"];
+    demo.await_check(|said| said.is_err_and(|said| expected.iter().all(|it| said.contains(it))));
+
+    assert!(!demo.ctl("list").unwrap().contains("does not answer"));
+    demo.compose("kill howdah2").unwrap();
+    assert!(
+        demo.ctl("list")
+            .unwrap()
+            .contains("howdah2: does not answer")
+    );
+    let explained = demo.ctl("explain").unwrap();
+    assert!(
+        explained.matches("howdah2:8008").count() <= 1,
+        "{explained}"
+    );
+    assert!(
+        explained
+            .lines()
+            .filter(|it| it.starts_with('|'))
+            .all(|it| it.len() <= 160),
+        "{explained}"
+    );
+}
+
+#[test]
+fn full_disks_are_named_without_the_store() {
+    let demo = Checkout::new("full", &format!("HOWDAH_IMAGE={}", image()));
+    let small = [1, 2, 3].map(|n| {
+        format!("  data{n}: {{driver_opts: {{type: tmpfs, device: tmpfs, o: size=500m}}}}\n")
+    });
+    fs::write(
+        demo.folder.path().join("compose.override.yaml"),
+        format!("volumes:\n{}", small.concat()),
+    )
+    .unwrap();
+    demo.up("demo");
+    assert!(!demo.ctl("explain").unwrap().contains("is full"));
+    for member in MEMBERS {
+        demo.compose(&format!("exec -T {member} cp /dev/zero filler"))
+            .unwrap_err();
+    }
+    let names_all = |said: String| {
+        MEMBERS
+            .iter()
+            .all(|it| said.contains(&format!("{it}: the disk of")))
+    };
+    demo.await_check(|said| said.is_err_and(names_all));
+    assert!(names_all(demo.ctl("explain").unwrap_or_else(|said| said)));
+}
+
+#[test]
+fn the_image_is_built_if_there_is_none() {
+    let [base, rust] =
+        ["trixie", "rust"].map(|it| shell(&format!("'{ROOT}/docker/base.sh' {it}")).unwrap());
+    let name = format!("howdah-composed:{}", std::process::id());
+    let demo = Checkout::new(
+        "build",
+        &format!("HOWDAH_IMAGE={name}\nHOWDAH_BASE={base}\nHOWDAH_RUST={rust}"),
+    );
+    demo.up("demo");
+    drop(demo);
+    try_docker(&["image", "rm", &name]).unwrap();
+}

@@ -148,6 +148,7 @@ pub async fn bind(
         rendered: Mutex::new(None),
         long_calls: Semaphore::new(MAX_LONG_CALLS),
         polls: Semaphore::new(MAX_CONCURRENT_POLLS),
+        has_joined: false.into(),
         feeds: Semaphore::new(feed::STREAMS_PER_YIELD),
         // Together with the long calls, these limits leave some connections for requests that are answered at once.
         requests: Tickets::new(room / 4),
@@ -272,6 +273,8 @@ pub(crate) struct Api {
     rendered: Mutex<Option<CachedStatus>>,
     long_calls: Semaphore,
     polls: Semaphore,
+    /// `/readiness?for=routing` has passed since the start.
+    has_joined: std::sync::atomic::AtomicBool,
     feeds: Semaphore,
     /// Tickets for requests that may wait for the store or the agent.
     requests: Tickets,
@@ -567,7 +570,10 @@ impl Api {
     fn probe(&self, segment: &str, query: &Query, now: Moment) -> Response<Body> {
         let view = self.view();
         if segment == "readiness" {
-            let ready = health::readiness(&view, now, query);
+            let ready = match query.get("for") {
+                Some("routing") => health::routing_readiness(&view, now, query, &self.has_joined),
+                _ => health::readiness(&view, now, query),
+            };
             if let Err(reason) = &ready {
                 tracing::debug!("Readiness check failure: {reason}");
             }

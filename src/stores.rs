@@ -35,6 +35,7 @@ pub mod zookeeper;
 
 pub use howdah_member::dcs::*;
 pub use open::{open, open_client};
+pub(crate) use store_disk::left_on_disk;
 pub use store_disk::{AloneRequest, StoreDisk};
 
 use std::sync::Arc;

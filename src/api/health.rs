@@ -1,6 +1,8 @@
 //! The status decisions of the health checks, liveness and readiness (spec/rest-api.md §4–§6): pure functions of the
 //! published view, the time and the query. No lock, no store, no PostgreSQL.
 
+use std::sync::atomic::{AtomicBool, Ordering};
+
 use crate::cluster::{Cluster, lag, wire};
 use crate::percent;
 use crate::types::{Lsn, MemberName, Moment, PgState, Role};
@@ -299,6 +301,29 @@ pub fn readiness(view: &NodeView, now: Moment, query: &Query) -> Result<(), Stri
         return Err(format!(
             "{what} position is {lag} bytes behind the leader, more than {limit}"
         ));
+    }
+    Ok(())
+}
+
+/// `/readiness?for=routing` (not in Patroni): whether this member's router leads to the primary, and the cluster can count on the member.
+///
+/// The routers decide which standby serves reads. So lag counts only until the member `has_joined`, which is what a rolling update waits for.
+pub(super) fn routing_readiness(
+    view: &NodeView,
+    now: Moment,
+    query: &Query,
+    has_joined: &AtomicBool,
+) -> Result<(), String> {
+    let streams =
+        view.state == PgState::Running && replication_state_text(view) == Some("streaming");
+    if !view.is_leader(now) && (!streams || view.fails_clients) {
+        return Err("this member neither leads nor streams".to_owned());
+    }
+    if !has_joined.load(Ordering::Relaxed) || view.outdated.is_some() {
+        view.current_cluster(now)
+            .ok_or("the store is not accessible")?;
+        readiness(view, now, query)?;
+        has_joined.store(true, Ordering::Relaxed);
     }
     Ok(())
 }

@@ -240,7 +240,8 @@ pub(super) fn stanza(
 
 fn schedule(reader: &mut Reader<'_>, key: &str) -> Option<Schedule> {
     let text = reader.text(key)?;
-    if text.eq_ignore_ascii_case("off") {
+    // YAML reads an unquoted `off` as false.
+    if super::value::parse_bool_text(&text) == Some(false) {
         return None;
     }
     reader.accept(key, text.parse())

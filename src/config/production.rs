@@ -210,6 +210,18 @@ impl Production {
             .chain(router_defaults())
             .map(|(key, value)| (key.to_owned(), value)),
         );
+        let volume = value::at(local, "bootstrap.volume_size")
+            .and_then(|it| value::parse_int(it, Some("MB")));
+        if let Some(megabytes) = volume
+            .map(|it| it / 4)
+            .filter(|it| (1..10 * 1024).contains(it))
+        {
+            // The first default for a key counts.
+            defaults.push((
+                "bootstrap.dcs.postgresql.parameters.max_slot_wal_keep_size".to_owned(),
+                json!(format!("{megabytes}MB")),
+            ));
+        }
         let given = value::at(local, "bootstrap.dcs").and_then(Value::as_object);
         defaults.extend(
             defaults_for(given.unwrap_or(&Map::new()))

@@ -209,6 +209,8 @@ pub struct Raft {
     pub bind_addr: String,
     /// The other nodes of the store. Empty if this node is the only one.
     pub partner_addrs: Vec<String>,
+    /// The nodes that keep their votes while they are stopped. If it is empty, all do.
+    pub permanent_addrs: Vec<String>,
     /// The directory of the Raft log.
     pub data_dir: PathBuf,
     /// Shared password.
@@ -625,13 +627,16 @@ fn kubernetes(reader: &mut Reader<'_>) -> Option<Kubernetes> {
 const RAFT_PORT: u16 = 2222;
 
 fn raft(reader: &mut Reader<'_>, source: &Source, parent_dir: Option<PathBuf>) -> Option<Raft> {
-    let mut partner_addrs: Vec<String> = Vec::new();
-    for partner in reader.texts("raft.partner_addrs").unwrap_or_default() {
-        match partner.parse::<HostPort>() {
-            Ok(address) => partner_addrs.push(address.or_port(RAFT_PORT).to_string()),
-            Err(error) => reader.fault("raft.partner_addrs", error.to_string()),
-        }
-    }
+    let [mut partner_addrs, permanent_addrs] =
+        ["raft.partner_addrs", "raft.permanent_addrs"].map(|key| {
+            let texts = reader.texts(key).unwrap_or_default();
+            let addresses = texts
+                .iter()
+                .filter_map(|it| reader.accept(key, it.parse::<HostPort>()));
+            addresses
+                .map(|it| it.or_port(RAFT_PORT).to_string())
+                .collect::<Vec<_>>()
+        });
     let (self_addr, default_bind) = match reader.address("raft.self_addr") {
         Some(address) => {
             let address = address.or_port(RAFT_PORT).to_string();
@@ -654,6 +659,15 @@ fn raft(reader: &mut Reader<'_>, source: &Source, parent_dir: Option<PathBuf>) -
     let bind_addr = reader
         .address("raft.bind_addr")
         .map(|address| address.or_port(RAFT_PORT).to_string());
+    if let Some(unknown) = permanent_addrs
+        .iter()
+        .find(|it| !partner_addrs.contains(it) && Some(*it) != self_addr.as_ref())
+    {
+        reader.fault(
+            "raft.permanent_addrs",
+            format!("has {unknown}, which is not among the store's nodes"),
+        );
+    }
     // All members may be given the same list, so drop this node's own address from it.
     partner_addrs.retain(|partner| Some(partner) != self_addr.as_ref());
     let mut seconds = |name: &str, preset: f64| {
@@ -664,6 +678,7 @@ fn raft(reader: &mut Reader<'_>, source: &Source, parent_dir: Option<PathBuf>) -
         bind_addr: bind_addr.unwrap_or(default_bind),
         self_addr,
         partner_addrs,
+        permanent_addrs,
         data_dir: PathBuf::new(),
         password: None,
         other_password: None,

@@ -30,6 +30,7 @@ mod writing;
 
 pub use decision::{Decision, Step, Why};
 pub use election::best_copy::holdings;
+pub use election::former_store::is_in_use as is_store_in_use;
 pub use election::race::passed_over;
 pub use eligibility::{Effect, Eligibility, Reason, Route};
 pub use facts::lease::lease_term;

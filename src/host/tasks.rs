@@ -6,6 +6,7 @@ pub(super) mod citus;
 pub(super) mod copy;
 pub(super) mod custody;
 pub(super) mod live;
+pub(super) mod membership;
 pub(super) mod moving;
 pub(super) mod pooler;
 pub(super) mod prewarm;

@@ -98,6 +98,8 @@ pub struct Agent {
     peers: Rc<dyn Peers>,
     /// The other members that the configuration lists, if it does.
     pub roll: Option<Rc<Roll>>,
+    /// It is forgotten once the cluster is seen to live in the configured store.
+    pub former_store: Option<crate::ha::observation::FormerStore>,
     duplicates: Duplicates,
     pub failsafe: Failsafe,
     pub monitors: Monitors,
@@ -251,6 +253,7 @@ impl Agent {
             },
             peers,
             roll: None,
+            former_store: None,
             started: startup.began,
             lead: Leadership::new(init, watchdog),
             memory: Memory::default(),

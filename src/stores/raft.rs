@@ -80,6 +80,8 @@ pub struct Settings {
     pub bind_addr: Option<String>,
     /// The other nodes. Every node is configured with the same set of addresses.
     pub partner_addrs: Vec<String>,
+    /// The nodes that keep their votes while they are stopped. If it is empty, all do.
+    pub permanent_addrs: Vec<String>,
     /// The directory under which the node creates `howdah.raft` for its log.
     pub data_dir: PathBuf,
     /// The shared secret.
@@ -116,6 +118,7 @@ impl Settings {
             self_addr: self_addr.into(),
             bind_addr: None,
             partner_addrs: Vec::new(),
+            permanent_addrs: Vec::new(),
             data_dir,
             password: None,
             other_password: None,
@@ -142,6 +145,7 @@ impl Settings {
         Settings {
             bind_addr: Some(bind_addr.to_owned()),
             partner_addrs: section.partner_addrs.clone(),
+            permanent_addrs: section.permanent_addrs.clone(),
             password,
             other_password: section
                 .other_password
@@ -627,7 +631,7 @@ impl Dcs for RaftStore {
 
     async fn leave(&self) {
         if let Access::Member(running) = &self.access {
-            running.node.depart().await;
+            running.node.leave().await;
         }
     }
 }

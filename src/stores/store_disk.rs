@@ -111,6 +111,19 @@ impl StoreDisk {
     }
 }
 
+/// The cluster at `base` in the directory of a node that is no longer configured. Blocking.
+#[cfg_attr(
+    not(feature = "raft"),
+    expect(unused_variables, reason = "this build cannot read it")
+)]
+pub(crate) fn left_on_disk(directory: &std::path::Path, base: &str) -> Option<Cluster> {
+    #[cfg(feature = "raft")]
+    if let Ok((_, cluster)) = stored::peek(directory, &format!("{base}/")) {
+        return Some(cluster);
+    }
+    None
+}
+
 /// The addresses that `host:port` stands for.
 async fn resolve(address: &str) -> Vec<SocketAddr> {
     let found = tokio::time::timeout(ANSWER_TIMEOUT, tokio::net::lookup_host(address)).await;

@@ -48,6 +48,7 @@ mod lost;
 mod maintenance;
 mod official;
 mod operations;
+mod other_store;
 mod owners;
 mod pgbench;
 mod pooler;

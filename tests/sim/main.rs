@@ -40,6 +40,7 @@ mod forks;
 mod invariants;
 mod members_lease;
 mod observation;
+mod other_store;
 mod planted;
 mod postgres;
 mod production;

@@ -45,6 +45,7 @@ pub(crate) fn plain(
         requests: Vec::new(),
         stopping: false,
         asked_to_step_down: false,
+        former_store: None,
         failsafe: FailsafeView::default(),
         heard: Heard::default(),
         agent_since: Moment(Duration::ZERO),

@@ -17,6 +17,7 @@ mod logical;
 mod malfunction;
 mod network;
 mod node;
+mod other_store;
 mod peers;
 mod process;
 pub(crate) mod production;
@@ -181,6 +182,7 @@ pub(crate) struct World {
     pub(crate) allows_twins: bool,
     pub(crate) nodes: Vec<Node>,
     pub(crate) store: Store,
+    other_store: other_store::OtherStore,
     /// The primary of another cluster, which a standby cluster follows.
     pub(crate) remote: Pg,
     /// Backups and archived WAL.
@@ -360,6 +362,7 @@ impl World {
             allows_twins: false,
             nodes,
             store: Store::default(),
+            other_store: Default::default(),
             remote,
             elsewhere: Backups::default(),
             wal_archive: None,

@@ -215,6 +215,7 @@ impl Picture {
             requests: Vec::new(),
             stopping: false,
             asked_to_step_down: false,
+            former_store: None,
             failsafe: FailsafeView::default(),
             heard: Heard::default(),
             agent_since: Moment(Duration::ZERO),
@@ -430,6 +431,15 @@ impl Picture {
                 availability::change(&mut self.obs, &words)?
             }
             "stopping" => self.obs.stopping = true,
+            "formerly" => {
+                let ["in", kind, "with", peers @ ..] = rest else {
+                    return Err("expected: formerly in STORE with MEMBERS".to_owned());
+                };
+                self.obs.former_store = Some(howdah_core::ha::observation::FormerStore {
+                    kind: (*kind).to_owned(),
+                    peers: peers.iter().map(|it| name(it)).collect(),
+                });
+            }
             "failsafe" => self.failsafe(rest)?,
             "heard" => self.heard(rest)?,
             "tied" => {
@@ -903,6 +913,8 @@ impl Picture {
                 ));
             }
             ["has", "replayed", lsn] => member.replay_lsn = Some(Lsn(number(lsn)?)),
+            ["reports", lsn] => member.xlog_location = Some(Lsn(number(lsn)?)),
+            ["is", "empty"] => member.role = Some(Role::Uninitialized),
             ["is", "replica"] => member.role = Some(Role::Replica),
             ["has", "no", "checkpoint"] => member.checkpoint_after_promote = false,
             ["cannot", "serve"] => {

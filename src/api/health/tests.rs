@@ -414,3 +414,20 @@ fn readiness_in_order() {
     assert!(!ready(&alone, ""), "the store will say whom to follow");
     assert!(ready(&without_store(alone), ""));
 }
+
+#[test]
+fn a_router_is_ready_despite_lag_once_its_member_has_joined() {
+    let has_joined = false.into();
+    let ready = |view: &NodeView, query| {
+        routing_readiness(view, NOW, &Query::parse(Some(query)), &has_joined).is_ok()
+    };
+    assert!(!ready(&replica(), "lag=1") && !ready(&without_store(replica()), ""));
+    assert!(ready(&replica(), ""));
+    assert!(ready(&replica(), "lag=1") && ready(&without_store(replica()), ""));
+    let mut cut_off = without_store(replica());
+    (
+        cut_off.follows_nobody,
+        cut_off.postgres.as_mut().unwrap().replication_state,
+    ) = (true, None);
+    assert!(!ready(&cut_off, ""));
+}

@@ -27,6 +27,8 @@ const DEFAULT_PARAMETERS: [(&str, &str); 7] = [
     ("log_stats", "0"),
 ];
 
+const MAX_PEER_ID: u32 = 16383;
+
 const KEEPALIVE_PARAMETERS: [&str; 3] = ["tcp_keepidle", "tcp_keepintvl", "tcp_keepcnt"];
 
 /// The setting with which PgBouncer resets a server connection after every transaction.
@@ -103,6 +105,8 @@ pub(super) struct Settings {
     /// The decrypted key, which takes the place of the configured file.
     key: Option<Secret>,
     keeps_to_share: bool,
+    /// The hosts of all members' poolers, by their `peer_id`.
+    peers: BTreeMap<u32, String>,
     /// When each file that a setting names was last changed. Certificates are renewed in place.
     changed: Vec<Option<SystemTime>>,
 }
@@ -186,8 +190,23 @@ impl Settings {
             all,
             password,
             key: None,
+            peers: BTreeMap::new(),
             keeps_to_share,
         })
+    }
+
+    /// Lets PgBouncer pass a cancel request on to the member that has the session, because a load balancer may send it to any.
+    pub(super) fn among(mut self, members: &[String], own: &str) -> Settings {
+        // Members with different lists agree on these numbers, as they must during a change of the list.
+        let id = |host: &str| crc32c::crc32c(host.as_bytes()) % MAX_PEER_ID + 1;
+        if members.len() > 1 && !self.all.contains_key("peer_id") {
+            self.all.insert("peer_id".to_owned(), id(own).to_string());
+            self.peers = members
+                .iter()
+                .map(|host| (id(host), host.clone()))
+                .collect();
+        }
+        self
     }
 
     /// Whether the sum of the server connections is limited.
@@ -274,6 +293,15 @@ impl Settings {
                 true => format!("{name} = {home}/{KEY_FILE}\n"),
                 false => format!("{name} = {value}\n"),
             });
+        }
+        if !self.peers.is_empty() {
+            text.push_str("\n[peers]\n");
+        }
+        for (id, host) in &self.peers {
+            text.push_str(&format!(
+                "{id} = host={host} port={}\n",
+                self.all["listen_port"]
+            ));
         }
         text
     }

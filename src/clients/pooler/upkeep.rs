@@ -404,8 +404,14 @@ fn build(
     let warnings = access.map(|access| access.apply(&mut pooler, circumstances.defaults));
     let (database, wait) = (config.local_database(), config.router.wait);
     let settings = Settings::new(&pooler, &database, wait, password, circumstances);
+    let mut settings = settings.context("pooler.listen is not set")?;
+    if let Some(production) = &config.production
+        && let Some(own) = &production.own_host
+    {
+        settings = settings.among(&production.members, own);
+    }
     Ok(Built {
-        settings: settings.context("pooler.listen is not set")?,
+        settings,
         locked_key: access
             .and_then(|access| access.locked_key(&pooler))
             .cloned(),

@@ -17,7 +17,7 @@ pub(super) fn parse(kind: Kind, text: &str) -> Result<Value, String> {
                 Err(format!("{text:?} is not one of {}", words.join(", ")))
             }
         }
-        Kind::IntegerOrOff if trimmed.eq_ignore_ascii_case("off") => Ok(Value::from(0)),
+        Kind::IntegerOrOff if value::parse_bool_text(trimmed) == Some(false) => Ok(Value::from(0)),
         Kind::Integer | Kind::IntegerOrOff => {
             value::parse_int(&Value::String(trimmed.to_owned()), None)
                 .map(Value::from)

@@ -79,6 +79,8 @@ pub(super) fn add(rows: &mut Rows) {
     rows.add("throwaway", Boolean)
         .default("false")
         .about("Run a test database that need not survive a machine crash: nothing is flushed and no extra WAL is kept. Only for a single member or a test cluster. It cannot be turned on for existing data.");
+    rows.add("bootstrap.volume_size", Amount("MB"))
+        .about("The size of a member's volume. A new cluster in the production mode lets a replication slot keep at most a quarter of it.");
     rows.add("tune_by_memory", Boolean)
         .default("false")
         .about("Derive `shared_buffers`, `effective_cache_size` and, in a new cluster, `max_connections` from the container's memory limit, unless they are set elsewhere.");

@@ -12,6 +12,9 @@ pub(super) fn add(rows: &mut Rows) {
         .about("Address to listen on.");
     rows.add("raft.partner_addrs", List)
         .about("Addresses of the other nodes; without them this node is the only one.");
+    rows.add("raft.permanent_addrs", List)
+        .computed("all nodes")
+        .about("The nodes that keep their votes while they are stopped. Any other hands its vote back when it stops, so that a cluster can shrink to these in one step.");
     rows.add("raft.data_dir", Text)
         .computed("`raft` beside the data directory")
         .about("Directory of the embedded store.");

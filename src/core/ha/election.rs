@@ -3,6 +3,7 @@
 pub(super) mod best_copy;
 mod catch_up;
 mod detection;
+pub(super) mod former_store;
 pub(super) mod lone;
 pub(super) mod memory;
 pub(super) mod race;

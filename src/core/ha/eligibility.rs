@@ -13,6 +13,8 @@ use super::observation::PeerAnswer;
 /// Something that speaks against a member as the leader. Of several reasons, the first in this order is reported.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Reason {
+    /// It has changed to another kind of store, and its peers may have a leader in the former one.
+    OtherStore,
     /// Its promotion has failed within the last `ttl`, or its watchdog could not be armed.
     FailedRecently,
     /// Its tags forbid it to lead.
@@ -121,6 +123,7 @@ fn effects(reason: Reason) -> [Effect; Route::RollCall as usize + 1] {
     use Effect::{Bars, GoesLast as Last, Ignored as ____};
     match reason {
         //                         elec  take  fail  swit  lone  boot  paus  stby  resu  prom  hand  requ  roll
+        Reason::OtherStore     => [Bars, Bars, ____, Bars, Bars, ____, Bars, ____, Bars, Bars, ____, ____, ____],
         Reason::FailedRecently => [Bars, Bars, Bars, Bars, Bars, ____, ____, ____, ____, ____, ____, ____, ____],
         Reason::NoFailover     => [Bars, Bars, Bars, Bars, Bars, Bars, Bars, Bars, ____, ____, Bars, Bars, Bars],
         Reason::HungDisk       => [Bars, Bars, Bars, Bars, Bars, Bars, ____, ____, ____, ____, Bars, ____, Bars],

@@ -42,6 +42,7 @@ pub struct Observation {
     /// The answers of peers, or `None` if they have not been asked in this turn.
     pub peers: Option<Vec<Peer>>,
     pub listed: Listed,
+    pub former_store: Option<FormerStore>,
     pub watchdog: WatchdogView,
     /// Local requests (REST) that wait for a decision, oldest first.
     pub requests: Vec<Request>,
@@ -68,6 +69,14 @@ pub struct Observation {
     pub holder: HolderView,
     /// This member's record of how it has extended another leader's members' lease.
     pub grant: Option<Grant>,
+}
+
+/// The store in which this member last saw its cluster led, if that is of another kind than the configured one.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct FormerStore {
+    pub kind: String,
+    /// The other members there.
+    pub peers: std::collections::BTreeSet<MemberName>,
 }
 
 /// What the members hold that the configuration lists.

@@ -210,6 +210,8 @@ pub enum Why {
     BackupMayLackCommits,
     /// The data directory is empty, and there is no leader to clone.
     WaitingForLeader,
+    /// The store knows a cluster, and none of the members that are present has data.
+    OnlyTheStoreIsLeft,
     /// The data directory is empty, and the cluster is paused.
     EmptyDirectoryPaused,
     /// The server runs and its directory is gone.
@@ -258,6 +260,10 @@ pub enum Why {
     },
     /// A standby was found running, and the store knows of no cluster.
     StandbyBeforeItsPrimary,
+    /// These peers have not followed this member into another kind of store.
+    PeersInFormerStore {
+        former: super::observation::FormerStore,
+    },
     /// Ask whether another member could lead.
     AskingCandidates,
     /// The start takes too long, and another member can lead.

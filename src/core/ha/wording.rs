@@ -250,6 +250,11 @@ impl Why {
             Why::WaitingForLeader => says("waiting for leader to bootstrap")
                 .that_is("its data directory is empty and there is no leader to copy from")
                 .waits_for("a leader"),
+            Why::OnlyTheStoreIsLeft => says(
+                "waiting for leader to bootstrap: the store knows this cluster, and no member here has its data; start one that has, \
+                 or give that data up and start over with `patronictl remove`",
+            )
+            .waits_for("a member with data, or `patronictl remove`"),
             Why::EmptyDirectoryPaused => says("PAUSE: running with empty data directory").waits_for(END_OF_PAUSE),
             Why::DataGone => says("the data directory was removed or moved away while PostgreSQL runs: stopping it")
                 .waits_for("that stop"),
@@ -295,6 +300,13 @@ impl Why {
                 "the store knows no cluster and PostgreSQL was found running as a standby: start the node that runs its primary first, or name this member in a failover",
             )
             .waits_for("the node that runs the primary, or a failover that names this member"),
+            Why::PeersInFormerStore { former } => says(format!(
+                "not leading, because this member's store was {kind}, where {} may still have a leader: configure {kind} again, or give them this store too. \
+                 If they are stopped for good, run `patronictl failover --candidate` with this member's name",
+                former.peers.iter().map(|it| it.as_str()).collect::<Vec<_>>().join(", "),
+                kind = former.kind
+            ))
+            .waits_for("those members, or a failover that names this member"),
             Why::AskingCandidates => says("asking whether another member can lead").waits_for(MEMBER_RESPONSES),
             Why::StartTooSlow { after } => says(format!(
                 "demoting self: PostgreSQL has not started after {} s and another member can lead",

@@ -234,8 +234,16 @@ fn unheard(roll: &RollCall, waited: Duration) -> Option<Hindrance> {
 fn newer_store(roll: &RollCall, store: &StoreCopy) -> Option<Hindrance> {
     let copies = copies(roll, store);
     let (host, newest) = copies.clone().max_by_key(|(_, it)| (it.last, it.is_open))?;
+    // A member that has handed its vote back adds nothing to a majority. Voters may also be listed under other names than their hosts'.
+    let votes = |host: &str| {
+        newest
+            .voters
+            .iter()
+            .any(|it| it.rsplit_once(':').is_some_and(|it| it.0 == host))
+    };
     let goes_first = |(host, it): &(&str, &StoreCopy)| {
-        it.is_open || (it.last, *host) > (store.last, roll.host.as_str())
+        (votes(host) || !votes(&roll.host))
+            && (it.is_open || (it.last, *host) > (store.last, roll.host.as_str()))
     };
     let is_needed = newest.is_open && copies.filter(goes_first).count() * 2 <= store.voters.len();
     (newest.last > store.last && !is_needed).then(|| Hindrance::NewerStore(host.to_owned()))

@@ -303,6 +303,8 @@ impl Agent {
         if leader.is_some() && self.last_cluster.as_deref().and_then(other) != leader {
             self.backoff.leader_changed();
         }
+        self.former_store
+            .take_if(|_| crate::ha::is_store_in_use(&cluster));
         server.notify(self, Notice::Read(&cluster));
         let cluster = Arc::new(cluster);
         self.store_health.heard = Some(clock::now());
@@ -528,6 +530,7 @@ impl Agent {
                 .collect(),
             stopping: self.stopping,
             asked_to_step_down: self.inbox.asked_to_step_down,
+            former_store: self.former_store.clone(),
             failsafe: self.failsafe_view(clock::now()),
             heard: self.heard(server),
             agent_since: self.started,

@@ -53,6 +53,10 @@ pub(crate) enum Request {
         /// How long the caller waits, in milliseconds.
         budget: u64,
     },
+    /// Asks the leader to forget a node that is stopping. A node that is too old to know this request closes the connection.
+    Resign {
+        address: String,
+    },
     /// Asks for the nodes, and whether each answers. A node that is too old to know this request closes the connection.
     Voters,
     /// Asks to change the voters. A node that is too old to know this request closes the connection.

@@ -5,6 +5,7 @@
 
 mod alone;
 mod answers;
+mod departure;
 mod formation;
 mod network;
 mod reachability;
@@ -46,8 +47,6 @@ use crate::types::Moment;
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Pause between two tries.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
-/// How long a departing leader waits for each step of the leadership transfer.
-const TRANSFER_STEP_TIMEOUT: Duration = Duration::from_millis(600);
 /// How long a node whose disk has failed waits before it tries again.
 const DISK_RETRY_DELAY: Duration = Duration::from_secs(5);
 /// The log is compacted after this many entries.
@@ -503,82 +502,6 @@ impl Node {
             }
         }
         std::future::pending().await
-    }
-
-    /// Restarts a leader as a follower, which needs nothing of its disk. It stays if the other voters could not elect another.
-    pub(crate) fn step_aside(&self) {
-        let Route::Here(raft) = self.route() else {
-            return;
-        };
-        let membership = raft.server_metrics().borrow().membership_config.clone();
-        let is_alive = |id: &NodeId| {
-            lock(&self.contact)
-                .followers
-                .get(id)
-                .is_some_and(|(_, at)| (self.clock)().since(*at) < self.settings().max_timeout)
-        };
-        if membership.voter_ids().filter(is_alive).count() * 2 > membership.voter_ids().count() {
-            tracing::info!(
-                "raft: this node leaves the store's leadership to one with a better disk"
-            );
-            self.stepping_aside.notify_waiters();
-        }
-    }
-
-    fn is_departing(&self) -> bool {
-        self.departing.load(Ordering::SeqCst)
-    }
-
-    /// Transfers the Raft leadership before a planned stop, if this node leads. Returns when there is another leader, or after at most three seconds
-    /// with the default timeouts.
-    ///
-    /// The follower with the longest log is asked to stand for election at once, so that the others need not wait for an election timeout. It gets
-    /// votes only by Raft's normal rules. If it does not win, the others elect a leader after their usual timeout.
-    pub(crate) async fn depart(&self) {
-        let (Some(raft), Some(me)) = (self.raft(), self.id()) else {
-            return;
-        };
-        let mut metrics = raft.metrics();
-        let (term, voters, successor) = {
-            let metrics = metrics.borrow_and_update();
-            if metrics.state != ServerState::Leader {
-                return;
-            }
-            let membership = metrics.membership_config.membership();
-            let voters: HashSet<NodeId> = membership.voter_ids().collect();
-            let reached = |id: NodeId| metrics.replication.as_ref()?.get(&id).copied().flatten();
-            let term = metrics.vote.leader_id().term;
-            let contact = lock(&self.contact);
-            let heard = |id: &NodeId| contact.followers.get(id).copied();
-            let successor = (voters.iter().copied())
-                .filter(|id| *id != me && heard(id).is_some_and(|(at, _)| at == term))
-                .max_by_key(|id| (reached(*id), heard(id)))
-                .and_then(|id| Some((id, membership.get_node(&id)?.addr.clone())));
-            (term, voters, successor)
-        };
-        let Some((successor, address)) = successor else {
-            return;
-        };
-        // The other nodes resend the requests that this node refuses from here on to the next leader.
-        self.departing.store(true, Ordering::SeqCst);
-        if voters.len() > 3 {
-            // This node and the successor are not a majority, and the others grant no vote until the lease of the last heartbeat has ended.
-            self.is_quiet.store(true, Ordering::SeqCst);
-            sleep(self.settings().max_timeout / 2 + RETRY_DELAY).await;
-        }
-        let complete = metrics.wait_for(|m| {
-            let replication = m.replication.as_ref();
-            let reached = replication.and_then(|all| all.get(&successor).copied().flatten());
-            m.state != ServerState::Leader || reached.map(|at| at.index) == m.last_log_index
-        });
-        let _ = timeout(TRANSFER_STEP_TIMEOUT, complete).await;
-        tracing::info!("raft: this node stops and asks {address} to lead the store");
-        let peer = self.peer(&address, Some(successor));
-        let _ = timeout(TRANSFER_STEP_TIMEOUT, peer.call(&Request::Stand { term })).await;
-        let followed = metrics.wait_for(|m| m.current_leader.is_some_and(|leader| leader != me));
-        if !matches!(timeout(TRANSFER_STEP_TIMEOUT, followed).await, Ok(Ok(_))) {
-            tracing::info!("raft: {address} does not lead yet; stopping anyway");
-        }
     }
 
     // ------------------------------------------------------------------ requests

@@ -51,7 +51,7 @@ impl Host {
                 world.soon(delay, move |world| {
                     if !world.network.store_down {
                         world.expire_sessions();
-                        let result = apply(world);
+                        let result = world.in_store_of(node, apply);
                         if let Some(delay) = world.way_from_store(node) {
                             world.soon(delay, move |_| drop(reply.send(result)));
                         }

@@ -123,7 +123,8 @@ impl World {
         } = self.network;
         // A watch outlives the credentials with which it was opened.
         let is_current = (self.has_live_watch(node) || self.is_refused(node))
-            && (loss, errors, delay) == (0, 0, 0);
+            && (loss, errors, delay) == (0, 0, 0)
+            && !self.other_store.users.contains(&node);
         let stale = self.nodes[node].copy.as_ref().map(|copy| &copy.cluster);
         stale.or(is_current.then_some(&self.store.cluster)).cloned()
     }

@@ -146,6 +146,7 @@ async fn start(
     });
     let (dynamic, allowed) = with(|world| world.settings[edition]);
     host.process(|it| it.ttl = dynamic.ttl);
+    let former_store = with(|world| world.choose_store(host.0));
     let store: Store = Arc::new(host);
     let startup = Startup {
         me: me.clone(),
@@ -181,6 +182,7 @@ async fn start(
     let settings = host.settings(dynamic, allowed);
     let mut agent = Agent::new(startup, &predecessor, settings, tags, addresses, watchdog);
     (agent.decide, agent.roll) = (decisions::decide, roll);
+    agent.former_store = former_store;
     Ok((agent, instance))
 }
 

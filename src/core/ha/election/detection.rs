@@ -104,6 +104,10 @@ impl Eligibility {
                 Reason::TimelineCheck,
                 behind.filter(|_| obs.settings.check_timeline),
             )
+            .with(
+                Reason::OtherStore,
+                super::former_store::awaited(obs, cluster),
+            )
             .forced_if(histories::is_forced(turn, cluster))
     }
 }

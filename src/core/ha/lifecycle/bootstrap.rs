@@ -12,7 +12,7 @@ use crate::ha::history::histories;
 use crate::ha::observation::{Directory, JobView, Outcome, Position, Process, Upstream};
 use crate::ha::turn::{Choice, PASS, Turn, stop};
 use crate::ha::writing::unfit;
-use crate::types::{PgState, Timeline};
+use crate::types::{PgState, Role, Timeline};
 
 use super::memory::Bootstrap;
 use super::recovery;
@@ -136,6 +136,12 @@ fn without_leader(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
                     }),
                     Why::CloningWithoutLeader,
                 )
+            } else if cluster
+                .members
+                .values()
+                .all(|it| it.role == Some(Role::Uninitialized))
+            {
+                (Step::Rest, Why::OnlyTheStoreIsLeft)
             } else {
                 (Step::Rest, Why::WaitingForLeader)
             }

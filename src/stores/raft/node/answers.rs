@@ -137,6 +137,7 @@ impl Node {
             }
             Request::ReadIndex => read_index(&raft).await,
             Request::Voters => Reply::Voters(self.list_nodes(&raft).await),
+            Request::Resign { address } => self.accept_resignation(&address).await,
             Request::ChangeVoters { change, forwarded } => {
                 self.change_voters(change, forwarded).await
             }

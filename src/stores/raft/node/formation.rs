@@ -198,6 +198,10 @@ impl Node {
             } else {
                 outside = true;
             }
+            if self.is_departing() {
+                sleep(RETRY_DELAY).await;
+                continue;
+            }
             let reply = if leading {
                 Ok(self.admit(raft, me.id, address).await)
             } else {

@@ -20,6 +20,14 @@ use crate::stores::voters::{StoreNode, VoterChange};
 /// How long a node may take to answer. A listing waits twice, and must end within a client's timeout.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(900);
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Removal {
+    /// The node has no vote until an operator adds it.
+    ByOperator,
+    /// The node is stopping, and is admitted when it returns.
+    Resignation,
+}
+
 /// Undoes what [`Node::depart`] has turned off. A request is dropped when its client goes away, and a node that then still leads must serve again.
 struct Resume<'a>(&'a Node);
 
@@ -75,7 +83,9 @@ impl Node {
         let step = match self.route() {
             Route::Here(raft) => match &change {
                 VoterChange::Add(address) => self.add_voter(&raft, address).await,
-                VoterChange::Remove(address) => self.remove_voter(&raft, address).await,
+                VoterChange::Remove(address) => {
+                    self.remove_voter(&raft, address, Removal::ByOperator).await
+                }
             },
             Route::There(_, leader) if !forwarded => {
                 let request = Request::ChangeVoters {
@@ -108,7 +118,21 @@ impl Node {
         )))
     }
 
-    async fn remove_voter(&self, raft: &Raft<TypeConfig>, address: &str) -> Result<Reply, String> {
+    pub(super) async fn accept_resignation(&self, address: &str) -> Reply {
+        let Route::Here(raft) = self.route() else {
+            return Reply::NotLeader;
+        };
+        self.remove_voter(&raft, address, Removal::Resignation)
+            .await
+            .unwrap_or_else(Reply::Failed)
+    }
+
+    async fn remove_voter(
+        &self,
+        raft: &Raft<TypeConfig>,
+        address: &str,
+        removal: Removal,
+    ) -> Result<Reply, String> {
         let Ok(_busy) = self.admission.try_lock() else {
             return Ok(Reply::Pending(
                 "another membership change is under way".to_owned(),
@@ -131,13 +155,15 @@ impl Node {
             }
         }
         if leaving.is_empty() {
-            return Ok(match self.was_removed_at(address) {
-                true => Reply::VotersChanged,
-                false => Reply::Rejected(format!(
-                    "{address} is not a node of the store, whose voters are {}",
-                    super::voters(&stored)
-                )),
-            });
+            return Ok(
+                match removal == Removal::Resignation || self.was_removed_at(address) {
+                    true => Reply::VotersChanged,
+                    false => Reply::Rejected(format!(
+                        "{address} is not a node of the store, whose voters are {}",
+                        super::voters(&stored)
+                    )),
+                },
+            );
         }
         if let Some(objection) = self.objection_to_keeping_only(&staying).await {
             return Ok(objection);
@@ -149,8 +175,10 @@ impl Node {
         }
         let mut silent = BTreeSet::new();
         for id in leaving {
-            self.mark_removed(id, address).await?;
-            if !self.follows(id, address).await {
+            if removal == Removal::ByOperator {
+                self.mark_removed(id, address).await?;
+            }
+            if removal == Removal::Resignation || !self.follows(id, address).await {
                 silent.insert(id);
             }
         }

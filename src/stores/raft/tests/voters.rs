@@ -136,3 +136,40 @@ async fn running_nodes_are_removed_down_to_one_and_added_again() {
     operator(&nodes).change_voters(add).await.unwrap();
     await_voters(&nodes, &[last, back]).await;
 }
+
+#[tokio::test]
+async fn five_nodes_shrink_to_the_permanent_ones_while_one_of_those_restarts() {
+    let mut nodes = Nodes::prepare(5).await;
+    let up = async |nodes: &mut Nodes, index: usize| {
+        let settings = Settings {
+            permanent_addrs: nodes.addresses[..3].to_vec(),
+            ..nodes.settings(index)
+        };
+        nodes.running[index] = Some(
+            until("start", || async {
+                RaftNode::start(settings.clone()).await.ok()
+            })
+            .await,
+        );
+    };
+    for index in 0..5 {
+        up(&mut nodes, index).await;
+    }
+    for index in 0..5 {
+        written(&nodes.store(index, "a"), "before").await;
+    }
+    nodes.store(2, "c").leave().await;
+    nodes.down(2).await;
+    await_voters(&nodes, &[0, 1, 2, 3, 4]).await;
+    futures_util::future::join_all([3, 4].map(async |index| nodes.store(index, "d").leave().await))
+        .await;
+    for index in [3, 4] {
+        nodes.down(index).await;
+    }
+    written(&nodes.store(0, "a"), "with two of three").await;
+    await_voters(&nodes, &[0, 1, 2]).await;
+    for index in 2..5 {
+        up(&mut nodes, index).await;
+    }
+    await_voters(&nodes, &[0, 1, 2, 3, 4]).await;
+}

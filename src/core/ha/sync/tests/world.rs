@@ -589,6 +589,7 @@ pub(super) fn base_observation(me: usize, cluster: Cluster) -> Observation {
         requests: Vec::new(),
         stopping: false,
         asked_to_step_down: false,
+        former_store: None,
         failsafe: crate::ha::observation::FailsafeView::default(),
         heard: crate::ha::observation::Heard::default(),
         agent_since: Moment(Duration::ZERO),

@@ -1,0 +1,145 @@
+//! Records in which kind of store this member has which peers, so that a later start notices another kind ([`FormerStore`]). The file is in a
+//! directory that clones and backups leave out.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+
+use super::Context;
+use crate::clock;
+use crate::config::secrets::COPY_DIR;
+use crate::config::{Config, DcsSection, parent_of};
+use crate::ha::is_store_in_use;
+use crate::ha::observation::FormerStore;
+use crate::host::log_dedup::LogDedup;
+use crate::postgres::wal::beside;
+use crate::tunables::Tunables;
+use crate::types::MemberName;
+
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+struct Record {
+    scope: String,
+    member: String,
+    store: String,
+    members: BTreeSet<String>,
+}
+
+fn path(data_dir: &Path) -> PathBuf {
+    data_dir.join(COPY_DIR).join("howdah.membership")
+}
+
+impl Record {
+    fn of(config: &Config, members: BTreeSet<String>) -> Record {
+        let store = match &config.dcs {
+            // Exhibitor only finds ZooKeeper's servers.
+            DcsSection::Exhibitor(_) => "zookeeper",
+            other => other.name(),
+        };
+        Record {
+            scope: config.scope.clone(),
+            member: config.name.to_string(),
+            store: store.to_owned(),
+            members,
+        }
+    }
+
+    /// Returns `None` for a disk that was copied to another member or another cluster. Blocking.
+    fn read(config: &Config) -> Option<Record> {
+        let record = match std::fs::read(path(&config.postgresql.data_dir)) {
+            Ok(bytes) => serde_json::from_slice(&bytes).ok()?,
+            Err(_) => Record::of_embedded_store(config)?,
+        };
+        (record.scope == config.scope && record.member == config.name.as_str()).then_some(record)
+    }
+
+    /// Earlier releases wrote no record, but the embedded store leaves its copy beside the data.
+    fn of_embedded_store(config: &Config) -> Option<Record> {
+        if matches!(config.dcs, DcsSection::Raft(_)) {
+            return None;
+        }
+        let directory = parent_of(&config.postgresql.data_dir).join("raft");
+        let cluster = crate::stores::left_on_disk(&directory, &config.base_path())
+            .filter(|it| it.members.contains_key(&config.name))?;
+        let members = cluster.members.keys().map(ToString::to_string).collect();
+        Some(Record {
+            store: "raft".to_owned(),
+            ..Record::of(config, members)
+        })
+    }
+
+    /// Blocking.
+    fn write(&self, data_dir: &Path) -> std::io::Result<()> {
+        let path = path(data_dir);
+        crate::support::durable::replace(
+            &path,
+            &path.with_extension("membership-new"),
+            0o600,
+            &serde_json::to_vec(self)?,
+        )
+    }
+}
+
+/// Starts the task, and returns what the record says about another store.
+pub(in crate::host) async fn start(config: &Config, context: Context) -> Option<FormerStore> {
+    let found = beside(config, |config| Ok(Record::read(config)))
+        .await
+        .ok()
+        .flatten();
+    let own = Record::of(
+        config,
+        found.iter().flat_map(|it| it.members.clone()).collect(),
+    );
+    let former = found.filter(|it| it.store != own.store);
+    tokio::task::spawn_local(keep(own, context));
+    former.map(|it| FormerStore {
+        peers: it
+            .members
+            .into_iter()
+            .filter_map(|name| MemberName::new(name).ok())
+            .filter(|name| *name != config.name)
+            .collect(),
+        kind: it.store,
+    })
+}
+
+async fn keep(mut record: Record, context: Context) {
+    // A peer that is stopped may return to the old store, so it counts for as long as a cluster keeps a lost member's slot by default.
+    let memory = Tunables::default().member_slots_ttl;
+    let mut seen: BTreeMap<_, _> = record
+        .members
+        .iter()
+        .map(|name| (name.clone(), clock::now()))
+        .collect();
+    let (mut view, mut written, mut logged) = (context.view.clone(), None, LogDedup::default());
+    while view.changed().await.is_ok() {
+        let (view, now) = (view.borrow().clone(), clock::now());
+        let (Some(cluster), Some(server)) = (
+            view.current_cluster(now).filter(|it| is_store_in_use(it)),
+            &view.postgres,
+        ) else {
+            continue;
+        };
+        seen.extend(cluster.members.keys().map(|name| (name.to_string(), now)));
+        seen.retain(|_, at| now.since(*at) < memory);
+        record.members = seen.keys().cloned().collect();
+        // A rewind, a clone, a restore and an upgrade each lose the file, and each ends with a start.
+        let wanted = Some((record.members.clone(), server.postmaster_start_time));
+        if written == wanted {
+            continue;
+        }
+        let data_dir = context.settings().data_dir;
+        match beside(&record, move |it| it.write(&data_dir)).await {
+            Ok(()) => written = wanted,
+            Err(error)
+                if error.kind() != std::io::ErrorKind::NotFound
+                    && logged.is_new_line(&error.to_string()) =>
+            {
+                tracing::warn!(
+                    "cannot record this member's store and peers in its data directory: {error}"
+                );
+            }
+            Err(_) => {}
+        }
+    }
+}

@@ -1,0 +1,92 @@
+//! Members whose configuration names another kind of store than they last used.
+
+use crate::cluster::{Cluster, Node, TIMEOUT, wait_until};
+use crate::etcd::{Etcd, Wire};
+use crate::releases::Release;
+use crate::restore::ctl;
+
+const WAITS: &str = "not leading, because this member's store was raft";
+
+fn start_on(node: &mut Node, etcd: &Wire) {
+    node.environment.insert(
+        "PATRONI_ETCD3_PROXY".to_owned(),
+        format!("http://127.0.0.1:{}", etcd.port),
+    );
+    node.start();
+}
+
+#[test]
+fn a_member_leads_there_only_once_its_peers_have_followed() {
+    let (mut cluster, etcd) = (Cluster::start(3), Etcd::start());
+    let (leader, wire) = (cluster.await_primary(), etcd.wire());
+    for at in cluster.others(leader) {
+        cluster.nodes[leader].query(&format!("CREATE TABLE t{at} ()"));
+        assert!(cluster.nodes[at].stop().success());
+        start_on(&mut cluster.nodes[at], &wire);
+        cluster.nodes[at].await_log(WAITS);
+    }
+    assert!(cluster.nodes[leader].stop().success());
+    start_on(&mut cluster.nodes[leader], &wire);
+    cluster.await_healthy();
+    assert_eq!(
+        cluster.nodes[cluster.await_primary()]
+            .query("SELECT count(*) FROM pg_tables WHERE schemaname = 'public'"),
+        "2"
+    );
+}
+
+#[test]
+fn a_released_members_peers_are_known_and_a_failover_gives_them_up() {
+    let (mut cluster, etcd, released) = (
+        Cluster::prepare(2),
+        Etcd::start(),
+        Release::unpack("d313282"),
+    );
+    for node in &mut cluster.nodes {
+        node.environment.insert(
+            "PATRONI_RAFT_DATA_DIR".to_owned(),
+            format!("{}/raft", node.dir.display()),
+        );
+        node.program = Some(vec![released.program()]);
+        node.start();
+    }
+    cluster.await_healthy();
+    cluster.nodes.iter_mut().for_each(Node::kill);
+    let (node, wire) = (&mut cluster.nodes[0], etcd.wire());
+    node.program = None;
+    start_on(node, &wire);
+    node.await_log(WAITS);
+    ctl(
+        node,
+        &[
+            "--strict-exit",
+            "failover",
+            "--force",
+            "--candidate",
+            &node.name,
+        ],
+    )
+    .unwrap();
+    wait_until("the member takes writes", TIMEOUT, || {
+        node.sql("CREATE TABLE t ()").is_ok()
+    });
+}
+
+#[test]
+fn a_paused_cluster_changes_its_store_without_a_restart() {
+    let (mut cluster, etcd) = (Cluster::start(3), Etcd::start());
+    let (leader, wire) = (cluster.await_primary(), etcd.wire());
+    ctl(&cluster.nodes[leader], &["pause", "--wait"]).unwrap();
+    let postmaster = cluster.nodes[leader].postmaster();
+    for at in [leader].into_iter().chain(cluster.others(leader)) {
+        assert!(cluster.nodes[at].stop().success());
+        start_on(&mut cluster.nodes[at], &wire);
+        wait_until("the primary has the new store's key", TIMEOUT, || {
+            ctl(&cluster.nodes[at], &["list"]).is_ok_and(|it| it.contains("Leader"))
+        });
+    }
+    cluster.await_healthy();
+    ctl(&cluster.nodes[leader], &["resume", "--wait"]).unwrap();
+    cluster.nodes[leader].query("CREATE TABLE t ()");
+    assert_eq!(cluster.nodes[leader].postmaster(), postmaster);
+}

@@ -308,7 +308,7 @@ chaos() {
 }
 
 kubelet() {
-    ended image && docker/image.sh kubelet && "$(program_of kubelet)" --nocapture
+    ended image && docker/image.sh kubelet && "$(program_of kubelet)" --nocapture --test-threads 1
 }
 
 export HOWDAH_IMAGE=${HOWDAH_IMAGE:-howdah-test:pg17}

@@ -35,6 +35,15 @@ END
     mv starting "$KUBECONFIG"
     kube-controller-manager --kubeconfig="$KUBECONFIG" --leader-elect=false --secure-port=0 --root-ca-file=ca.pem &
     kube-scheduler --kubeconfig="$KUBECONFIG" --leader-elect=false --secure-port=0 &
+    # The scheduler chooses among the nodes' volumes, so that the members spread.
+    kubectl create -f - <<END
+{"apiVersion": "storage.k8s.io/v1", "kind": "StorageClass", "provisioner": "kubernetes.io/no-provisioner", "volumeBindingMode": "WaitForFirstConsumer",
+ "metadata": {"name": "local", "annotations": {"storageclass.kubernetes.io/is-default-class": "true"}}}
+END
+    # The template stands in for a name server outside.
+    printf '.:53 {\n bind %s\n kubernetes cluster.local {\n  kubeconfig %s\n }\n template ANY ANY svc {\n  rcode NXDOMAIN\n }\n}\n' \
+        "$address" "$KUBECONFIG" >/etc/Corefile
+    coredns -conf /etc/Corefile &
     # The tests' clients connect through this machine's kube-proxy, which needs a Node object.
     kubectl create -f - <<END
 {"apiVersion": "v1", "kind": "Node", "metadata": {"name": "control"}, "spec": {"unschedulable": true},
@@ -75,19 +84,27 @@ restrict_oom_score_adj = true
 disable_apparmor = true
 cni.bin_dir = "/usr/lib/cni"
 END
+    names=$(getent hosts control)
     cat >/etc/kubelet.json <<END
 {"apiVersion": "kubelet.config.k8s.io/v1beta1", "kind": "KubeletConfiguration",
  "authentication": {"x509": {"clientCAFile": "/shared/ca.pem"}}, "authorization": {"mode": "AlwaysAllow"},
  "cgroupsPerQOS": false, "enforceNodeAllocatable": [], "failSwapOn": false, "oomScoreAdj": 0,
+ "clusterDNS": ["${names%% *}"], "clusterDomain": "cluster.local", "resolvConf": "/dev/null",
  "imageGCHighThresholdPercent": 100, "evictionHard": {"nodefs.available": "0%"}}
 END
     containerd --log-level warn &
     until [ -e "$KUBECONFIG" ]; do sleep 0.2; done
     kubelet --config=/etc/kubelet.json --kubeconfig="$KUBECONFIG" --node-ip="$address" &
     echo $! >/run/kubelet.pid
+    volume "$1" a
+    volume "$1" b
+}
+
+volume() {
+    mkdir "/data/$2"
     kubectl create -f - <<END
-{"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": "node$1"},
- "spec": {"capacity": {"storage": "5Gi"}, "accessModes": ["ReadWriteOnce"], "local": {"path": "/data"},
+{"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": "node$1$2"},
+ "spec": {"capacity": {"storage": "5Gi"}, "accessModes": ["ReadWriteOnce"], "local": {"path": "/data/$2"}, "storageClassName": "local",
   "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "In", "values": ["node$1"]}]}]}}}}
 END
 }

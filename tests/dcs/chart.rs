@@ -26,8 +26,10 @@ pub(crate) fn cases() -> Vec<Case> {
         pods_get_their_volumes_nodes_and_maps,
         https_is_used_by_probes_monitor_and_members,
         clients_reach_the_pooler,
+        values_reach_the_member_as_they_were_written,
+        pods_and_services_fit_their_platform,
         a_cluster_secret_is_the_whole_configuration,
-        a_running_cluster_neither_gains_nor_loses_its_secret,
+        upgrades_that_would_harm_a_running_cluster_are_refused,
     ]
 }
 
@@ -395,7 +397,7 @@ async fn https_is_used_by_probes_monitor_and_members() -> Outcome {
         ensure!(request["scheme"] == "HTTPS", "{request}");
     }
     let api = format!("{:?}", loaded(&environment(pod, "10.1.2.3")?)?.restapi);
-    ensure!(api.contains("demo-0.demo-members.default.svc"), "{api}");
+    ensure!(api.contains("demo-0.demo-members.there.svc"), "{api}");
     let values = ["https=true", "monitor=true", "monitorTLS.serverName=db"];
     let monitor = of_template(&good("demo", &values).await?, "monitor.yaml");
     ensure!(
@@ -442,7 +444,7 @@ async fn clients_reach_the_pooler() -> Outcome {
 async fn a_cluster_secret_is_the_whole_configuration() -> Outcome {
     let objects = objects_of(&["clusterSecret=key"]).await?;
     let pod = pod(&objects)?;
-    let members = [0, 1, 2].map(|n| format!("demo-{n}.demo-members.default.svc"));
+    let members = [0, 1, 2].map(|n| format!("demo-{n}.demo-members.there.svc"));
     let wanted = [
         ("PATRONI_SCOPE", "demo"),
         ("PATRONI_NAME", "demo-0"),
@@ -464,7 +466,7 @@ async fn a_cluster_secret_is_the_whole_configuration() -> Outcome {
         .iter()
         .find(|(name, _)| name == "PATRONI_TLS_NAMES");
     let names = &names.context("no names for the certificates")?.1;
-    for service in ["demo", "demo-replica.default", "demo-pooler.default.svc"] {
+    for service in ["demo", "demo-replica.there", "demo-pooler.there.svc"] {
         ensure!(names.split(',').any(|name| name == service), "{names}");
     }
 
@@ -501,7 +503,7 @@ async fn a_cluster_secret_is_the_whole_configuration() -> Outcome {
     Ok(())
 }
 
-async fn a_running_cluster_neither_gains_nor_loses_its_secret() -> Outcome {
+async fn upgrades_that_would_harm_a_running_cluster_are_refused() -> Outcome {
     let kubernetes = Kubernetes::shared().await?;
     kubernetes.namespace("modes").await?;
     // The tests' server is older than the chart allows, so this copy has no version limit and only the StatefulSet.
@@ -510,6 +512,7 @@ async fn a_running_cluster_neither_gains_nor_loses_its_secret() -> Outcome {
     for file in [
         "values.yaml",
         "templates/_helpers.tpl",
+        "templates/_upgrade.tpl",
         "templates/statefulset.yaml",
     ] {
         std::fs::copy(chart().join(file), copy.path().join(file))?;
@@ -551,5 +554,120 @@ async fn a_running_cluster_neither_gains_nor_loses_its_secret() -> Outcome {
             "{said:?}"
         );
     }
+    for (values, refusal) in [
+        ("store=members,replicas=1", None),
+        ("store=members,replicas=5", None),
+        ("replicas=5", Some("runs with store=members")),
+        ("store=members,replicas=3", None),
+        (
+            "store=members,replicas=1",
+            Some("voters remove shape-2.shape-members:2222"),
+        ),
+        (
+            "store=members,resourceName=other",
+            Some("set resourceName=shape"),
+        ),
+        ("store=members,replicas=0", None),
+        ("store=members,replicas=1", Some("from 3 to 1")),
+        ("store=kubernetes,replicas=3", None),
+        ("store=kubernetes,replicas=1", None),
+    ] {
+        let said = upgrade("shape", values).await?;
+        ensure!(
+            refusal.map_or(said.is_ok(), |words| said
+                .as_ref()
+                .is_err_and(|it| it.contains(words))),
+            "{values}: {said:?}"
+        );
+    }
+    Ok(())
+}
+
+async fn values_reach_the_member_as_they_were_written() -> Outcome {
+    let file = older(
+        "variables: {PATRONI_MAXIMUM_LAG_ON_FAILOVER: 33554432, PATRONI_DISK_TIMEOUT: off, PATRONI_BACKUP_SCHEDULE: off, PATRONI_TTL: }",
+    )?;
+    let [chart, file_name] = [chart(), file.path().to_owned()].map(|it| it.display().to_string());
+    let text = helm(&[
+        "template",
+        "demo",
+        &chart,
+        "-f",
+        &file_name,
+        "--set",
+        "clusterSecret=key,backups.repository=/backups",
+    ])
+    .await?;
+    let objects = objects(
+        &*Kubernetes::shared().await?,
+        &text.map_err(anyhow::Error::msg)?,
+    )
+    .await?;
+    let environment = FakeEnvironment {
+        variables: environment(pod(&objects)?, "10.1.2.3")?
+            .into_iter()
+            .collect(),
+        files: [(
+            "/etc/cluster-secret/secret".into(),
+            howdah::config::cluster_secret::ClusterSecret::generate(),
+        )]
+        .into(),
+        host: None,
+    };
+    let config = Config::load(None, &environment)?.config;
+    let given = Value::from(config.bootstrap.from_environment);
+    ensure!(
+        given == json!({"maximum_lag_on_failover": 33_554_432, "disk_timeout": 0}),
+        "{given}"
+    );
+    ensure!(config.backup.is_some_and(|it| it.schedule.is_none()));
+    ensure!(config.bootstrap.dcs["postgresql"]["parameters"]["max_slot_wal_keep_size"] == "1280MB");
+    Ok(())
+}
+
+async fn pods_and_services_fit_their_platform() -> Outcome {
+    let values = [
+        "resourceName=demo,assignedUser=true,priorityClassName=high,podLabels.tier=1,podAnnotations.scrape=true",
+        "serviceAccountName=own,serviceType=NodePort,affinity.nodeAffinity.preferredDuringSchedulingIgnoredDuringExecution[0].weight=7",
+        "topologySpreadConstraints[0].topologyKey=rack",
+    ];
+    let objects = objects(
+        &*Kubernetes::shared().await?,
+        &good("release", &values).await?,
+    )
+    .await?;
+    let pod = pod(&objects)?;
+    for (pointer, wanted) in [
+        ("/metadata/labels/tier", Some(json!("1"))),
+        ("/metadata/annotations/scrape", Some(json!("true"))),
+        ("/spec/securityContext/runAsUser", None),
+        ("/spec/securityContext/fsGroup", None),
+        ("/spec/priorityClassName", Some(json!("high"))),
+        ("/spec/serviceAccountName", Some(json!("own"))),
+        (
+            "/spec/topologySpreadConstraints/0/labelSelector/matchLabels/cluster-name",
+            Some(json!("demo")),
+        ),
+        (
+            "/spec/affinity/nodeAffinity/preferredDuringSchedulingIgnoredDuringExecution/0/weight",
+            Some(json!(7)),
+        ),
+        (
+            "/spec/affinity/podAntiAffinity/preferredDuringSchedulingIgnoredDuringExecution/0/weight",
+            Some(json!(1)),
+        ),
+    ] {
+        ensure!(
+            pod.pointer(pointer) == wanted.as_ref(),
+            "{pointer} of {pod}"
+        );
+    }
+    ensure!(named(&objects, "RoleBinding", "demo")?["subjects"][0]["name"] == "own");
+    ensure!(named(&objects, "Service", "demo")?["spec"]["type"] == "NodePort");
+    ensure!(
+        good("demo", &["monitor=true,monitorLabels.release=stack"])
+            .await?
+            .contains(r#""release": "stack""#)
+    );
     Ok(())
 }

@@ -35,7 +35,7 @@ fn on_host(script: &str) -> String {
 impl Kubernetes {
     pub(crate) fn start() -> Kubernetes {
         let programs = on_host(&format!(
-            "tests/conda.sh kubernetes-{VERSION} kubernetes-server={VERSION} kubernetes-client={VERSION}"
+            "tests/conda.sh kubernetes-and-helm kubernetes-server={VERSION} kubernetes-client={VERSION} kubernetes-helm coredns"
         ));
         let lab = Lab::new("kubelet");
         let mounts = [
@@ -80,17 +80,38 @@ impl Kubernetes {
         on_host(&format!(
             r#"printf 'FROM {image}\nENTRYPOINT ["sleep", "infinity"]\n' | docker build --quiet -t {pause} -"#
         ));
+        self.load(&[(&image, "howdah:pg17"), (&pause, "howdah:pause")]);
+    }
+
+    /// Provides a release's program as the image `howdah:released`, and its chart in /tmp/chart.
+    pub(crate) fn load_release(&self, commit: &str) {
+        let (image, control) = (image(), &self.control.full);
+        let released = format!("{image}-{commit}");
+        on_host(&format!(
+            r#"xz -dc tests/released/{commit}/chart.tar.xz | docker cp - {control}:/tmp
+            context=$(mktemp -d)
+            xz -dc tests/released/{commit}/howdah.xz >"$context/howdah"
+            chmod 755 "$context/howdah"
+            printf 'FROM {image}\nCOPY howdah /usr/local/bin/\n' | docker build --quiet -t {released} -f - "$context"
+            rm -r "$context""#
+        ));
+        self.load(&[(&released, "howdah:released")]);
+    }
+
+    /// Loads images of this machine into each node, under other names.
+    fn load(&self, all: &[(&str, &str)]) {
+        let saved = all.iter().map(|it| it.0).collect::<Vec<_>>().join(" ");
         for node in &self.nodes {
             wait_until("containerd answers", TIMEOUT, || {
                 node.shell("ctr version").is_ok()
             });
             let images = "ctr -n k8s.io images";
             on_host(&format!(
-                "docker save {image} {pause} | docker exec -i {} {images} import -",
+                "docker save {saved} | docker exec -i {} {images} import -",
                 node.full
             ));
             let names = node.shell(&format!("{images} ls -q")).unwrap();
-            for (ours, wanted) in [(&image, "howdah:pg17"), (&pause, "howdah:pause")] {
+            for (ours, wanted) in all {
                 let prefix = names
                     .lines()
                     .find_map(|name| name.strip_suffix(ours))

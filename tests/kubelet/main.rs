@@ -7,6 +7,7 @@
     reason = "a test may panic, and prints what it measured"
 )]
 
+mod chart;
 mod machines;
 mod writer;
 
@@ -169,12 +170,14 @@ fn print_row(event: &Event, outages: &[[Duration; 2]]) {
 #[test]
 fn clients_reach_the_leader_whatever_happens_to_its_pod_and_node() {
     let cluster = Kubernetes::start();
-    let listed = cluster.run(&commands_of_page("kubectl rollout status"));
+    let listed = cluster.run(&commands_of_page(
+        "kubectl apply -k compose/kubernetes/configmaps",
+    ));
     assert!(listed.contains("Leader"), "{listed}");
     cluster.run(&commands_of_page("compose/kubernetes/routers"));
     cluster.await_health();
     let writers = [("demo", 5432), ("demo-router", 5000)]
-        .map(|(service, port)| Writer::start(cluster.expose(service, port)));
+        .map(|(service, port)| Writer::start(cluster.expose(service, port), "postgres"));
     let harmless = run_event(&cluster, &writers, &HARMLESS);
     let runs = setting("RUNS").map_or(1, |runs| runs.parse().unwrap());
     let round = |_| {

@@ -6,8 +6,10 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use howdah::clock;
+use howdah::postgres::Credentials;
+use howdah::postgres::files::conninfo::Upstream;
+use howdah::postgres::sql::Target;
 use howdah::types::Moment;
-use tokio_postgres::{NoTls, SimpleQueryMessage};
 
 use crate::docker::wait_until;
 use crate::machines::TIMEOUT;
@@ -27,6 +29,7 @@ struct Attempt {
 
 pub(crate) struct Writer {
     address: SocketAddr,
+    target: Target,
     /// The attempts, in the order in which they ended. The clients stop when this is dropped.
     attempts: Arc<Mutex<Vec<Attempt>>>,
 }
@@ -37,34 +40,30 @@ fn block_on<F: Future>(future: F) -> F::Output {
 }
 
 /// Runs `sql` on a new connection and returns the first value of the result.
-async fn query(address: SocketAddr, sql: &str) -> Result<String, String> {
-    let url = format!("postgres://postgres:choose-one@{address}");
-    let work = async {
-        let (client, connection) = tokio_postgres::connect(&url, NoTls).await?;
-        tokio::spawn(connection);
-        client.simple_query(sql).await
-    };
+async fn query(target: &Target, sql: &str) -> Result<String, String> {
+    let work = async { target.connect().await?.simple(sql).await };
     let answer = tokio::time::timeout(CLIENT_TIMEOUT, work).await;
-    let messages = answer
+    let rows = answer
         .map_err(|it| it.to_string())?
-        .map_err(|it| format!("{it:?}"))?;
-    let first = messages.iter().find_map(|message| match message {
-        SimpleQueryMessage::Row(row) => row.get(0),
-        _ => None,
-    });
-    Ok(first.unwrap_or_default().to_owned())
+        .map_err(|it| it.to_string())?;
+    Ok(rows
+        .into_iter()
+        .flatten()
+        .flatten()
+        .next()
+        .unwrap_or_default())
 }
 
-async fn write(address: SocketAddr, attempts: Weak<Mutex<Vec<Attempt>>>) {
+async fn write(address: SocketAddr, target: Target, attempts: Weak<Mutex<Vec<Attempt>>>) {
     for id in (0..).take_while(|_| attempts.strong_count() > 0) {
-        let attempts = attempts.clone();
+        let (attempts, target) = (attempts.clone(), target.clone());
         tokio::spawn(async move {
             let began = clock::now();
             let sql = format!(
                 "INSERT INTO via_{} VALUES ({id}) RETURNING pg_postmaster_start_time()",
                 address.port()
             );
-            let outcome = query(address, &sql).await;
+            let outcome = query(&target, &sql).await;
             if let Some(attempts) = attempts.upgrade() {
                 let ended = clock::now();
                 attempts.lock().unwrap().push(Attempt {
@@ -80,18 +79,33 @@ async fn write(address: SocketAddr, attempts: Weak<Mutex<Vec<Attempt>>>) {
 }
 
 impl Writer {
-    pub(crate) fn start(address: SocketAddr) -> Writer {
+    /// The clients use the database that has their role's name, and TLS if the server offers it.
+    pub(crate) fn start(address: SocketAddr, role: &str) -> Writer {
+        let credentials = Credentials {
+            username: Some(role.to_owned()),
+            password: Some("choose-one".into()),
+            ..Credentials::default()
+        };
+        let server = Upstream::from_url(&format!("postgres://{address}")).unwrap();
+        let target = Target::remote(&server, role, &credentials)
+            .personal()
+            .connect_limit(CLIENT_TIMEOUT);
         let create = format!(
             "CREATE TABLE IF NOT EXISTS via_{} (id bigint)",
             address.port()
         );
         wait_until("the Service leads to the leader", TIMEOUT, || {
-            block_on(query(address, &create)).is_ok()
+            block_on(query(&target, &create)).is_ok()
         });
         let attempts = Arc::default();
         let shared = Arc::downgrade(&attempts);
-        std::thread::spawn(move || block_on(write(address, shared)));
-        Writer { address, attempts }
+        let writing = write(address, target.clone(), shared);
+        std::thread::spawn(move || block_on(writing));
+        Writer {
+            address,
+            target,
+            attempts,
+        }
     }
 
     pub(crate) fn await_steady(&self) {
@@ -144,7 +158,7 @@ impl Writer {
             "SELECT string_agg(id::text, ' ') FROM via_{}",
             self.address.port()
         );
-        let found = block_on(query(self.address, &all)).unwrap();
+        let found = block_on(query(&self.target, &all)).unwrap();
         let found: HashSet<u64> = found.split(' ').map(|id| id.parse().unwrap()).collect();
         let lost: Vec<u64> = attempts
             .iter()

@@ -1,4 +1,6 @@
-# The cluster is named after the release: helm install demo compose/kubernetes/chart
+# The name of the cluster and of its objects. It defaults to the release's name, and can be set only when the cluster is installed.
+resourceName: ""
+
 replicas: 3
 
 image: howdah:pg17
@@ -30,6 +32,25 @@ sharedMemory: 256Mi
 # Labels that a member's node must have, and taints that a member tolerates, as in a pod.
 nodeSelector: {}
 tolerations: []
+# As in a pod. The members prefer different nodes, unless you give a `podAntiAffinity`.
+affinity: {}
+# As in a pod, with the members as the default `labelSelector`. Without it, the members prefer different zones.
+topologySpreadConstraints: []
+priorityClassName: ""
+
+podLabels: {}
+podAnnotations: {}
+
+# Leaves runAsUser, runAsGroup and fsGroup to the platform, as OpenShift requires. The data belongs to the user that created it, so set this at the install.
+assignedUser: false
+
+# An existing service account for the pods, or annotations for one that the chart creates, such as a cloud identity for the bucket.
+serviceAccountName: ""
+serviceAccountAnnotations: {}
+
+# The type and the annotations of the Services for clients. The default type is ClusterIP.
+serviceType: ""
+serviceAnnotations: {}
 
 # More volumes and their mounts, as in a pod, for example for certificates or init scripts.
 extraVolumes: []
@@ -54,6 +75,8 @@ backups:
 
 # Adds a PodMonitor for the Prometheus Operator, so that the members' metrics are scraped.
 monitor: false
+# Its labels. kube-prometheus-stack reads only those with its own release, as in {release: kube-prometheus-stack}.
+monitorLabels: {}
 # The PodMonitor's `tlsConfig`, with `https`. Prometheus connects to a pod's address, so it needs `serverName` as well as `ca`.
 monitorTLS: {}
 

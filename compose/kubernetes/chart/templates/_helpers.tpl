@@ -8,19 +8,51 @@
 {{ if or .Values.pooler .Values.clusterSecret }}yes{{ end }}
 {{- end }}
 
-{{/*
-Fails if the running cluster was installed with `clusterSecret` and this release is without, or the reverse. The updated pods would have other
-passwords and perhaps another store than the rest, and could elect a second leader.
-*/}}
-{{- define "howdah.keepMode" -}}
-{{- with lookup "apps/v1" "StatefulSet" .Release.Namespace .Release.Name }}
-{{- $had := false }}
-{{- range .spec.template.spec.volumes }}{{ if eq .name "cluster-secret" }}{{ $had = true }}{{ end }}{{ end }}
-{{- if eq $had (empty $.Values.clusterSecret) }}
-{{- $was := printf "%s was installed %s clusterSecret" $.Release.Name (ternary "with" "without" $had) }}
-{{- fail (printf "%s, which cannot change in a running cluster: keep the value, or install another release and import the data" $was) }}
+{{/* The name of the cluster and of its objects. */}}
+{{- define "howdah.name" -}}
+{{ .Values.resourceName | default .Release.Name }}
+{{- end }}
+
+{{/* The pods' service account. It is empty if they need none. */}}
+{{- define "howdah.serviceAccount" -}}
+{{- if and .Values.serviceAccountName .Values.serviceAccountAnnotations }}
+{{- fail "serviceAccountName names an account of your own: annotate that one, and remove serviceAccountAnnotations" }}
+{{- else if .Values.serviceAccountName }}{{ .Values.serviceAccountName }}
+{{- else if or .Values.serviceAccountAnnotations (eq (include "howdah.store" .) "kubernetes") }}{{ include "howdah.name" . }}
 {{- end }}
 {{- end }}
+
+{{/* A map whose values are all text, as labels and annotations must be. */}}
+{{- define "howdah.texts" -}}
+{{- $texts := dict }}
+{{- range $key, $value := . }}{{ $_ := set $texts $key (kindIs "string" $value | ternary $value (toRawJson $value)) }}{{ end }}
+{{- toRawJson $texts }}
+{{- end }}
+
+{{/* Further entries for a map of labels. */}}
+{{- define "howdah.moreLabels" -}}
+{{- range $label, $value := include "howdah.texts" . | fromJson }}
+{{- if has $label (list "application" "cluster-name" "role") }}{{ fail (printf "the label %s is the chart's own: choose another" $label) }}{{ end }}
+{{- printf ", %q: %q" $label $value }}
+{{- end }}
+{{- end }}
+
+{{/* The end of the metadata and the start of the spec of a Service for clients. */}}
+{{- define "howdah.clientService" }}
+  {{- with .Values.serviceAnnotations }}
+  annotations: {{ include "howdah.texts" . }}
+  {{- end }}
+spec:
+  {{- with .Values.serviceType }}
+  type: {{ . }}
+  {{- end }}
+{{- end }}
+
+{{/* `storage.size` in megabytes. It is empty for a unit that small volumes are not given in. */}}
+{{- define "howdah.volumeMegabytes" -}}
+{{- $size := toString .Values.storage.size }}
+{{- $number := regexFind "^[0-9.]+" $size }}
+{{- with get (dict "M" 0.95 "Mi" 1 "G" 953 "Gi" 1024) (trimPrefix $number $size) }}{{ mulf $number . | int }}{{ end }}
 {{- end }}
 
 {{/* The values that the chart does not know, one per line. Parent charts, pipelines and YAML anchors add such values on purpose. */}}
@@ -35,9 +67,9 @@ passwords and perhaps another store than the rest, and could elect a second lead
 {{- end }}
 {{- end }}
 
-{{/* A chart cannot read its own values.yaml, so this repeats its keys. */}}
+{{/* A chart cannot read its own values.yaml, so this repeats its keys. Released charts took misspellings of those after the bar. */}}
 {{- define "howdah.knownValues" -}}
-replicas image imagePullPolicy imagePullSecrets clusterSecret secret storage storage.size storage.class resources sharedMemory nodeSelector tolerations extraVolumes extraVolumeMounts store pooler https backups backups.repository backups.claim monitor monitorTLS variables variablesFrom
+replicas image imagePullPolicy imagePullSecrets clusterSecret secret storage storage.size storage.class resources sharedMemory nodeSelector tolerations extraVolumes extraVolumeMounts store pooler https backups backups.repository backups.claim monitor monitorTLS variables variablesFrom | resourceName assignedUser affinity topologySpreadConstraints priorityClassName podLabels podAnnotations serviceAccountName serviceAccountAnnotations serviceType serviceAnnotations monitorLabels
 {{- end }}
 
 {{/*
@@ -46,7 +78,7 @@ with such a value can still be upgraded, and gets a warning.
 */}}
 {{- define "howdah.checkSpelling" -}}
 {{- range $given := include "howdah.unknownValues" . | splitList "\n" | compact }}
-{{- range $known := include "howdah.knownValues" $ | splitList " " }}
+{{- range $known := include "howdah.knownValues" $ | splitList " | " | first | splitList " " }}
 {{- $slips := list }}
 {{- range $at := until (len $known) }}
 {{- $before := substr 0 $at $known }}

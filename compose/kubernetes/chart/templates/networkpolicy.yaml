@@ -1,13 +1,14 @@
+{{- $name := include "howdah.name" . -}}
 # Any client can reach PostgreSQL, which asks for a password. The REST API can change the cluster, so it is limited to the members, the `monitoring`
 # namespace (Prometheus), and pods labelled `asks-members-of`, such as routers, load balancers and scripts. The kubelet's probes bypass any policy.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
-  name: {{ .Release.Name }}
-  labels: {application: howdah, cluster-name: {{ .Release.Name }}}
+  name: {{ $name }}
+  labels: {application: howdah, cluster-name: {{ $name }}}
 spec:
   podSelector:
-    matchLabels: {application: howdah, cluster-name: {{ .Release.Name }}}
+    matchLabels: {application: howdah, cluster-name: {{ $name }}}
   policyTypes: [Ingress]
   ingress:
     - ports:
@@ -23,9 +24,9 @@ spec:
         - {protocol: TCP, port: 8008}
       from:
         - podSelector:
-            matchLabels: {application: howdah, cluster-name: {{ .Release.Name }}}
+            matchLabels: {application: howdah, cluster-name: {{ $name }}}
         - podSelector:
-            matchLabels: {asks-members-of: {{ .Release.Name }}}
+            matchLabels: {asks-members-of: {{ $name }}}
         - namespaceSelector:
             matchLabels: {kubernetes.io/metadata.name: monitoring}
     # A replica that takes a backup reads from the leader on port 8432.
@@ -36,4 +37,4 @@ spec:
         {{- end }}
       from:
         - podSelector:
-            matchLabels: {application: howdah, cluster-name: {{ .Release.Name }}}
+            matchLabels: {application: howdah, cluster-name: {{ $name }}}

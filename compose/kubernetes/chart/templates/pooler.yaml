@@ -1,12 +1,17 @@
+{{- $name := include "howdah.name" . -}}
 {{- if include "howdah.pooler" . -}}
 # Reaches the leader through the pooler of any ready member. Its clients stay connected during a switchover.
 apiVersion: v1
 kind: Service
 metadata:
-  name: {{ .Release.Name }}-pooler
-  labels: {application: howdah, cluster-name: {{ .Release.Name }}}
-spec:
-  selector: {application: howdah, cluster-name: {{ .Release.Name }}}
+  name: {{ $name }}-pooler
+  labels: {application: howdah, cluster-name: {{ $name }}}
+{{- include "howdah.clientService" . }}
+  selector: {application: howdah, cluster-name: {{ $name }}}
   ports:
     - {name: postgresql, port: 6432, targetPort: pooler}
+  {{- if not .Values.clusterSecret }}
+  # Without the list of members, a pooler cannot pass a cancel request on to the one that has the session.
+  sessionAffinity: ClientIP
+  {{- end }}
 {{- end }}

@@ -1,10 +1,11 @@
+{{- $name := include "howdah.name" . -}}
 {{- if eq (include "howdah.store" .) "kubernetes" -}}
 # Only the permissions that a member needs.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
-  name: {{ .Release.Name }}
-  labels: {application: howdah, cluster-name: {{ .Release.Name }}}
+  name: {{ $name }}
+  labels: {application: howdah, cluster-name: {{ $name }}}
 rules:
   # These objects hold the leader key, settings, failover request and synchronous set. Only `patronictl remove` needs deletecollection.
   - apiGroups: [""]

@@ -1,10 +1,11 @@
+{{- $name := include "howdah.name" . -}}
 {{- if eq (include "howdah.store" .) "kubernetes" -}}
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
 metadata:
-  name: {{ .Release.Name }}
-  labels: {application: howdah, cluster-name: {{ .Release.Name }}}
+  name: {{ $name }}
+  labels: {application: howdah, cluster-name: {{ $name }}}
 subjects:
-  - {kind: ServiceAccount, name: {{ .Release.Name }}}
-roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ .Release.Name }}}
+  - {kind: ServiceAccount, name: {{ include "howdah.serviceAccount" . }}}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $name }}}
 {{- end }}

@@ -1,7 +1,11 @@
-{{- if eq (include "howdah.store" .) "kubernetes" -}}
+{{- $name := include "howdah.name" . -}}
+{{- if and (include "howdah.serviceAccount" .) (not .Values.serviceAccountName) -}}
 apiVersion: v1
 kind: ServiceAccount
 metadata:
-  name: {{ .Release.Name }}
-  labels: {application: howdah, cluster-name: {{ .Release.Name }}}
+  name: {{ $name }}
+  labels: {application: howdah, cluster-name: {{ $name }}}
+  {{- with .Values.serviceAccountAnnotations }}
+  annotations: {{ include "howdah.texts" . }}
+  {{- end }}
 {{- end }}

@@ -1,14 +1,15 @@
-# Gives each member a DNS name, such as {{ .Release.Name }}-0.{{ .Release.Name }}-members.
+{{- $name := include "howdah.name" . -}}
+# Gives each member a DNS name, such as {{ $name }}-0.{{ $name }}-members.
 # Unready pods are included, because members must find each other before they are ready.
 apiVersion: v1
 kind: Service
 metadata:
-  name: {{ .Release.Name }}-members
-  labels: {application: howdah, cluster-name: {{ .Release.Name }}}
+  name: {{ $name }}-members
+  labels: {application: howdah, cluster-name: {{ $name }}}
 spec:
   clusterIP: None
   publishNotReadyAddresses: true
-  selector: {application: howdah, cluster-name: {{ .Release.Name }}}
+  selector: {application: howdah, cluster-name: {{ $name }}}
   ports:
     - {name: postgresql, port: 5432}
     - {name: rest, port: 8008}
@@ -18,10 +19,10 @@ spec:
 apiVersion: v1
 kind: Service
 metadata:
-  name: {{ .Release.Name }}-replica
-  labels: {application: howdah, cluster-name: {{ .Release.Name }}}
-spec:
-  selector: {application: howdah, cluster-name: {{ .Release.Name }}, role: replica}
+  name: {{ $name }}-replica
+  labels: {application: howdah, cluster-name: {{ $name }}}
+{{- include "howdah.clientService" . }}
+  selector: {application: howdah, cluster-name: {{ $name }}, role: replica}
   ports:
     - {name: postgresql, port: 5432}
 {{- else }}
@@ -29,10 +30,14 @@ spec:
 apiVersion: v1
 kind: Service
 metadata:
-  name: {{ .Release.Name }}-replica
-  labels: {application: howdah, cluster-name: {{ .Release.Name }}}
-spec:
-  selector: {application: howdah, cluster-name: {{ .Release.Name }}}
+  name: {{ $name }}-replica
+  labels: {application: howdah, cluster-name: {{ $name }}}
+{{- include "howdah.clientService" . }}
+  selector: {application: howdah, cluster-name: {{ $name }}}
   ports:
     - {name: postgresql, port: 5432, targetPort: to-replica}
+  {{- if .Values.clusterSecret }}
+  # Only the router that has a client's session knows which replica an encrypted cancel request is for.
+  sessionAffinity: ClientIP
+  {{- end }}
 {{- end }}

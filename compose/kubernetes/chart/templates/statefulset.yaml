@@ -1,14 +1,16 @@
-{{- $name := .Release.Name }}
+{{- $name := include "howdah.name" . }}
 {{- $store := include "howdah.store" . }}
 {{- $secret := .Values.secret | default $name }}
 {{- $ip := ternary "PATRONI_KUBERNETES_POD_IP" "POD_IP" (eq $store "kubernetes") }}
 {{- $routers := ternary "" "|ROUTER_LISTEN|ROUTER_REPLICA_LISTEN" (eq $store "kubernetes") }}
 {{- $pooler := empty .Values.pooler | ternary "" "|POOLER_LISTEN" }}
 {{- $scheme := empty .Values.https | ternary "" ", scheme: HTTPS" }}
-{{- $domain := printf "%s-members.%s.svc" $name .Release.Namespace }}
+{{- $domain := printf "%s-members.$(POD_NAMESPACE).svc" $name }}
+{{- $variables := dict }}
+{{- range $variable, $value := .Values.variables }}{{ if not (kindIs "invalid" $value) }}{{ $_ := set $variables $variable $value }}{{ end }}{{ end }}
 {{- $addresses := "(POSTGRESQL|RESTAPI)_(LISTEN|CONNECT_ADDRESS)" }}
 {{- $passwords := "SUPERUSER_PASSWORD|REPLICATION_PASSWORD|RESTAPI_USERNAME|RESTAPI_PASSWORD" }}
-{{- $state := "KUBERNETES_(NAMESPACE|LABELS|SCOPE_LABEL|ROLE_LABEL|POD_IP)|RAFT_(SELF_ADDR|BIND_ADDR|PARTNER_ADDRS|PASSWORD)" }}
+{{- $state := "KUBERNETES_(NAMESPACE|LABELS|SCOPE_LABEL|ROLE_LABEL|POD_IP)|RAFT_(SELF_ADDR|BIND_ADDR|PARTNER_ADDRS|PERMANENT_ADDRS|PASSWORD)" }}
 {{- $mine := printf "^PATRONI_(SCOPE|NAME|BACKUP_REPOSITORY|%s|%s|%s%s%s)$" $addresses $passwords $state $routers $pooler }}
 {{- if .Values.clusterSecret }}
 {{- $mine = printf "%s|^PATRONI_(MEMBERS|SECRET|SECRET_FILE|POOLER_LISTEN)$" $mine }}
@@ -19,16 +21,21 @@
 {{- fail "secret and clusterSecret are both set: remove secret, because the passwords are derived from clusterSecret" }}
 {{- end }}
 {{- end }}
-{{- include "howdah.keepMode" . }}
 {{- include "howdah.checkSpelling" . }}
 {{- if not (has .Values.store (list "kubernetes" "members" "other")) }}
 {{- fail (printf "store is %q; it can be kubernetes, members or other" .Values.store) }}
-{{- end -}}
+{{- end }}
+{{- include "howdah.checkUpgrade" . -}}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: {{ $name }}
   labels: {application: howdah, cluster-name: {{ $name }}}
+  {{- $stopped := and (eq (toString .Values.replicas) "0") (include "howdah.runningSize" .) }}
+  {{- if or $stopped .Values.resourceName }}
+  # The next `helm upgrade` checks its values against these.
+  annotations: {howdah/chart: {{ .Chart.Name | quote }}{{ with $stopped }}, howdah/replicas: {{ quote . }}{{ end }}}
+  {{- end }}
 spec:
   replicas: {{ .Values.replicas }}
   serviceName: {{ $name }}-members
@@ -38,12 +45,19 @@ spec:
     matchLabels: {application: howdah, cluster-name: {{ $name }}}
   template:
     metadata:
-      labels: {application: howdah, cluster-name: {{ $name }}}
+      labels: {application: howdah, cluster-name: {{ $name }}{{ include "howdah.moreLabels" .Values.podLabels }}}
+      {{- with .Values.podAnnotations }}
+      annotations: {{ include "howdah.texts" . }}
+      {{- end }}
     spec:
-      {{- if eq $store "kubernetes" }}
-      serviceAccountName: {{ $name }}
-      {{- else }}
+      {{- with include "howdah.serviceAccount" . }}
+      serviceAccountName: {{ . }}
+      {{- end }}
+      {{- if ne $store "kubernetes" }}
       automountServiceAccountToken: false
+      {{- end }}
+      {{- with .Values.priorityClassName }}
+      priorityClassName: {{ quote . }}
       {{- end }}
       {{- with .Values.imagePullSecrets }}
       imagePullSecrets:
@@ -62,6 +76,12 @@ spec:
       {{- end }}
       # A leader switches over before it stops, and the shutdown checkpoint can take long after many writes.
       terminationGracePeriodSeconds: 300
+      {{- if .Values.topologySpreadConstraints }}
+      topologySpreadConstraints:
+        {{- range .Values.topologySpreadConstraints }}
+        - {{ merge (deepCopy .) (ternary dict (dict "labelSelector" (dict "matchLabels" (dict "application" "howdah" "cluster-name" $name))) (hasKey . "labelSelector")) | toJson }}
+        {{- end }}
+      {{- else }}
       # Spread the members across zones first, if the nodes have zone labels, and then across nodes.
       topologySpreadConstraints:
         - maxSkew: 1
@@ -69,7 +89,12 @@ spec:
           whenUnsatisfiable: ScheduleAnyway
           labelSelector:
             matchLabels: {application: howdah, cluster-name: {{ $name }}}
+      {{- end }}
       affinity:
+        {{- with .Values.affinity }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
+        {{- if not (hasKey (.Values.affinity | default dict) "podAntiAffinity") }}
         podAntiAffinity:
           preferredDuringSchedulingIgnoredDuringExecution:
             - weight: 1
@@ -77,11 +102,14 @@ spec:
                 topologyKey: kubernetes.io/hostname
                 labelSelector:
                   matchLabels: {application: howdah, cluster-name: {{ $name }}}
+        {{- end }}
       securityContext:
         runAsNonRoot: true
+        {{- if not .Values.assignedUser }}
         runAsUser: 999
         runAsGroup: 999
         fsGroup: 999
+        {{- end }}
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile: {type: RuntimeDefault}
       containers:
@@ -102,15 +130,22 @@ spec:
             - {name: PATRONI_SCOPE, value: {{ $name }}}
             # A member must have its pod's name, because the Kubernetes store keeps the member document in an annotation of that pod.
             - {name: PATRONI_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
+            {{- if or .Values.clusterSecret .Values.https }}
+            # A copy of these objects in another namespace must not name the original's pods.
+            - {name: POD_NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
+            {{- end }}
             {{- if .Values.clusterSecret }}
             # The members' addresses, passwords and certificates follow from these two.
             - name: PATRONI_MEMBERS
               value: "{{ range $i := until (int .Values.replicas) }}{{ if $i }},{{ end }}{{ $name }}-{{ $i }}.{{ $domain }}{{ end }}"
             - {name: PATRONI_SECRET_FILE, value: /etc/cluster-secret/secret}
-            {{- if not (hasKey .Values.variables "PATRONI_TLS_NAMES") }}
+            {{- with and (not (hasKey $variables "PATRONI_BOOTSTRAP_VOLUME_SIZE")) (include "howdah.volumeMegabytes" .) }}
+            - {name: PATRONI_BOOTSTRAP_VOLUME_SIZE, value: {{ . }}MB}
+            {{- end }}
+            {{- if not (hasKey $variables "PATRONI_TLS_NAMES") }}
             {{- $names := list }}
             {{- range list $name (print $name "-replica") (print $name "-pooler") }}
-            {{- $long := print . "." $.Release.Namespace }}
+            {{- $long := print . ".$(POD_NAMESPACE)" }}
             {{- $names = concat $names (list . $long (print $long ".svc") (print $long ".svc.cluster.local")) }}
             {{- end }}
             # Clients that connect through a Service can verify its name.
@@ -143,11 +178,11 @@ spec:
             {{- else }}
             - {name: PATRONI_RESTAPI_CONNECT_ADDRESS, value: "[$({{ $ip }})]:8008"}
             {{- end }}
-            {{- if not (hasKey .Values.variables "PATRONI_SYNCHRONOUS_MODE") }}
+            {{- if not (hasKey $variables "PATRONI_SYNCHRONOUS_MODE") }}
             # Commits wait for one standby, so a failover loses no acknowledged commit, and a dead leader is replaced before its lease ends.
             - {name: PATRONI_SYNCHRONOUS_MODE, value: quorum}
             {{- end }}
-            {{- if not (hasKey .Values.variables "PATRONI_FAILSAFE_MODE") }}
+            {{- if not (hasKey $variables "PATRONI_FAILSAFE_MODE") }}
             # Replacing a control plane can take the API servers down for longer than a lease. Failsafe mode keeps the leader running meanwhile.
             - {name: PATRONI_FAILSAFE_MODE, value: "true"}
             {{- end }}
@@ -178,14 +213,20 @@ spec:
             {{- with .Values.backups.repository }}
             - {name: PATRONI_BACKUP_REPOSITORY, value: {{ . | quote }}}
             {{- end }}
-            {{- range $variable, $value := .Values.variables }}
+            {{- if and (eq $store "members") (gt (int .Values.replicas) 3) }}
+            # The other pods hand their votes back when they stop, so the cluster can shrink to these in one step.
+            - name: PATRONI_RAFT_PERMANENT_ADDRS
+              {{- $suffix := empty .Values.clusterSecret | ternary (print $name "-members") $domain }}
+              value: "{{ range $i := until 3 }}{{ if $i }},{{ end }}{{ $name }}-{{ $i }}.{{ $suffix }}:2222{{ end }}"
+            {{- end }}
+            {{- range $variable, $value := $variables }}
             {{- if regexMatch $mine $variable }}
             {{- fail (printf "variables: %s is the chart's own; there are values for what can be chosen" $variable) }}
             {{- end }}
-            {{- if or (kindIs "map" $value) (kindIs "slice" $value) }}
+            {{- if not (kindIs "string" $value) }}
             - {name: {{ $variable }}, value: {{ $value | toRawJson | quote }}}
             {{- else }}
-            - {name: {{ $variable }}, value: {{ $value | toString | quote }}}
+            - {name: {{ $variable }}, value: {{ $value | quote }}}
             {{- end }}
             {{- end }}
           ports:
@@ -208,6 +249,14 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 3
+          {{- if ne $store "kubernetes" }}
+          # Passes while this pod's router leads to the primary. The routers decide which replica serves reads.
+          readinessProbe:
+            httpGet: {path: "/readiness?for=routing", port: rest{{ $scheme }}}
+            periodSeconds: 3
+            timeoutSeconds: 5
+            failureThreshold: 3
+          {{- else }}
           # Passes on the leader, and on a replica that streams with little lag. The replica Service sends clients only to ready pods.
           readinessProbe:
             httpGet: {path: /readiness, port: rest{{ $scheme }}}
@@ -215,6 +264,7 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 3
+          {{- end }}
           volumeMounts:
             - {name: data, mountPath: /var/lib/postgresql}
             - {name: shared-memory, mountPath: /dev/shm}

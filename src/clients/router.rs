@@ -130,8 +130,13 @@ pub fn alone(path: Option<&Path>, environment: &dyn Environment) -> anyhow::Resu
     let config = loaded.config.clone();
     let mut settings = config.router.clone();
     if !settings.is_wanted() {
+        let host = if environment.needs_ipv6(settings.members.clone()) {
+            "*"
+        } else {
+            "0.0.0.0"
+        };
         let everywhere = |port| HostPort {
-            host: "0.0.0.0".to_owned(),
+            host: host.to_owned(),
             port: Some(port),
         };
         settings.listen = Some(everywhere(5000));

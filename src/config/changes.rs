@@ -59,6 +59,27 @@ impl Setting {
         self.path.join(".")
     }
 
+    /// The name and value, if this is one of PostgreSQL's parameters.
+    pub(crate) fn as_parameter(&self) -> Option<(&str, String)> {
+        match &self.path[..] {
+            [top, section, name]
+                if top == "postgresql" && PARAMETER_KEYS.contains(&section.as_str()) =>
+            {
+                Some((name, shown(Some(&self.value))))
+            }
+            _ => None,
+        }
+    }
+
+    /// Whether somebody else has changed this setting of the cluster to a third value since the `previous` start.
+    pub(crate) fn overrules(&self, previous: &Document, cluster: &Document) -> bool {
+        !self.holds_in(cluster)
+            && self
+                .value_in(previous)
+                .zip(self.value_in(cluster))
+                .is_some_and(|(own, present)| !same_setting(own, present))
+    }
+
     fn value_in<'a>(&self, document: &'a Document) -> Option<&'a Value> {
         let (last, above) = self.path.split_last()?;
         let map = above

@@ -168,7 +168,7 @@ impl Production {
         let has_sample_file =
             has_sample_rules(&reader.layers.local) && reader.layers.variable_of(RULES).is_none();
         Some(Production {
-            needs_ipv6: own_host.is_some()
+            needs_ipv6: (own_host.is_some() || purpose == Purpose::Router)
                 && environment.needs_ipv6(own_host.iter().chain(&members).cloned().collect()),
             members,
             own_host,

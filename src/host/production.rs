@@ -45,6 +45,8 @@ impl Host {
             super::tasks::variables::advice(&config, &self.applied.previous_variables, stored);
         let logs_in = logs_in && !crate::moving::is_closed(stored);
         let has_primary = self.dynamic.standby_cluster.is_none();
+        let is_applying =
+            self.instance.is_unsettled() || self.instance.pending_restart_refresh_at().is_some();
         async move {
             let asking = async {
                 // A default in the dynamic configuration would override what the user has written there.
@@ -75,6 +77,7 @@ impl Host {
             Facts {
                 advice,
                 failed_login,
+                is_applying,
                 ignores_changed_variables: config.production.is_some()
                     && facts.server.is_ok()
                     && matches!(mark, Ok(None)),

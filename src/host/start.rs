@@ -202,19 +202,6 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
         Predecessor::Known(None) | Predecessor::Unknown => None,
     };
 
-    let applying = async {
-        let mut variables = tasks::variables::Variables::read(&config, store.clone()).await;
-        if matches!(predecessor, Predecessor::Known(_)) {
-            variables.apply_before_start().await;
-        }
-        variables
-    };
-    let variables = tokio::select! {
-        variables = applying => variables,
-        () = signals.stop() => return Ok(End::Clean),
-    };
-    let previous_variables = variables.previous.clone();
-
     let programs = instance::programs::of_data(&effective.settings);
     let programs = tokio::select! {
         programs = programs => programs,
@@ -229,6 +216,20 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
             (loaded.config.clone(), effective)
         }
     };
+
+    let applying = async {
+        let mut variables =
+            tasks::variables::Variables::read(&config, &effective.settings, store.clone()).await;
+        if matches!(predecessor, Predecessor::Known(_)) {
+            variables.apply_before_start().await;
+        }
+        variables
+    };
+    let variables = tokio::select! {
+        variables = applying => variables,
+        () = signals.stop() => return Ok(End::Clean),
+    };
+    let previous_variables = variables.previous.clone();
 
     let plan = Plan {
         me: config.name.clone(),

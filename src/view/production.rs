@@ -44,6 +44,9 @@ pub struct Facts {
     /// This cluster of the production mode is too old to apply changed variables.
     #[serde(default)]
     pub ignores_changed_variables: bool,
+    /// PostgreSQL has yet to get the configuration that this member has read, so a pending restart may not show yet.
+    #[serde(default)]
+    pub is_applying: bool,
     /// Sentences about variables that the cluster does not follow, and about clients that were refused.
     #[serde(default)]
     pub advice: Vec<String>,
@@ -152,6 +155,7 @@ impl Facts {
             failed_login: None,
             full_disk: None,
             ignores_changed_variables: false,
+            is_applying: false,
             has_sample_rules: config
                 .production
                 .as_ref()

@@ -9,6 +9,7 @@ use crate::cluster::{Cluster, Node, TIMEOUT, wait_until};
 use crate::restore::ctl;
 
 const WORK_MEM: &str = "POSTGRESQL_PARAMETERS_WORK_MEM";
+const LIBRARIES: &str = "POSTGRESQL_PARAMETERS_SHARED_PRELOAD_LIBRARIES";
 
 fn restart_with(node: &mut Node, variables: &[(&str, &str)]) {
     assert!(node.stop().success());
@@ -65,7 +66,19 @@ fn only_a_change_since_the_members_own_last_start_is_applied() {
     change(&mut cluster, other, &[]);
     cluster.nodes[other].await_log("work_mem = 8MB (the cluster has 9MB)");
     await_setting(&cluster, "work_mem", "9MB");
-    change(&mut cluster, one, &[(WORK_MEM, "8MB")]);
+    change(
+        &mut cluster,
+        one,
+        &[(WORK_MEM, "16mb"), (LIBRARIES, "pg_stat_statement")],
+    );
+    cluster.nodes[one].await_log("has no library pg_stat_statement");
+    await_setting(&cluster, "work_mem", "9MB");
+    change(
+        &mut cluster,
+        one,
+        &[(WORK_MEM, "8MB"), (LIBRARIES, "pg_stat_statements")],
+    );
+    cluster.nodes[one].await_log("shared_preload_libraries = pg_stat_statements");
     await_setting(&cluster, "work_mem", "8MB");
 
     let cloned = &mut cluster.nodes[other];
@@ -135,7 +148,14 @@ fn a_rolling_restart_raises_and_lowers_limits_and_stops_at_a_failure() {
         ctl(node, &[&["edit-config", "--force"], parameters].concat()).unwrap();
         ctl(
             node,
-            &["restart", "--rolling", "--force", "--timeout", timeout],
+            &[
+                "restart",
+                "--rolling",
+                "--pending",
+                "--force",
+                "--timeout",
+                timeout,
+            ],
         )
     };
     roll(&["-pmax_connections=120"], "60").unwrap();
@@ -159,5 +179,20 @@ fn a_rolling_restart_raises_and_lowers_limits_and_stops_at_a_failure() {
             .filter(|it| app(it, "SELECT").is_ok())
             .count(),
         2
+    );
+}
+
+#[test]
+fn a_rolling_restart_does_not_begin_without_a_member() {
+    let (mut cluster, [leader, one, _]) = start();
+    assert!(cluster.nodes[one].stop().success());
+    let said = ctl(
+        &cluster.nodes[leader],
+        &["restart", "--rolling", "--force", "--timeout", "5"],
+    )
+    .unwrap_err();
+    assert!(
+        said.contains("the rolling restart stops") && !said.contains("Success"),
+        "{said}"
     );
 }

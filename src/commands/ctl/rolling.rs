@@ -6,7 +6,7 @@ use hyper::Method;
 use serde_json::{Value, json};
 
 use super::calls::call;
-use super::{Done, Failure, Session, Target, error, leader};
+use super::{Done, Failure, Session, Target, check, error, leader};
 use crate::clock;
 use crate::cluster::{Cluster, Member};
 use crate::peers::Members;
@@ -133,6 +133,39 @@ impl Rolling<'_> {
         }
     }
 
+    /// Waits until the member knows whether the cluster's configuration needs a restart.
+    async fn await_configuration(&self, member: &Member) -> Done {
+        let end = clock::now() + self.timeout;
+        loop {
+            let wanted = self
+                .target
+                .load()
+                .await?
+                .cluster
+                .config
+                .map(|it| Value::Object(it.data));
+            let known = self
+                .get(member, "config")
+                .await
+                .ok()
+                .and_then(|it| serde_json::from_str(&it).ok());
+            if known == wanted
+                && !check::facts_of(self.peers, member)
+                    .await
+                    .is_ok_and(|it| it.is_applying)
+            {
+                return Ok(());
+            }
+            if clock::now() >= end {
+                return stopped(&format!(
+                    "{} has not applied the cluster's configuration",
+                    member.name
+                ));
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
     /// A standby learns its primary's limits from the WAL.
     async fn await_replay(&self, member: &Member, position: Option<u64>) -> Done {
         let end = clock::now() + self.timeout;
@@ -204,12 +237,33 @@ impl Session<'_> {
             );
         }
         let names: Vec<MemberName> = cluster.members.keys().cloned().collect();
+        // A dead member's key expires, and then only the list of hosts shows that the cluster has none to spare.
+        let local = super::settings::load(&self.arguments, None, self.environment)?;
+        if let Some(hosts) = local
+            .production
+            .map(|it| it.members)
+            .filter(|it| local.scope == rolling.target.name && it.len() > names.len())
+        {
+            return stopped(&format!(
+                "only {} of the members {} are running",
+                names.len(),
+                hosts.join(", ")
+            ));
+        }
         let cluster = rolling
             .settle(&names, SETTLE_TIMEOUT.min(rolling.timeout), |_| None)
             .await?;
         let Some(leader) = cluster.leader_member() else {
             return stopped("the cluster has no leader");
         };
+        let mut has_pending = false;
+        for member in cluster.members.values() {
+            rolling.await_configuration(member).await?;
+            has_pending |= is_pending(&rolling.status(member).await?);
+        }
+        if rolling.only_pending && !has_pending {
+            return self.screen.line("Success: no member has a pending restart");
+        }
         let standbys = || cluster.members.values().filter(|it| it.name != leader.name);
         // The standbys go first in every case. They show that the new settings start, and take the limits that are raised.
         for member in standbys() {

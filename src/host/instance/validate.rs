@@ -9,6 +9,7 @@ use crate::config::Dynamic;
 use crate::ha::observation::Upstream;
 use crate::postgres::files::params::Parameters;
 use crate::postgres::files::validate;
+use crate::postgres::files::version_rules::{self, Verdict};
 use crate::postgres::files::write::Recovery;
 use crate::postgres::process::binaries::ToolError;
 use crate::types::{PgVersion, Role};
@@ -97,7 +98,13 @@ impl Host {
             let mut seen = Vec::new();
             let mut lines = Vec::new();
             for plan in plans {
-                let settings = plan.settings_to_validate(version);
+                let mut settings = plan.settings_to_validate(version);
+                // These never reach the files, and the user must hear of them too.
+                for (name, value) in plan.effective.parameters.iter() {
+                    if matches!(version_rules::check(name, value, version), Verdict::Drop(_)) {
+                        settings.set(name, value);
+                    }
+                }
                 if seen.contains(&settings) {
                     continue;
                 }

@@ -15,10 +15,11 @@ use crate::cluster::wire;
 use crate::config::defaults::Release;
 use crate::config::{Config, Dynamic, Secret, changes};
 use crate::host::log_dedup::LogDedup;
-use crate::postgres::application;
 use crate::postgres::files::conninfo::Upstream;
+use crate::postgres::files::validate;
 use crate::postgres::sql::Target;
 use crate::postgres::wal::beside;
+use crate::postgres::{Settings, application};
 use crate::stores::{Document, Expect, Freshness, Refusal, Store, Write};
 use crate::types::PgState;
 use crate::view::node::NodeView;
@@ -40,6 +41,8 @@ pub(in crate::host) struct Variables {
     /// The settings at the previous start.
     pub(in crate::host) previous: Map<String, Value>,
     current: Record,
+    /// The changed settings that PostgreSQL accepts and that the cluster has yet to get.
+    changed: Vec<changes::Setting>,
     /// What needs no more work.
     done: Record,
 }
@@ -59,7 +62,11 @@ pub(in crate::host) fn advice(
 }
 
 impl Variables {
-    pub(in crate::host) async fn read(config: &Config, store: Store) -> Variables {
+    pub(in crate::host) async fn read(
+        config: &Config,
+        server: &Settings,
+        store: Store,
+    ) -> Variables {
         let reading = beside(config, |config| {
             let follows = config.production.is_some()
                 && Release::of_data(&config.postgresql.data_dir).is_some();
@@ -75,6 +82,11 @@ impl Variables {
             config: config.clone(),
             store,
             previous: done.settings.clone(),
+            changed: usable(
+                changes::differing(&current.settings, &done.settings),
+                server,
+            )
+            .await,
             current,
             done,
         }
@@ -90,13 +102,12 @@ impl Variables {
     }
 
     async fn apply_settings(&mut self) -> anyhow::Result<()> {
-        let changed = changes::differing(&self.current.settings, &self.done.settings);
-        if !changed.is_empty() {
-            self.write(&changed).await?;
+        if !self.changed.is_empty() {
+            self.write(&self.changed).await?;
         }
         self.done.settings.clone_from(&self.current.settings);
         // PostgreSQL may fail to start with the new value, and the rollback must count as a change.
-        if !changed.is_empty() {
+        if !std::mem::take(&mut self.changed).is_empty() {
             self.save().await;
         }
         Ok(())
@@ -132,6 +143,14 @@ impl Variables {
                         "applied changed variables to the cluster: {}",
                         lines.join(", ")
                     );
+                    if changed
+                        .iter()
+                        .any(|it| it.overrules(&self.previous, &stored.data))
+                    {
+                        tracing::warn!(
+                            "these variables have replaced values from `edit-config` or another member; if they are out of date, correct them and restart this member"
+                        );
+                    }
                     return Ok(());
                 }
                 Write::Refused(Refusal::Precondition) => {}
@@ -220,7 +239,7 @@ impl Variables {
         }) else {
             return;
         };
-        let changed = changes::differing(&self.current.settings, &self.done.settings);
+        let changed = self.changed.clone();
         until_done("variables", async || self.apply_settings().await).await;
         if let Some(cluster) = &mut first {
             for setting in changed {
@@ -267,6 +286,24 @@ impl Variables {
             }
         }
     }
+}
+
+/// Leaves out what PostgreSQL rejects. A typing mistake on one host would otherwise replace a good value, or stop every member's next start.
+async fn usable(changed: Vec<changes::Setting>, server: &Settings) -> Vec<changes::Setting> {
+    let mut usable = Vec::new();
+    for setting in changed {
+        if let Some((name, value)) = setting.as_parameter()
+            && let Ok(Some(why)) =
+                tokio::time::timeout(START_TIMEOUT, validate::objection(server, name, &value)).await
+        {
+            tracing::warn!(
+                "the changed variable for {name} is not applied: {why}. Correct it, and restart this member"
+            );
+        } else {
+            usable.push(setting);
+        }
+    }
+    usable
 }
 
 /// A standby cluster, and the copy of a move, have the roles of their source.

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io::{self, Write as _};
+use std::path::Path;
 use std::process::Stdio;
 
 use crate::postgres::Settings;
@@ -48,6 +49,26 @@ pub async fn refused(
         groups.push(others);
     }
     Ok(refused)
+}
+
+/// Why a server could not start, or admit a session, with this setting. `None` also stands for a check that could not be made.
+pub async fn objection(settings: &Settings, name: &str, value: &str) -> Option<String> {
+    if let Ok(Some(printed)) = rejection(settings, &[(name, value)]).await {
+        return Some(reason(&printed));
+    }
+    ["shared_preload_libraries", "session_preload_libraries"]
+        .iter()
+        .find(|it| it.eq_ignore_ascii_case(name))?;
+    let mut ask = settings.tool("pg_config");
+    ask.arg("--pkglibdir");
+    let printed = binaries::run_checked(ask).await.ok()?;
+    let directory = Some(Path::new(printed.trim())).filter(|it| it.is_dir())?;
+    let mut libraries = value
+        .split(',')
+        .map(|it| it.trim().trim_matches('"').trim_start_matches("$libdir/"));
+    let missing = libraries
+        .find(|it| !directory.join(it).exists() && !directory.join(format!("{it}.so")).exists())?;
+    Some(format!("{} has no library {missing}", directory.display()))
 }
 
 /// The program's error output for a file with these settings, or `None` if it accepts them.

@@ -396,7 +396,7 @@ pub fn of_backups(report: Option<&Value>) -> Vec<Finding> {
         found.push(finding(
             "restore",
             "no restore has been tried",
-            "Set PATRONI_BACKUP_TRIAL_SCHEDULE, and wait for its first trial. PATRONI_BACKUP_TRIAL_AT_ONCE=true brings that forward.",
+            "Wait for the first trial, which needs PATRONI_BACKUP_TRIAL_SCHEDULE. With PATRONI_BACKUP_TRIAL_AT_ONCE=true, it follows the first backup.",
         ));
     } else if let Some(why) = trial["failed"].as_str() {
         found.push(finding(
@@ -465,6 +465,7 @@ mod tests {
                 failed_login: None,
                 full_disk: None,
                 ignores_changed_variables: false,
+                is_applying: false,
                 latest_defaults: None,
                 missed_defaults: Default::default(),
                 has_sample_rules: false,

@@ -148,6 +148,10 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
     }
     let guarded = crate::init::enforces_earlier_deadline();
     let leftover = Leftover::of(&effective.settings, dynamic.ttl, dynamic.pause, guarded);
+    tokio::select! {
+        cleared = tasks::membership::set_stale_copy_aside(&config) => cleared.context("set an outdated copy of the embedded store aside")?,
+        () = signals.stop() => return Ok(End::Clean),
+    }
     let roll = tokio::select! {
         roll = roll_call::begin(&config, &effective.settings, &client, &view, &slot) => roll?,
         () = signals.stop() => return Ok(End::Clean),

@@ -551,6 +551,15 @@ impl Dcs for Kubernetes {
             annotations.insert("initialize_confirmed", Some(revision.0.to_string()));
         }
         let deadline = self.api.timings.deadline();
+        if matches!(
+            (document, expect, value),
+            (Document::Initialize, Expect::Absent, "")
+        ) && let Some(name) = self.cache.sibling_in_other_store()
+        {
+            return Write::Refused(Refusal::Rejected(format!(
+                "the pod {name} serves with another store, so this pod creates no second cluster; give the StatefulSet its former store"
+            )));
+        }
         let written = match expect {
             Expect::Anything => self.write(deadline, part, &annotations, None).await,
             Expect::At(revision) => {

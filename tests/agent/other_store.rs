@@ -47,6 +47,7 @@ fn a_released_members_peers_are_known_and_a_failover_gives_them_up() {
             "PATRONI_RAFT_DATA_DIR".to_owned(),
             format!("{}/raft", node.dir.display()),
         );
+        node.environment = node.variables();
         node.program = Some(vec![released.program()]);
         node.start();
     }
@@ -89,4 +90,51 @@ fn a_paused_cluster_changes_its_store_without_a_restart() {
     ctl(&cluster.nodes[leader], &["resume", "--wait"]).unwrap();
     cluster.nodes[leader].query("CREATE TABLE t ()");
     assert_eq!(cluster.nodes[leader].postmaster(), postmaster);
+}
+
+#[test]
+fn a_store_that_was_used_before_does_not_elect_its_last_leader() {
+    let (mut cluster, etcd) = (
+        Cluster::start_with(3, &[("PATRONI_SYNCHRONOUS_MODE", "quorum")]),
+        Etcd::start(),
+    );
+    let (first, wire) = (cluster.await_primary(), etcd.wire());
+    let [second, third] = [1, 2].map(|n| (first + n) % 3);
+    // The member that stops last is the only voter that its store remembers, and misses a commit in the other store.
+    for (round, order) in [
+        [third, second, first],
+        [first, third, second],
+        [second, third, first],
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        let last = order[2];
+        if cluster.await_primary() != last {
+            let switchover = [
+                "--strict-exit",
+                "switchover",
+                "--force",
+                "--candidate",
+                &cluster.nodes[last].name,
+            ];
+            wait_until("the switchover is made", TIMEOUT, || {
+                ctl(&cluster.nodes[last], &switchover).is_ok()
+            });
+            cluster.await_healthy();
+        }
+        assert!(cluster.nodes[order[0]].stop().success());
+        cluster.nodes[last].query(&format!("CREATE TABLE t{round} ()"));
+        for at in &order[1..] {
+            assert!(cluster.nodes[*at].stop().success());
+        }
+        for at in order {
+            match cluster.nodes[at].environment.remove("PATRONI_ETCD3_PROXY") {
+                Some(_) => cluster.nodes[at].start(),
+                None => start_on(&mut cluster.nodes[at], &wire),
+            }
+        }
+        cluster.await_healthy();
+        cluster.nodes[cluster.await_primary()].query(&format!("TABLE t{round}"));
+    }
 }

@@ -14,6 +14,7 @@ use crate::ha::is_store_in_use;
 use crate::ha::observation::FormerStore;
 use crate::host::log_dedup::LogDedup;
 use crate::postgres::wal::beside;
+use crate::stores::StoreDisk;
 use crate::tunables::Tunables;
 use crate::types::MemberName;
 
@@ -23,6 +24,9 @@ struct Record {
     member: String,
     store: String,
     members: BTreeSet<String>,
+    /// Any copy of the embedded store on this disk was made after the member had been in `store`.
+    #[serde(default)]
+    has_no_stale_copy: bool,
 }
 
 fn path(data_dir: &Path) -> PathBuf {
@@ -41,6 +45,7 @@ impl Record {
             member: config.name.to_string(),
             store: store.to_owned(),
             members,
+            has_no_stale_copy: false,
         }
     }
 
@@ -78,6 +83,23 @@ impl Record {
             &serde_json::to_vec(self)?,
         )
     }
+}
+
+/// Keeps a member that returns to the embedded store from opening the copy that it left there, whose leader key would look alive.
+pub(in crate::host) async fn set_stale_copy_aside(config: &Config) -> anyhow::Result<()> {
+    let config = config.clone();
+    tokio::task::spawn_blocking(move || {
+        let record = Record::read(&config).filter(|it| it.store != config.dcs.name() && !it.has_no_stale_copy);
+        let Some((disk, record)) = StoreDisk::of(&config).zip(record) else {
+            return Ok(());
+        };
+        if disk.inspect()?.is_some() {
+            let kept = disk.set_aside()?;
+            tracing::warn!("the cluster has used {} since this member's copy of the embedded store, which is set aside as {}", record.store, kept.display());
+        }
+        Ok(Record { has_no_stale_copy: true, ..record }.write(&config.postgresql.data_dir)?)
+    })
+    .await?
 }
 
 /// Starts the task, and returns what the record says about another store.

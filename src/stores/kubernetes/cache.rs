@@ -62,6 +62,17 @@ impl Cache {
         }
     }
 
+    /// The name of a pod that [serves elsewhere](Object::serves_elsewhere).
+    pub(super) fn sibling_in_other_store(&self) -> Option<String> {
+        let own = self.pod(self.me.as_ref()?.as_str())?;
+        self.state()
+            .pods
+            .objects
+            .values()
+            .find(|it| it.serves_elsewhere(&own))
+            .map(|it| it.name.clone())
+    }
+
     pub(super) fn changes(&self) -> watch::Receiver<u64> {
         self.changes.subscribe()
     }

@@ -32,6 +32,9 @@ pub(super) struct Pod {
     pub(super) ip: Option<String>,
     pub(super) hostname: Option<String>,
     pub(super) node: Option<String>,
+    /// The UID of the StatefulSet or other object that has made the pod.
+    pub(super) owner: Option<String>,
+    pub(super) is_ready: bool,
 }
 
 impl Object {
@@ -51,8 +54,23 @@ impl Object {
                 ip: text(&value["status"]["podIP"]).filter(|ip| !ip.is_empty()),
                 hostname: text(&value["spec"]["hostname"]).filter(|it| !it.is_empty()),
                 node: text(&value["spec"]["nodeName"]).filter(|it| !it.is_empty()),
+                owner: text(&metadata["ownerReferences"][0]["uid"]),
+                is_ready: value["status"]["conditions"]
+                    .as_array()
+                    .into_iter()
+                    .flatten()
+                    .any(|it| it["type"] == "Ready" && it["status"] == "True"),
             }),
         })
+    }
+
+    /// Whether this pod serves as a member in another store: it is ready, is of another revision of the same StatefulSet, and has no document here.
+    pub(super) fn serves_elsewhere(&self, sibling: &Object) -> bool {
+        const REVISION: &str = "controller-revision-hash";
+        let pods = self.pod.as_ref().zip(sibling.pod.as_ref());
+        pods.is_some_and(|(pod, other)| pod.is_ready && pod.owner == other.owner)
+            && self.labels.get(REVISION) != sibling.labels.get(REVISION)
+            && self.annotation("status").is_none()
     }
 
     pub(super) fn annotation(&self, name: &str) -> Option<&str> {

@@ -29,6 +29,15 @@ pub(in crate::ha) fn electorate<'a>(
     turn: &Turn<'_>,
     cluster: &'a Cluster,
 ) -> Option<Electorate<'a>> {
+    // A store that the members return to may have the voters of its last use. All peers take part in that election, so their WAL decides.
+    if turn.obs.former_store.is_some()
+        && cluster
+            .leader
+            .as_ref()
+            .is_none_or(|it| it.name == turn.obs.me)
+    {
+        return None;
+    }
     let outsiders = match turn.obs.settings.synchronous {
         Synchronous::Off => return None,
         // The voters may have come back from older snapshots than this member, and they leave the key to it.

@@ -251,3 +251,24 @@ fn a_session_lasts_only_while_the_same_process_renews_the_key() {
     assert_eq!(renewed().session(), None, "Patroni has renewed it");
     assert_eq!(first.claimed("b", 30, WallTime(0)).session(), None);
 }
+
+#[test]
+fn only_a_ready_sibling_of_another_revision_without_a_document_serves_elsewhere() {
+    let pod = |owner: &str, revision: &str, ready: &str, annotation: &str| {
+        let metadata = json!({
+            "name": "a", "resourceVersion": "1", "ownerReferences": [{"uid": owner}],
+            "labels": {"controller-revision-hash": revision}, "annotations": {annotation: "{}"},
+        });
+        Object::parse(&json!({"kind": "Pod", "metadata": metadata, "status": {"conditions": [{"type": "Ready", "status": ready}]}})).unwrap()
+    };
+    let own = pod("set", "new", "False", "status");
+    assert!(pod("set", "old", "True", "other").serves_elsewhere(&own));
+    for other in [
+        pod("pooler", "old", "True", "other"),
+        pod("set", "new", "True", "other"),
+        pod("set", "old", "False", "other"),
+        pod("set", "old", "True", "status"),
+    ] {
+        assert!(!other.serves_elsewhere(&own));
+    }
+}

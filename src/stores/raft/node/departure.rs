@@ -109,6 +109,7 @@ impl Node {
             return self.depart().await;
         }
         self.departing.store(true, Ordering::SeqCst);
+        let mut obstacle = "no leader takes its vote back".to_owned();
         let resigning = async {
             loop {
                 self.depart().await;
@@ -122,8 +123,9 @@ impl Node {
                         )
                         .await
                     {
-                        Ok(Reply::VotersChanged) => return Ok(()),
-                        Ok(Reply::Rejected(why)) => return Err(why),
+                        Ok(Reply::VotersChanged) => return,
+                        // A voter that is restarting may be back in time.
+                        Ok(Reply::Rejected(why)) => obstacle = why,
                         Ok(_) | Err(_) => {}
                     }
                 }
@@ -131,11 +133,8 @@ impl Node {
             }
         };
         match timeout(RESIGNATION_TIMEOUT, resigning).await {
-            Ok(Ok(())) => tracing::info!("raft: this node has no vote until it returns"),
-            Ok(Err(why)) => tracing::info!("raft: this node stays a voter: {why}"),
-            Err(_) => tracing::info!(
-                "raft: this node stays a voter, because no leader takes its vote back"
-            ),
+            Ok(()) => tracing::info!("raft: this node has no vote until it returns"),
+            Err(_) => tracing::info!("raft: this node stays a voter: {obstacle}"),
         }
     }
 }

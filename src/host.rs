@@ -19,6 +19,7 @@ mod health;
 pub(crate) mod instance;
 mod job;
 mod jobs;
+pub(crate) use jobs::import::trial as import_trial;
 mod leadership;
 mod observe;
 mod peers;

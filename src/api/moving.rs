@@ -7,17 +7,20 @@ use std::time::Duration;
 use axum::extract::{Extension, Request, State};
 use serde_json::{Value, json};
 
+use crate::clock;
 use crate::moving::Wish;
 use crate::view::moving::MoveRequest;
 
 use super::actions::Answer;
 use super::{Api, BodyRequirement, Context, ask_through, read_object};
 
+const PROBE_TIMEOUT: Duration = Duration::from_secs(15);
 const DEFAULT_MAX_PAUSE: Duration = Duration::from_secs(5);
 /// A cutover reads all data on both sides before it begins.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
-/// Takes `{"action": "status"}`, or the action `rehearse`, `cutover`, `cancel`, `finish` or `abandon`. `max_pause` is in seconds.
+/// Takes `{"action": "status"}`, or the action `probe`, `compare`, `rehearse`, `cutover`, `take-over`, `cancel`, `finish` or `abandon`.
+/// `max_pause` is in seconds; `accepted` and `all` are as in [`MoveRequest`].
 pub(super) async fn post(
     State(api): State<Arc<Api>>,
     Extension(context): Extension<Context>,
@@ -40,9 +43,18 @@ pub(super) async fn post(
                 "lag_bytes": report.lag,
                 "held_bytes": report.held,
                 "rehearsed_seconds": report.rehearsed.map(|it| it.as_secs_f64()),
-                "problem": report.problem,
+                "measured_seconds_ago": report.measured_at.map(|it| clock::now().since(it).as_secs()),
+                "problem": report.trouble(clock::now()),
             })));
         }
+        Some("probe") => {
+            let _long = api.long_call(&context)?;
+            return Ok(
+                api.json(&ask_through(&moves.probes, Some(PROBE_TIMEOUT), |reply| reply).await)
+            );
+        }
+        Some("compare") => Wish::Compare,
+        Some("take-over") => Wish::TakeOver,
         Some("rehearse") => Wish::Rehearse,
         Some("cutover") => Wish::Cutover,
         Some("cancel") => Wish::Cancel,
@@ -51,7 +63,7 @@ pub(super) async fn post(
         Some(_) | None => {
             return Err(api.text(
                 400,
-                "\"action\" should be status, rehearse, cutover, cancel, finish or abandon",
+                "\"action\" should be status, probe, compare, rehearse, cutover, take-over, cancel, finish or abandon",
             ));
         }
     };
@@ -72,6 +84,11 @@ pub(super) async fn post(
     let request = |reply| MoveRequest {
         wish,
         max_pause,
+        accepted: body
+            .get("accepted")
+            .and_then(Value::as_array)
+            .map(|all| all.iter().filter_map(Value::as_u64).collect()),
+        lists_all: body.get("all") == Some(&Value::Bool(true)),
         reply,
     };
     match ask_through(&moves.requests, Some(REQUEST_TIMEOUT), request).await {

@@ -24,10 +24,31 @@ pub struct Statement {
     pub line: usize,
 }
 
+impl Statement {
+    /// The file or directory that this line includes.
+    #[must_use]
+    pub fn included(&self) -> Option<PathBuf> {
+        let place = self.file.parent().unwrap_or(Path::new("/"));
+        matches!(
+            self.name.as_str(),
+            "include" | "include_if_exists" | "include_dir"
+        )
+        .then(|| place.join(&self.value))
+    }
+}
+
 /// Reads a file and everything that it includes, in order; of two settings with one name, the later one counts. Anything unreadable is skipped,
 /// because PostgreSQL reports it itself.
 #[must_use]
 pub fn read(file: &Path) -> Vec<Statement> {
+    let mut found = read_with_includes(file);
+    found.retain(|it| it.included().is_none());
+    found
+}
+
+/// Like [`read`], and lists the lines that include other files too.
+#[must_use]
+pub fn read_with_includes(file: &Path) -> Vec<Statement> {
     let mut found = Vec::new();
     include(file, 0, &mut found);
     found
@@ -80,19 +101,19 @@ pub fn of_member(
 }
 
 fn include(file: &Path, depth: usize, found: &mut Vec<Statement>) {
-    let Ok(bytes) = fs::read(file) else { return };
+    let (Ok(bytes), true) = (fs::read(file), depth < MAX_INCLUDE_DEPTH) else {
+        return;
+    };
     for statement in of_text(&String::from_utf8_lossy(&bytes), file, 0) {
-        let place = file.parent().unwrap_or(Path::new("/"));
-        let named = place.join(&statement.value);
-        match statement.name.as_str() {
-            _ if depth >= MAX_INCLUDE_DEPTH => {}
-            "include" | "include_if_exists" => include(&named, depth + 1, found),
-            "include_dir" => {
-                for file in files_of(&named).unwrap_or_default() {
-                    include(&file, depth + 1, found);
-                }
+        let files = match statement.included() {
+            Some(directory) if statement.name == "include_dir" => {
+                files_of(&directory).unwrap_or_default()
             }
-            _ => found.push(statement),
+            other => Vec::from_iter(other),
+        };
+        found.push(statement);
+        for file in files {
+            include(&file, depth + 1, found);
         }
     }
 }

@@ -6,6 +6,8 @@
 //! - This cluster admits clients only from [`Phase::Moved`] on, and the record changes only by compare-and-set.
 //! - The source's fence is set or lifted only through the session of [`Step::Lock`], and only after a [`Step::Record`] that followed that lock. Taking
 //!   the lock ends the last holder's session, so a late statement of the last holder fails.
+//!
+//! The exception is [`Wish::TakeOver`], for a source that is lost. There the operator vouches that it stays stopped, and it is fenced if it returns.
 
 use serde_json::{Map, Value, json};
 
@@ -52,10 +54,14 @@ pub enum Phase {
     Cancelling,
     /// The source is as it was, and this cluster stays closed.
     Cancelled,
+    /// The source is lost, and this cluster prepares for clients with the commits that it has.
+    Salvaging,
+    /// This cluster takes writes, and fences the lost source if that returns.
+    Guarding,
 }
 
 impl Phase {
-    pub const ALL: [Phase; 9] = [
+    pub const ALL: [Phase; 11] = [
         Phase::Copying,
         Phase::Following,
         Phase::Fencing,
@@ -65,6 +71,8 @@ impl Phase {
         Phase::Done,
         Phase::Cancelling,
         Phase::Cancelled,
+        Phase::Salvaging,
+        Phase::Guarding,
     ];
 
     #[must_use]
@@ -79,13 +87,20 @@ impl Phase {
             Phase::Done => "done",
             Phase::Cancelling => "cancelling",
             Phase::Cancelled => "cancelled",
+            Phase::Salvaging => "salvaging",
+            Phase::Guarding => "guarding",
         }
     }
 
     /// Whether this cluster admits clients.
     #[must_use]
     pub fn is_open(self) -> bool {
-        matches!(self, Phase::Moved | Phase::Done)
+        matches!(self, Phase::Moved | Phase::Guarding | Phase::Done)
+    }
+
+    #[must_use]
+    pub fn is_cancelled(self) -> bool {
+        matches!(self, Phase::Cancelling | Phase::Cancelled)
     }
 }
 
@@ -145,7 +160,7 @@ impl Move {
         })
     }
 
-    /// Puts the record into a dynamic configuration. From [`Phase::Opening`] on, the cluster is not a standby cluster.
+    /// Puts the record into a dynamic configuration. A cluster that prepares for clients ceases to be a standby cluster.
     pub fn write(&self, configuration: &mut Map<String, Value>) {
         let mut record = json!({
             "route": self.route.name(),
@@ -161,7 +176,7 @@ impl Move {
             record["remark"] = remark.as_str().into();
         }
         configuration.insert(KEY.to_owned(), record);
-        if self.phase == Phase::Opening {
+        if matches!(self.phase, Phase::Opening | Phase::Salvaging) {
             configuration.shift_remove(STANDBY_CLUSTER);
         }
     }
@@ -173,9 +188,13 @@ impl Move {
         let cutover = match phase {
             Phase::Fencing => Some(serial),
             Phase::Copying | Phase::Following | Phase::Cancelled => None,
-            Phase::Lifting | Phase::Opening | Phase::Moved | Phase::Done | Phase::Cancelling => {
-                self.cutover
-            }
+            Phase::Lifting
+            | Phase::Opening
+            | Phase::Moved
+            | Phase::Done
+            | Phase::Cancelling
+            | Phase::Salvaging
+            | Phase::Guarding => self.cutover,
         };
         Move {
             phase,
@@ -194,6 +213,12 @@ pub fn is_closed(configuration: &Map<String, Value>) -> bool {
     configuration.contains_key(KEY) && !Move::of(configuration).is_some_and(|it| it.phase.is_open())
 }
 
+/// Whether a change of the dynamic configuration removes the record of a cancelled move.
+#[must_use]
+pub fn opens_cancelled(before: &Map<String, Value>, after: &Map<String, Value>) -> bool {
+    Move::of(before).is_some_and(|it| it.phase == Phase::Cancelled) && !after.contains_key(KEY)
+}
+
 /// Checks a user's change of the dynamic configuration.
 ///
 /// # Errors
@@ -210,6 +235,11 @@ pub fn check_change(
             "a move is under way, so `move` and `standby_cluster` must stay as they are; end it with `patronictl move cutover` or `patronictl move cancel`",
         );
     }
+    if opens_cancelled(before, after) {
+        return Err(
+            "the source of the cancelled move may take writes; `patronictl move cutover --without-source` opens this cluster once it is stopped",
+        );
+    }
     // An earlier record would make the leader open the source again.
     match after.contains_key(KEY) && !is_kept(KEY) {
         true => Err("only the leader writes the key `move`; leave it out"),
@@ -220,9 +250,13 @@ pub fn check_change(
 /// What a user asks for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Wish {
+    /// Say what the source's logins would find different here.
+    Compare,
     /// Do all of a cutover that needs no fence.
     Rehearse,
     Cutover,
+    /// Open this cluster without the source, which is stopped for good.
+    TakeOver,
     Cancel,
     Finish,
     /// Finish without the source, which is gone.
@@ -231,6 +265,8 @@ pub enum Wish {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Step {
+    /// List what the source's logins would find different here.
+    Compare,
     /// Compare the two sides, and measure the work that needs the fence.
     Verify,
     /// Become the only one who can change the source's fence.
@@ -243,6 +279,10 @@ pub enum Step {
     Drain,
     /// Check that the leader's data has that mark, and make it fit for clients.
     Open,
+    /// Fail if any member reaches the source.
+    Probe,
+    /// Make the data fit for clients without the source's last changes.
+    Salvage,
     /// Lift the fence, if [`Move::cutover`] says that there may be one.
     Lift,
     /// Remove the move's own objects on both sides.
@@ -281,6 +321,22 @@ const CANCEL: &[Step] = &[
     Step::Record(Phase::Cancelled),
 ];
 
+/// The source may return during the salvage, which can take long.
+const TAKE_OVER: &[Step] = &[
+    Step::Probe,
+    Step::Record(Phase::Salvaging),
+    Step::Salvage,
+    Step::Probe,
+    Step::Record(Phase::Guarding),
+];
+
+const GUARD: &[Step] = &[
+    Step::Lock,
+    Step::Fence,
+    Step::Clean,
+    Step::Record(Phase::Done),
+];
+
 /// The end of `plan`, from `first` on.
 fn rest(plan: &'static [Step], first: Step) -> &'static [Step] {
     let at = plan.iter().position(|step| *step == first);
@@ -299,6 +355,17 @@ pub fn duty(phase: Phase) -> &'static [Step] {
         Phase::Opening => rest(CUTOVER, Step::Open),
         Phase::Moved => rest(CUTOVER, Step::Clean),
         Phase::Cancelling => rest(CANCEL, Step::Lock),
+        Phase::Salvaging => rest(TAKE_OVER, Step::Salvage),
+        Phase::Guarding => GUARD,
+    }
+}
+
+/// The steps that give the writes back to the source when [`Step::Open`] has run out of time. A promoted copy cannot follow again.
+#[must_use]
+pub fn retreat(route: Route) -> &'static [Step] {
+    match route {
+        Route::Physical => rest(CANCEL, Step::Lock),
+        Route::Logical => GIVE_UP,
     }
 }
 
@@ -308,29 +375,47 @@ pub fn duty(phase: Phase) -> &'static [Step] {
 /// Says why the wish cannot be fulfilled in this phase.
 pub fn plan(phase: Phase, wish: Wish) -> Result<&'static [Step], &'static str> {
     use Phase::{
-        Cancelled, Cancelling, Copying, Done, Fencing, Following, Lifting, Moved, Opening,
+        Cancelled, Cancelling, Copying, Done, Fencing, Following, Guarding, Lifting, Moved,
+        Opening, Salvaging,
     };
     match (wish, phase) {
+        (Wish::Compare, Following) => Ok(&[Step::Compare]),
         (Wish::Rehearse, Following) => Ok(&[Step::Verify]),
         (Wish::Cutover, Following) => Ok(CUTOVER),
         (Wish::Cutover, Opening | Moved | Done) => Ok(duty(phase)),
+        (Wish::Compare, _)
+        | (Wish::Cancel, Cancelled)
+        | (Wish::TakeOver, Moved | Guarding | Done) => Ok(&[]),
+        (
+            Wish::TakeOver,
+            Following | Fencing | Lifting | Opening | Cancelling | Cancelled | Salvaging,
+        ) => Ok(TAKE_OVER),
         (Wish::Rehearse, Opening | Moved | Done) => Err("the cutover has been made already"),
-        (Wish::Rehearse | Wish::Cutover, Copying) => Err("the copy is not complete"),
+        (Wish::Rehearse | Wish::Cutover, Salvaging | Guarding) => {
+            Err("a cutover without the source has been asked for already")
+        }
+        (Wish::Rehearse | Wish::Cutover | Wish::TakeOver, Copying) => {
+            Err("the copy is not complete")
+        }
         (Wish::Rehearse | Wish::Cutover, Fencing | Lifting) => {
             Err("an earlier cutover is being taken back; try again when the move is following")
         }
-        (Wish::Cancel, Cancelled) => Ok(&[]),
-        (Wish::Cancel, Copying | Following | Fencing | Lifting | Opening | Cancelling) => {
-            Ok(CANCEL)
-        }
-        (Wish::Cancel, Moved | Done) => {
+        (
+            Wish::Cancel,
+            Copying | Following | Fencing | Lifting | Opening | Cancelling | Salvaging,
+        ) => Ok(CANCEL),
+        (Wish::Cancel, Moved | Guarding | Done) => {
             Err("this cluster takes writes already, and the source does not have them")
         }
         (Wish::Finish, Moved) => Ok(&[Step::Clean, Step::Forget]),
-        (Wish::Finish, Done) | (Wish::Abandon, Moved | Done) => Ok(&[Step::Forget]),
-        (Wish::Finish | Wish::Abandon, Copying | Following | Fencing | Lifting | Opening) => {
-            Err("the cutover has not been made")
-        }
+        (Wish::Finish, Guarding) => Err(
+            "the leader waits to close the source if it returns; add --without-source once it never can",
+        ),
+        (Wish::Finish, Done) | (Wish::Abandon, Moved | Guarding | Done) => Ok(&[Step::Forget]),
+        (
+            Wish::Finish | Wish::Abandon,
+            Copying | Following | Fencing | Lifting | Opening | Salvaging,
+        ) => Err("the cutover has not been made"),
         (Wish::Rehearse | Wish::Cutover | Wish::Finish | Wish::Abandon, Cancelling | Cancelled) => {
             Err(
                 "the move has been cancelled; remove this cluster, and create it again to move anew",
@@ -379,8 +464,9 @@ mod tests {
             after.shift_remove(key);
             assert!(check_change(&following, &after).is_err());
         }
+        assert!(check_change(&configuration(Phase::Cancelled), &Map::new()).is_err());
         assert_eq!(
-            check_change(&configuration(Phase::Cancelled), &Map::new()),
+            check_change(&configuration(Phase::Done), &Map::new()),
             Ok(())
         );
         assert!(check_change(&configuration(Phase::Done), &configuration(Phase::Fencing)).is_err());

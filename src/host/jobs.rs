@@ -4,7 +4,7 @@
 mod archiving;
 mod copy;
 mod create;
-mod import;
+pub(super) mod import;
 mod launch;
 mod logical_slots;
 mod lost;

@@ -285,6 +285,7 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
         context.clone(),
         Arc::clone(&store),
         &config,
+        dynamic.document.clone(),
         pooler_password.clone(),
     );
     tokio::task::spawn_local(tasks::pooler::provide(pooler_password, context.clone()));

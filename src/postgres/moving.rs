@@ -10,9 +10,12 @@ pub mod fence;
 pub mod files;
 pub mod large_objects;
 pub mod late;
+pub mod logins;
 pub mod publication;
 pub mod relations;
 pub mod roles;
+pub mod sequences;
+pub mod server_settings;
 pub mod slots;
 pub mod subscription;
 pub mod tools;
@@ -38,6 +41,7 @@ pub const PREFIX: &str = "howdah_move";
 pub const CONTROL_DATABASE: &str = "template1";
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The pause between two looks at something that clients are waiting for.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -46,7 +50,7 @@ pub const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// once, but wait for no standby. Keepalives end the session of a member whose host has died, and with it its slots and locks.
 const SESSION_SQL: &str = "SET datestyle = iso; SET intervalstyle = postgres; SET extra_float_digits = 3; SET timezone = 'UTC'; SET bytea_output = hex; \
     SET lc_monetary = 'C'; SET xmloption = content; SET array_nulls = on; SET row_security = off; SET jit = off; SET synchronous_commit = local; \
-    SET tcp_keepalives_idle = 30; SET tcp_keepalives_interval = 10; SET tcp_keepalives_count = 3";
+    SET tcp_keepalives_idle = 30; SET tcp_keepalives_interval = 10; SET tcp_keepalives_count = 3; SET application_name = 'howdah move'";
 
 /// A reason why the move cannot go on, however often it is tried.
 #[derive(Debug, thiserror::Error)]
@@ -105,6 +109,11 @@ impl Source {
             .connect_limit(CONNECT_TIMEOUT)
             .statement_limit(None)
             .writable()
+    }
+
+    /// Whether a PostgreSQL server answers at any of the addresses, if only to refuse.
+    pub async fn answers(&self) -> bool {
+        self.target(CONTROL_DATABASE).answers(PROBE_TIMEOUT).await
     }
 
     /// Opens a session at the source. Its statements have no time limit.
@@ -203,13 +212,38 @@ async fn pipe(from: &Session, origin: &str, to: &Session, table: &str) -> Result
     Ok(())
 }
 
-/// Joins at most a few names for a message.
+/// Ends the local sessions whose locks keep another waiting, other than the move's own. Until the cutover they can only be trying the copy out.
+///
+/// # Errors
+/// The query fails.
+pub async fn evict_blockers(local: &Session) -> Result<(), SqlError> {
+    let end = "SELECT pid, pg_terminate_backend(pid) FROM pg_stat_activity
+        WHERE application_name <> 'howdah move' AND backend_type IN ('client backend', 'autovacuum worker')
+        AND pid IN (SELECT unnest(pg_blocking_pids(pid)) FROM pg_stat_activity WHERE wait_event_type = 'Lock')";
+    for pid in texts(local, end).await? {
+        tracing::info!(
+            "move: the session {pid} on the copy is ended, because its locks are in the way"
+        );
+    }
+    Ok(())
+}
+
+tokio::task_local! {
+    /// Whether the user has asked for whole lists.
+    pub static LISTS_ALL: bool;
+}
+
+/// Joins names for a message: only a few, unless [`LISTS_ALL`] is set.
 #[must_use]
 pub fn listed(names: &[String]) -> String {
     const SHOWN: usize = 10;
     match names.split_at_checked(SHOWN) {
-        Some((shown, rest)) if !rest.is_empty() => {
-            format!("{} and {} more", shown.join(", "), rest.len())
+        Some((shown, rest)) if !rest.is_empty() && LISTS_ALL.try_with(|it| *it) != Ok(true) => {
+            format!(
+                "{} and {} more (--all lists them)",
+                shown.join(", "),
+                rest.len()
+            )
         }
         Some(_) | None => names.join(", "),
     }

@@ -86,13 +86,14 @@ pub async fn database(settings: &Settings, name: &str) -> Result<(), BootstrapEr
 }
 
 /// Creates the application's role and database, and makes the role the owner of the database and of its schema `public`. A role or database that
-/// exists already is altered to match.
+/// exists already is altered to match, except that with `keeps_owners` such a database stays as it is.
 ///
 /// # Errors
 /// The server cannot be reached or rejects a statement.
 pub async fn application(
     settings: &Settings,
     application: &Application,
+    keeps_owners: bool,
 ) -> Result<(), BootstrapError> {
     let Application {
         username,
@@ -110,6 +111,9 @@ pub async fn application(
         source,
     })?;
     let created = async {
+        if keeps_owners && has_database(&server, database).await? {
+            return Ok(());
+        }
         create_database(&server, database).await?;
         let name = quote_identifier(database);
         server
@@ -180,11 +184,15 @@ pub(crate) async fn session(settings: &Settings, database: &str) -> Result<Sessi
     Ok(session)
 }
 
+async fn has_database(session: &Session, name: &str) -> Result<bool, SqlError> {
+    let there = "SELECT FROM pg_catalog.pg_database WHERE datname = $1::text";
+    Ok(!session.query(there, &[&name]).await?.is_empty())
+}
+
 /// Creates a database unless it exists.
 pub(super) async fn create_database(session: &Session, name: &str) -> Result<(), SqlError> {
     // Check first, because a failed CREATE DATABASE would leave an error in the server's log.
-    let there = "SELECT FROM pg_catalog.pg_database WHERE datname = $1::text";
-    if !session.query(there, &[&name]).await?.is_empty() {
+    if has_database(session, name).await? {
         return Ok(());
     }
     let create = format!("CREATE DATABASE {}", quote_identifier(name));

@@ -140,6 +140,20 @@ impl Target {
         }
     }
 
+    /// Whether a server answers at any of the addresses within `limit`, whatever it says.
+    pub(super) async fn answers(&self, limit: Duration) -> bool {
+        let parameters = [("user", "postgres")];
+        let pings = self
+            .addresses
+            .iter()
+            .map(|it| tokio::time::timeout(limit, super::wire::ping(it, &parameters)));
+        let answers = futures_util::future::join_all(pings).await;
+        answers
+            .into_iter()
+            .flatten()
+            .any(|it| it != super::wire::Ping::NoResponse)
+    }
+
     /// Fires no login triggers. It needs a superuser, and PostgreSQL 17.
     #[must_use]
     pub fn without_triggers(mut self) -> Target {

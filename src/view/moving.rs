@@ -6,6 +6,7 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::moving::Wish;
+use crate::types::Moment;
 
 /// One member's measurements of a move.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -20,6 +21,53 @@ pub struct Report {
     pub rehearsed: Option<Duration>,
     /// What keeps failing.
     pub problem: Option<String>,
+    /// When `lag` was measured.
+    pub measured_at: Option<Moment>,
+    pub stall: Option<Stall>,
+    /// The source counts the move as a synchronous standby.
+    pub confirms_commits: bool,
+}
+
+/// Why the source's changes do not arrive.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum Stall {
+    #[error(
+        "the stream from the source keeps failing, and PostgreSQL's log on the leader says why; if the copy has diverged after a failover of the source, cancel the move and begin it again"
+    )]
+    Fails,
+    #[error(
+        "the stream from the source stands still; wait if it is applying a large transaction, or else end the open transactions on the copy"
+    )]
+    StandsStill,
+}
+
+impl Report {
+    /// What `move status` shows as the problem.
+    #[must_use]
+    pub fn trouble(&self, now: Moment) -> Option<String> {
+        const SILENCE: Duration = Duration::from_secs(30);
+
+        let silence = self
+            .measured_at
+            .map(|it| now.since(it))
+            .filter(|it| *it > SILENCE && self.activity.is_none());
+        let confirms = "the source counts the move as a synchronous standby; name only its own standbys in synchronous_standby_names";
+        (self.problem.clone())
+            .or(silence.map(|it| {
+                format!(
+                    "the source or the copy has not answered for {} s",
+                    it.as_secs()
+                )
+            }))
+            .or(self.stall.map(|it| it.to_string()))
+            .or(self.confirms_commits.then(|| confirms.to_owned()))
+    }
+}
+
+/// Stands for a difference that the user has been shown.
+#[must_use]
+pub fn fingerprint(line: &str) -> u64 {
+    crc32c::crc32c(line.as_bytes()).into()
 }
 
 #[derive(Debug)]
@@ -27,6 +75,10 @@ pub struct MoveRequest {
     pub wish: Wish,
     /// A cutover is given up if the source has been fenced for this long, and its last changes have not arrived.
     pub max_pause: Duration,
+    /// The [`fingerprint`] of each difference that the user accepts, or `None` for any.
+    pub accepted: Option<Vec<u64>>,
+    /// Lists are not shortened.
+    pub lists_all: bool,
     /// Receives lines for the user, or the reason of a failure.
     pub reply: oneshot::Sender<Result<Vec<String>, String>>,
 }
@@ -37,6 +89,8 @@ pub struct Moves {
     /// The job that makes the copy writes to it too.
     pub report: watch::Sender<Arc<Report>>,
     pub requests: mpsc::Sender<MoveRequest>,
+    /// Asks whether the source answers this member.
+    pub probes: mpsc::Sender<oneshot::Sender<bool>>,
 }
 
 impl PartialEq for Moves {

@@ -1,5 +1,8 @@
 //! Follows docs/move-in.md: moves a source that is hard to move, under writes, into members in the production mode.
 
+mod exits;
+mod trials;
+
 use testkit::containers::moving::{PATIENCE, PROVIDER, Scene};
 
 use crate::docker::{Container, docker, image, try_run_once, wait_for, wait_until};
@@ -30,6 +33,44 @@ fn awkward_source(story: &str, route: &str) -> Scene {
         scene.at_source("postgres", "CREATE TABLE notes AS SELECT 1 AS id");
     }
     scene
+}
+
+/// A source of the members' version, whose application has one table.
+fn plain_source(story: &str) -> Scene {
+    let scene = Scene::new(story, 17);
+    scene.at_source("postgres", "CREATE ROLE app LOGIN PASSWORD 'app-password'");
+    scene.at_source("postgres", "CREATE DATABASE app OWNER app");
+    scene.at_source("app", "SET ROLE app; CREATE TABLE orders (id serial PRIMARY KEY); INSERT INTO orders DEFAULT VALUES");
+    scene
+}
+
+/// Runs a statement through the first member's router, as soon as that admits the role.
+fn as_client(scene: &Scene, role: &str, statement: &str) -> Result<String, String> {
+    let url = format!("postgresql://{role}:{role}-password@db1:5000/app");
+    let run = |statement| scene.members[0].exec(&["psql", &url, "-qAtc", statement]);
+    wait_until("the cluster admits the client", PATIENCE, || {
+        run("SELECT").is_ok()
+    });
+    run(statement)
+}
+
+/// Repeats work that changes no definition until the source is closed for good, and returns after the first round.
+fn start_upkeep(scene: &Scene) {
+    let script = "until [ -e /tmp/closed ]; do psql -qX -U app app -v ON_ERROR_STOP=1 -c 'TRUNCATE batches, lines, drafts' \
+        -c 'INSERT INTO batches VALUES (1); INSERT INTO lines VALUES (1, 1)' -c 'VACUUM FULL batches' -c 'REINDEX TABLE CONCURRENTLY kinds' \
+        -c 'CLUSTER typed USING typed_pkey; ALTER TABLE typed SET WITHOUT CLUSTER' -c 'ALTER TABLE kinds ALTER day TYPE date USING day + 0' \
+        -c 'ANALYZE accounts' -c 'REFRESH MATERIALIZED VIEW totals' -c 'GRANT USAGE ON SCHEMA public TO PUBLIC' && touch /tmp/kept; sleep 2; done";
+    docker(&["exec", "-d", &scene.old.full, "bash", "-c", script]);
+    wait_until(
+        "the upkeep has run, and autovacuum is at work",
+        PATIENCE,
+        || {
+            let vacuums =
+                "SELECT count(*) FROM pg_stat_activity WHERE query ~ '^autovacuum: .*history'";
+            scene.old.shell("test -e /tmp/kept").is_ok()
+                && scene.at_source("postgres", vacuums) == "1"
+        },
+    );
 }
 
 fn login(route: &str) -> &'static str {
@@ -204,7 +245,8 @@ fn survives_the_loss_of_the_leader_in_each_phase(route: &str) {
     scene.await_commits(true);
     scene.await_members();
 
-    // The hook holds the physical route's promotion, and the lock keeps the logical route from restoring row security.
+    // The hook holds the physical route's promotion, and the lock keeps the logical route from restoring row security. The move spares
+    // sessions that have its name.
     let leader = scene.leader();
     leader.shell("touch /tmp/hold").unwrap();
     let _lock = (route == "logical").then(|| {
@@ -212,7 +254,7 @@ fn survives_the_loss_of_the_leader_in_each_phase(route: &str) {
             &leader,
             "postgres",
             "app",
-            "LOCK private IN ACCESS SHARE MODE",
+            "SET application_name = 'howdah move'; LOCK private IN ACCESS SHARE MODE",
         )
     });
     std::thread::scope(|scope| {
@@ -294,6 +336,7 @@ fn moves_everything(route: &str) {
     scene.start_writing();
     scene.start_members(1, route, login, &[]);
     println!("{}", scene.await_status("Expected pause"));
+    start_upkeep(&scene);
     let member = &scene.members[0];
     let as_client = |port: u16| {
         member.exec(&[
@@ -337,7 +380,10 @@ fn moves_everything(route: &str) {
     scene.await_commits(true);
 
     scene.hold_client();
+    // A forgotten transaction on the copy does not hold the cutover up.
+    let _forgotten = Holder::new(member, "postgres", "app", "TABLE keyless");
     println!("{}", scene.ctl(&CUTOVER).unwrap());
+    scene.old.shell("touch /tmp/closed").unwrap();
     let moved = scene.at_member(member, "app", contents(route)).unwrap();
     let dump = |server: &Container, user: &str| {
         let dump = format!(
@@ -345,14 +391,7 @@ fn moves_everything(route: &str) {
         );
         server.shell(&dump).unwrap()
     };
-    let properties = dump(
-        member,
-        if route == "logical" {
-            "postgres"
-        } else {
-            PROVIDER
-        },
-    );
+    let properties = dump(member, "postgres");
     scene.release_client();
     scene.await_commits(false);
     wait_until("the pooler serves", PATIENCE, || {
@@ -381,6 +420,17 @@ fn moves_everything(route: &str) {
         ),
         "0"
     );
+    let orphan =
+        "INSERT INTO batches VALUES (2); INSERT INTO lines VALUES (2, 2); DELETE FROM batches";
+    assert!(
+        scene
+            .at_member(member, "app", orphan)
+            .unwrap_err()
+            .contains("violates foreign key")
+    );
+    if route == "physical" {
+        self::as_client(&scene, PROVIDER, "SELECT").unwrap();
+    }
     here("postgres", "CREATE DATABASE another");
     here(
         "postgres",
@@ -429,9 +479,12 @@ fn a_difference_stops_the_cutover_and_a_schema_change_cancels_the_move() {
         "{refused}"
     );
 
-    scene.at_source("app", "ALTER TABLE scratch ALTER n TYPE bigint USING n + 1");
+    scene.at_source(
+        "app",
+        "INSERT INTO scratch VALUES (1); ALTER TABLE scratch ALTER n TYPE bigint USING n + 1",
+    );
     let status = scene.await_status("Phase: cancelled");
-    assert!(status.contains("table public.scratch"), "{status}");
+    assert!(status.contains(r#"table "public"."scratch""#), "{status}");
     assert_eq!(schema(&scene), before);
     assert!(
         scene

@@ -1,6 +1,6 @@
 //! The phases of a move, taken by members that die, fail and go on late, and of which several may believe that they lead.
 
-use howdah_core::moving::{Move, Phase, Route, Step, Wish, duty, plan};
+use howdah_core::moving::{Move, Phase, Route, Step, Wish, duty, plan, retreat};
 use proptest::prelude::*;
 use proptest::test_runner::{Config, RngSeed, TestRunner};
 
@@ -18,12 +18,17 @@ enum Event {
     Commit,
     /// A failover takes the cluster back to before its last drain.
     DataIsLost,
+    /// The source stops, or starts again.
+    SourceIsLost(bool),
+    /// The member's next step runs out of time.
+    Hangs(usize),
 }
 
 #[derive(Default)]
 struct Member {
     record: Option<Move>,
     steps: Vec<Step>,
+    has_probed: bool,
 }
 
 struct World {
@@ -33,20 +38,25 @@ struct World {
     members: [Member; MEMBERS],
     lock: Option<usize>,
     is_fenced: bool,
+    is_lost: bool,
+    /// The cluster has opened on the operator's word that the source stays stopped.
+    is_taken_over: bool,
     commits: u32,
     /// The commits that this cluster has, and the mark on its data.
     copy: (u32, Option<u64>),
 }
 
 impl World {
-    fn new(tamper: fn(&mut Vec<Step>)) -> World {
-        let record = Move::new(Route::Logical, "m".to_owned());
+    fn new(route: Route, tamper: fn(&mut Vec<Step>)) -> World {
+        let record = Move::new(route, "m".to_owned());
         World {
             tamper,
             record: Some(record.entering(Phase::Following)),
             members: Default::default(),
             lock: None,
             is_fenced: false,
+            is_lost: false,
+            is_taken_over: false,
             commits: 0,
             copy: (0, None),
         }
@@ -54,6 +64,10 @@ impl World {
 
     fn is_open(&self) -> bool {
         self.record.as_ref().is_none_or(|it| it.phase.is_open())
+    }
+
+    fn source_takes_writes(&self) -> bool {
+        !self.is_fenced && !self.is_lost
     }
 
     fn begin(&mut self, member: usize, wish: Option<Wish>) {
@@ -65,11 +79,19 @@ impl World {
         (self.tamper)(&mut steps);
         self.lock.take_if(|holder| *holder == member);
         let record = self.record.clone();
-        self.members[member] = Member { record, steps };
+        self.members[member] = Member {
+            record,
+            steps,
+            has_probed: false,
+        };
     }
 
     fn step(&mut self, member: usize) {
-        let Member { record, steps } = &mut self.members[member];
+        let Member {
+            record,
+            steps,
+            has_probed,
+        } = &mut self.members[member];
         let (Some(record), false) = (record, steps.is_empty()) else {
             return;
         };
@@ -79,9 +101,16 @@ impl World {
             .as_ref()
             .is_some_and(|it| it.serial == record.serial);
         match steps.remove(0) {
-            Step::Verify | Step::Clean => {}
+            Step::Compare | Step::Verify | Step::Clean | Step::Lock | Step::Drain
+                if self.is_lost =>
+            {
+                steps.clear()
+            }
+            Step::Compare | Step::Verify | Step::Clean | Step::Salvage => {}
+            Step::Probe if self.is_lost => *has_probed = true,
             Step::Lock => self.lock = Some(member),
             Step::Record(phase) if is_current => {
+                self.is_taken_over |= phase == Phase::Guarding && *has_probed;
                 *record = record.entering(phase);
                 self.record = Some(record.clone());
             }
@@ -90,13 +119,21 @@ impl World {
             Step::Lift if holds_lock => self.is_fenced &= record.cutover.is_none(),
             Step::Drain => self.copy = (self.commits, record.cutover),
             Step::Open if self.copy.1 == record.cutover => {}
-            Step::Record(_) | Step::Forget | Step::Fence | Step::Lift | Step::Open => steps.clear(),
+            Step::Open => *steps = retreat(record.route).to_vec(),
+            Step::Record(_) | Step::Forget | Step::Fence | Step::Lift | Step::Probe => {
+                steps.clear()
+            }
         }
     }
 
     fn check(&self) -> Result<(), TestCaseError> {
         let phase = self.record.as_ref().map(|it| it.phase);
-        if self.is_open() {
+        if self.is_taken_over {
+            prop_assert!(
+                self.is_fenced || phase != Some(Phase::Done),
+                "a source that has returned stays open"
+            );
+        } else if self.is_open() {
             prop_assert!(self.is_fenced, "both sides take writes");
             prop_assert_eq!(self.copy.0, self.commits, "commits are lost");
         }
@@ -123,7 +160,15 @@ impl World {
                     self.step(member);
                     self.members[member].steps.clear();
                 }
-                Event::Commit => self.commits += u32::from(!self.is_fenced),
+                Event::Hangs(member) => {
+                    let Member { record, steps, .. } = &mut self.members[member];
+                    *steps = match (record, steps.first()) {
+                        (Some(record), Some(Step::Open)) => retreat(record.route).to_vec(),
+                        (_, _) => Vec::new(),
+                    };
+                }
+                Event::SourceIsLost(is_lost) => (self.is_lost, self.lock) = (is_lost, None),
+                Event::Commit => self.commits += u32::from(self.source_takes_writes()),
                 // A member that has checked the mark records the move only while a majority has the data.
                 Event::DataIsLost => {
                     let is_checked =
@@ -148,6 +193,7 @@ fn events() -> impl Strategy<Value = Vec<Event>> {
     let wish = prop_oneof![
         8 => Just(None),
         8 => Just(Some(Wish::Cutover)),
+        2 => Just(Some(Wish::TakeOver)),
         1 => proptest::sample::select(&[Wish::Rehearse, Wish::Cancel, Wish::Finish, Wish::Abandon][..]).prop_map(Some),
     ];
     let event = prop_oneof![
@@ -156,6 +202,8 @@ fn events() -> impl Strategy<Value = Vec<Event>> {
         1 => (0..MEMBERS).prop_map(Event::StepsUnaware),
         3 => Just(Event::Commit),
         1 => Just(Event::DataIsLost),
+        1 => any::<bool>().prop_map(Event::SourceIsLost),
+        1 => (0..MEMBERS).prop_map(Event::Hangs),
     ];
     proptest::collection::vec(event, 0..30)
 }
@@ -171,21 +219,60 @@ fn run(test: impl Fn(Vec<Event>) -> Result<(), TestCaseError>) -> Result<(), Str
     outcome.map_err(|error| error.to_string())
 }
 
+/// The commands are those of docs/move-in.md, "If a side is lost".
 #[test]
-fn at_most_one_side_takes_writes_and_in_the_end_one_does() {
+fn from_every_state_a_command_leads_to_exactly_one_side_that_takes_writes() {
     run(|events| {
-        let mut world = World::new(|_| {});
-        world.play(&events)?;
-        world.settle(None)?;
-        // Only data that lacks the cutover's mark needs the user.
-        let lacks_mark = |it: &Move| it.phase == Phase::Opening && it.cutover != world.copy.1;
-        if world.record.as_ref().is_some_and(lacks_mark) {
-            world.settle(Some(Wish::Cancel))?;
+        for (route, loses_source) in Route::ALL
+            .into_iter()
+            .flat_map(|it| [(it, false), (it, true)])
+        {
+            let mut world = World::new(route, |_| {});
+            world.play(&events)?;
+            // With `finish --without-source`, the operator has vouched that the source never returns.
+            let loses_source = loses_source || (world.is_taken_over && world.record.is_none());
+            world.play(&[Event::SourceIsLost(loses_source)])?;
+            world.settle(None)?;
+            if loses_source {
+                world.settle(Some(Wish::TakeOver))?;
+            } else if world
+                .record
+                .as_ref()
+                .is_some_and(|it| it.phase == Phase::Salvaging)
+            {
+                world.settle(Some(Wish::Cancel))?;
+            }
+            prop_assert_ne!(world.is_open(), world.source_takes_writes());
+            if world.record.is_some() {
+                world.play(&[Event::SourceIsLost(false)])?;
+                world.settle(None)?;
+                prop_assert_ne!(
+                    world.is_open(),
+                    world.source_takes_writes(),
+                    "after the source's return"
+                );
+            }
         }
-        prop_assert!(
-            world.is_open() || !world.is_fenced,
-            "neither side takes writes"
-        );
+        Ok(())
+    })
+    .unwrap();
+}
+
+/// If the cluster is lost, the operator opens the source by hand. That is needed only where the record says that a cutover has begun.
+#[test]
+fn a_lost_cluster_leaves_the_source_closed_only_in_a_cutover_and_cancel_opens_it() {
+    run(|events| {
+        let mut world = World::new(Route::Physical, |_| {});
+        world.play(&events)?;
+        if !world.is_open() {
+            prop_assert!(
+                !world.is_fenced || world.record.as_ref().is_some_and(|it| it.cutover.is_some())
+            );
+            world.play(&[Event::SourceIsLost(false), Event::DataIsLost])?;
+            world.settle(Some(Wish::Cancel))?;
+            world.play(&[Event::Steps(1, 20), Event::Steps(2, 20)])?;
+            prop_assert!(world.source_takes_writes() && !world.is_open());
+        }
         Ok(())
     })
     .unwrap();
@@ -193,7 +280,8 @@ fn at_most_one_side_takes_writes_and_in_the_end_one_does() {
 
 #[test]
 fn a_plan_without_one_of_its_guards_is_caught() {
-    let faults: [fn(&mut Vec<Step>); 3] = [
+    let faults: [fn(&mut Vec<Step>); 4] = [
+        |steps| steps.retain(|step| *step != Step::Probe),
         |steps| steps.retain(|step| *step != Step::Record(Phase::Lifting)),
         |steps| steps.retain(|step| *step != Step::Open),
         |steps| {
@@ -203,7 +291,7 @@ fn a_plan_without_one_of_its_guards_is_caught() {
         },
     ];
     for (number, fault) in faults.into_iter().enumerate() {
-        let outcome = run(|events| World::new(fault).play(&events));
+        let outcome = run(|events| World::new(Route::Logical, fault).play(&events));
         assert!(outcome.is_err(), "fault {number} goes unnoticed");
     }
 }

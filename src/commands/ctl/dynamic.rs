@@ -300,6 +300,16 @@ impl Session<'_> {
         let from_stdin = [&arguments.apply, &arguments.replace]
             .iter()
             .any(|source| source.as_deref() == Some("-"));
+        let keeps_rest = data
+            .iter()
+            .all(|(key, it)| current.data.get(key) == Some(it))
+            && current.data.keys().all(|key| {
+                data.contains_key(key)
+                    || [crate::moving::KEY, "standby_cluster"].contains(&key.as_str())
+            });
+        if crate::moving::opens_cancelled(&current.data, &data) && keeps_rest {
+            return self.take_over(&target, arguments.force).await;
+        }
         crate::moving::check_change(&current.data, &data).or_else(error)?;
         let local = super::settings::load(&self.arguments, None, self.environment)?;
         for line in config::side_effects::of_change(&local, &current.data, &data) {

@@ -6,14 +6,18 @@ use clap::{Args, Subcommand};
 use hyper::Method;
 use serde_json::{Value, json};
 
+use crate::cluster::Member;
 use crate::config::import::Address;
 use crate::config::{Config, Dynamic, Secret};
 use crate::host::instance::effective::Effective;
 use crate::moving::{Move, Phase, Route};
+use crate::peers::Members;
 use crate::postgres::files::introspect;
 use crate::postgres::moving::check::{self, ALL_WAYS, Here, Survey, Way};
 use crate::postgres::moving::tools::Tools;
-use crate::postgres::moving::{PREFIX, Source, fence, listed};
+use crate::postgres::moving::{LISTS_ALL, PREFIX, Source, fence};
+use crate::types::PgState;
+use crate::view::moving::fingerprint;
 use crate::view::upgrade::Finding;
 
 use super::backups::Leader;
@@ -36,7 +40,13 @@ pub(super) struct Moving {
 #[derive(Debug, Subcommand)]
 enum Action {
     /// Say how a server can move in, and what would not move. It changes nothing, and needs no cluster.
-    Check(SourceArgument),
+    Check {
+        #[command(flatten)]
+        source: SourceArgument,
+        /// Do not shorten lists.
+        #[arg(long)]
+        all: bool,
+    },
     /// Show the phase, the progress, the lag, the WAL held at the source and the expected pause.
     Status(ClusterArgument),
     /// Verify the copy, close the source, and open this cluster.
@@ -65,7 +75,13 @@ struct Cutover {
     /// Open the source again if its last changes have not arrived after this long.
     #[arg(long, value_name = "SECONDS", default_value_t = 5.0)]
     max_pause: f64,
-    /// Do not ask for confirmation.
+    /// Open this cluster with the commits that it has, because the source is lost for good.
+    #[arg(long, conflicts_with_all = ["check", "max_pause"])]
+    without_source: bool,
+    /// Do not shorten lists.
+    #[arg(long)]
+    all: bool,
+    /// Do not ask for confirmation, and accept whatever differs.
     #[arg(long)]
     force: bool,
 }
@@ -91,7 +107,7 @@ struct Finish {
 impl Session<'_> {
     pub(super) async fn moving(&mut self, arguments: Moving) -> Done {
         match arguments.action {
-            Action::Check(source) => self.check_source(&source).await,
+            Action::Check { source, all } => LISTS_ALL.scope(all, self.check_source(&source)).await,
             Action::Clean(source) => self.clean_source(&source).await,
             Action::Status(cluster) => self.move_status(&cluster).await,
             Action::Cutover(cutover) => self.cut_over(&cutover).await,
@@ -99,12 +115,12 @@ impl Session<'_> {
                 let target = self.open_default(&cluster).await?;
                 if !force {
                     let question = format!(
-                        "{} will stay closed, and another move has to copy everything again. Cancel the move?",
+                        "The new cluster {} will stay closed, and another move has to copy everything again. Cancel the move?",
                         target.name
                     );
                     self.screen.confirm_or(&question, "The move goes on")?;
                 }
-                self.wish(&target, &json!({"action": "cancel"})).await?;
+                self.cancel_move(&target).await?;
                 self.screen
                     .line("The move is cancelled, and the source is as it was")
             }
@@ -168,15 +184,27 @@ impl Session<'_> {
                     .collect()
             }
         };
-        let survey = Survey::take(
+        let mut survey = Survey::take(
             Tools::connect(&address, &settings).await?,
             &wanted,
             &here,
             ALL_WAYS,
         )
         .await?;
+        if [Some(Route::Logical), None]
+            .into_iter()
+            .any(|way| !survey.findings(way).any(|it| it.blocks))
+        {
+            crate::host::import_trial::load_schemas(&mut survey, &settings, version).await;
+        }
         let obstacles = |way: Way| survey.findings(way).filter(|it| it.blocks).count();
-        let Some(best) = ALL_WAYS.iter().copied().min_by_key(|way| obstacles(*way)) else {
+        // The check of the physical route ends at these two obstacles, which are the hardest to remove.
+        let fits = survey.is_superuser && survey.tools.version.major() == version.major();
+        let ways = ALL_WAYS
+            .iter()
+            .copied()
+            .filter(|way| fits || *way != Some(Route::Physical));
+        let Some(best) = ways.min_by_key(|way| obstacles(*way)) else {
             return Ok(());
         };
         let title = |way: Way| {
@@ -208,7 +236,7 @@ impl Session<'_> {
             .map(|it| format!("{} ({} MB)", it.name, it.bytes >> 20))
             .collect();
         let parameters: Vec<String> = survey
-            .parameters
+            .parameters(best)
             .iter()
             .map(|(name, value)| format!("{name} = {value}"))
             .collect();
@@ -221,6 +249,11 @@ impl Session<'_> {
             }
         }
         self.show_remedies(survey.findings(best))?;
+        if best == Some(Route::Physical) && obstacles(Some(Route::Logical)) > 0 {
+            self.screen.line("\nThe logical route would need more:")?;
+            let mut needs = survey.findings(Some(Route::Logical)).filter(|it| it.blocks);
+            needs.try_for_each(|it| self.screen.line(&format!("- {}", it.text)))?;
+        }
         match obstacles(best) {
             0 => Ok(()),
             _ => error(format!("{address} cannot move in until that is done")),
@@ -243,7 +276,7 @@ impl Session<'_> {
         if !closed.is_empty() {
             self.screen.line(&format!(
                 "Note: these databases accept no connections, and were not looked at: {}",
-                listed(&closed)
+                closed.join(", ")
             ))?;
         }
         self.screen.line(&format!("{address} is cleaned up"))
@@ -257,19 +290,7 @@ impl Session<'_> {
         let mut report = Value::Null;
         // Before the cluster has a leader, only the member that copies has something to say.
         for member in leader_first(cluster) {
-            let answer = call(
-                &peers,
-                member,
-                Method::POST,
-                "move",
-                Some(&json!({"action": "status"})),
-                STATUS_TIMEOUT,
-            )
-            .await;
-            let theirs = answer
-                .ok()
-                .and_then(|it| serde_json::from_str::<Value>(&it.body).ok())
-                .unwrap_or_default();
+            let theirs = report_of(&peers, member).await;
             if record.is_some() || theirs["activity"].is_string() {
                 report = theirs;
                 break;
@@ -298,6 +319,19 @@ impl Session<'_> {
         } else {
             "open the ports"
         };
+        let failing = leader_first(cluster)
+            .into_iter()
+            .find_map(|it| Some(format!("; {}: {}", it.name, it.last_failure.as_ref()?)))
+            .unwrap_or_default();
+        let problem = match cluster.leader_member() {
+            _ if phase == Phase::Copying || phase.is_cancelled() => text("problem"),
+            None => Some(format!("the cluster has no leader{failing}")),
+            Some(leader) if leader.state != Some(PgState::Running) => {
+                Some(format!("PostgreSQL does not run on the leader{failing}"))
+            }
+            Some(_) if report.is_null() => Some("the leader does not answer".to_owned()),
+            Some(_) => text("problem"),
+        };
         let lines = [
             ("Phase", Some(phase.name().to_owned())),
             (
@@ -306,7 +340,10 @@ impl Session<'_> {
             ),
             (
                 "Databases",
-                record.as_ref().map(|it| it.databases.join(", ")),
+                record
+                    .as_ref()
+                    .map(|it| it.databases.join(", "))
+                    .filter(|it| !it.is_empty()),
             ),
             ("Doing", text("activity")),
             (
@@ -320,14 +357,7 @@ impl Session<'_> {
                 rehearsed
                     .map(|it| format!("{it:.2} s for the last changes, and the time to {then}")),
             ),
-            (
-                "Problem",
-                text("problem").or_else(|| {
-                    report
-                        .is_null()
-                        .then(|| "the leader does not answer".to_owned())
-                }),
-            ),
+            ("Problem", problem),
             ("Note", record.and_then(|it| it.remark)),
         ];
         for (label, value) in lines {
@@ -340,22 +370,50 @@ impl Session<'_> {
 
     async fn cut_over(&mut self, arguments: &Cutover) -> Done {
         let target = self.open_default(&arguments.cluster).await?;
-        let request = |action: &str| json!({"action": action, "max_pause": arguments.max_pause});
+        if arguments.without_source {
+            return self.take_over(&target, arguments.force).await;
+        }
+        let request = |action: &str| json!({"action": action, "max_pause": arguments.max_pause, "all": arguments.all});
         if arguments.check {
             self.wish(&target, &request("rehearse")).await?;
             return self.screen.line("Nothing speaks against the cutover");
         }
+        let mut cutover = request("cutover");
         if !arguments.force {
+            let leader = Leader::of(&target, "can go on with the move").await?;
+            let differences = match leader
+                .send("move", Some(&request("compare")), REQUEST_TIMEOUT)
+                .await
+            {
+                Ok(answer) if answer.status == 200 => answer.body,
+                // A leader of an earlier release compares nothing.
+                Ok(answer) if answer.status == 400 => String::new(),
+                Ok(answer) => return error(answer.body),
+                Err(why) => return error(format!("{} does not answer: {why}", leader.name)),
+            };
+            differences
+                .lines()
+                .try_for_each(|line| self.screen.line(line))?;
+            cutover["accepted"] = differences.lines().map(fingerprint).collect();
+            let verb = if differences.is_empty() {
+                "Cut over"
+            } else {
+                "Accept these differences, and cut over"
+            };
             let question = format!(
-                "The source's databases will be closed for good, and {} will take the writes. Cut over?",
+                "The source's databases will be closed for good, and the new cluster {} will take the writes. {verb}?",
                 target.name
             );
             self.screen.confirm_or(&question, "Aborted cutover")?;
         }
-        if let Err(failure) = self.wish(&target, &request("cutover")).await {
+        if let Err(failure) = self.wish(&target, &cutover).await {
             let Failure::Error(reason) = failure else {
                 return Err(failure);
             };
+            // The leader names that option if the source does not answer, and then neither side takes writes.
+            if reason.contains("--without-source") {
+                return error(reason);
+            }
             match tokio::time::timeout(SETTLE_TIMEOUT, settled(&target)).await {
                 Ok(Some(phase)) if phase.is_open() => {
                     self.screen.line(&format!("Note: {reason}"))?
@@ -372,9 +430,93 @@ impl Session<'_> {
             }
         }
         self.screen.line(&format!(
-            "{} takes the writes, and the source is closed",
+            "The new cluster {} takes the writes, and the source is closed",
             target.name
         ))
+    }
+
+    /// `cutover --without-source`.
+    pub(super) async fn take_over(&mut self, target: &Target, force: bool) -> Done {
+        let view = target.load().await?;
+        let Some(record) = view
+            .cluster
+            .config
+            .as_ref()
+            .and_then(|it| Move::of(&it.data))
+        else {
+            return error(format!("no move into {} has a complete copy", target.name));
+        };
+        let report = match view.cluster.leader_member() {
+            Some(leader) => report_of(&target.peers(view.system_ids())?, leader).await,
+            None => Value::Null,
+        };
+        let commits = match report["lag_bytes"]
+            .as_u64()
+            .zip(report["measured_seconds_ago"].as_u64())
+        {
+            _ if record.phase.is_cancelled() => {
+                "all commits since the move was cancelled".to_owned()
+            }
+            Some((lag, ago)) => {
+                format!("the source's last commits: the copy was {lag} bytes behind {ago} s ago")
+            }
+            None => {
+                "the source's last commits: this leader does not know how far behind the copy is"
+                    .to_owned()
+            }
+        };
+        let unstreamed = match record.route {
+            Route::Physical => "all rows of unlogged tables",
+            Route::Logical => {
+                "changes to large objects, materialized views, roles, and the tables that are copied during the pause"
+            }
+        };
+        self.screen.line(&format!("May be missing: {commits}"))?;
+        self.screen.line(&format!("May be missing: {unstreamed}"))?;
+        if !force {
+            let question = "If the source runs where no member reaches it, both sides will take writes. Is it stopped, and will it stay stopped?";
+            self.screen.confirm_or(question, "Aborted cutover")?;
+        }
+        self.wish(target, &json!({"action": "take-over", "all": true}))
+            .await?;
+        self.screen.line(&format!(
+            "The new cluster {} takes the writes, with its sequences raised. Once the source can never return, run `patronictl move finish --without-source`",
+            target.name
+        ))
+    }
+
+    /// Without a leader, the member that copies cancels the move, or else any member that answers.
+    async fn cancel_move(&mut self, target: &Target) -> Done {
+        let (view, body) = (target.load().await?, json!({"action": "cancel"}));
+        let (peers, mut chosen) = (target.peers(view.system_ids())?, None);
+        for member in view
+            .cluster
+            .members
+            .values()
+            .filter(|_| view.cluster.leader.is_none())
+        {
+            let report = report_of(&peers, member).await;
+            if report["activity"].is_string() || (chosen.is_none() && report.is_object()) {
+                chosen = Some(member);
+            }
+        }
+        let Some(member) = chosen else {
+            return self.wish(target, &body).await;
+        };
+        match call(
+            &peers,
+            member,
+            Method::POST,
+            "move",
+            Some(&body),
+            REQUEST_TIMEOUT,
+        )
+        .await
+        {
+            Ok(answer) if answer.status == 200 => Ok(()),
+            Ok(answer) => error(answer.body),
+            Err(why) => error(format!("{} does not answer: {why}", member.name)),
+        }
     }
 
     /// Sends a request to the leader, and prints its answer.
@@ -383,6 +525,23 @@ impl Session<'_> {
         let answer = leader.post("move", body, REQUEST_TIMEOUT).await?;
         answer.lines().try_for_each(|line| self.screen.line(line))
     }
+}
+
+/// A member's measurements, or null if it does not answer.
+async fn report_of(peers: &Members, member: &Member) -> Value {
+    let answer = call(
+        peers,
+        member,
+        Method::POST,
+        "move",
+        Some(&json!({"action": "status"})),
+        STATUS_TIMEOUT,
+    )
+    .await;
+    answer
+        .ok()
+        .and_then(|it| serde_json::from_str(&it.body).ok())
+        .unwrap_or_default()
 }
 
 /// Waits for a phase in which one side takes writes. Returns `None` if there is no move.

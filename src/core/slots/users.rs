@@ -38,14 +38,16 @@ impl OwnSlots {
 }
 
 /// The users' slots that should become permanent, which are the logical ones. Ignored slots are left out, and so are the short-lived slots with
-/// which a subscription copies its tables.
+/// which a subscription copies its tables, and those of a move to another cluster. A standby would restart to get a copy of each.
 #[must_use]
 pub fn to_make_permanent(
     of_users: &[PresentSlot],
     ignored: &[IgnoreSlot],
 ) -> BTreeMap<String, LogicalSlot> {
     let lasting = of_users.iter().filter(|slot| {
-        !copies_a_table(&slot.name) && !ignored.iter().any(|matcher| matcher.matches(slot))
+        !copies_a_table(&slot.name)
+            && !slot.name.starts_with("howdah_move_")
+            && !ignored.iter().any(|matcher| matcher.matches(slot))
     });
     let pairs = lasting.filter_map(|slot| {
         let logical = LogicalSlot {

@@ -166,6 +166,13 @@ impl Effective {
         if preloaded.contains("pg_cron") || self.extensions.libraries.contains(&"pg_cron") {
             self.parameters.set("cron.launch_active_jobs", "off");
         }
+        // Backups begin with the cutover, and without a command PostgreSQL would keep all WAL until then.
+        if let (Some(backup), Some(Route::Logical)) = (&config.backup, route)
+            && self.parameters.get("archive_command")
+                == Some(&Address::of(backup, &config.postgresql.data_dir).archive_command())
+        {
+            self.parameters.set("archive_command", "true");
+        }
         // The source's fence arrives with the WAL, and may close the agent's usual database.
         if route == Some(Route::Physical) {
             CONTROL_DATABASE.clone_into(&mut self.settings.database);

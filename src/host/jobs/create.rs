@@ -33,6 +33,7 @@ use super::JobContext;
 
 impl JobContext {
     pub(super) async fn bootstrap(&self) -> anyhow::Result<Ended> {
+        self.rest_if_cancelled().await;
         let stop = async {
             if let Some(postmaster) = self.postmaster() {
                 let limit = Some(Duration::from_secs(10));
@@ -267,7 +268,7 @@ impl JobContext {
             provision::database(settings, database).await?;
         }
         if let Some(application) = &self.plan.bootstrap.application {
-            provision::application(settings, application).await?;
+            provision::application(settings, application, self.new_move().is_some()).await?;
         }
         if let Some(command) = &self.plan.bootstrap.post_bootstrap {
             bootstrap::post_bootstrap(settings, command, self.version).await?;

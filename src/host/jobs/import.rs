@@ -6,6 +6,7 @@
 mod configuration;
 mod moving;
 mod namesakes;
+pub(crate) mod trial;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, DirBuilder};
@@ -75,7 +76,7 @@ impl JobContext {
             import.from
         );
         let mut findings = Findings {
-            parameters: Box::pin(usable(inside, &survey.parameters)).await?,
+            parameters: Box::pin(usable(inside, &survey.parameters(import.follow))).await?,
             record,
         };
         match &mut findings.record {
@@ -161,6 +162,7 @@ impl JobContext {
             inside,
             version: self.version,
             jobs: import.jobs.map_or_else(processors, usize::from),
+            options: &[],
         };
         // Keep the dumps on the volume that needs room for the data anyway. After a failure they are removed with the data directory.
         let dumps = inside.data_dir.join("import");
@@ -235,7 +237,7 @@ async fn usable(
     parameters: &BTreeMap<String, String>,
 ) -> anyhow::Result<BTreeMap<String, String>> {
     const DIFFERENT: &str = "SELECT CASE WHEN context = 'user' THEN pg_catalog.set_config(name, $2, true) END FROM pg_catalog.pg_settings
-        WHERE pg_catalog.lower(name) = $1 AND (setting <> $2 OR context <> 'user')";
+        WHERE pg_catalog.lower(name) = $1 AND (setting <> $2 OR context <> 'user' OR source IN ('client', 'session'))";
 
     let session = provision::session(inside, &inside.database).await?;
     let mut usable = BTreeMap::new();
@@ -265,6 +267,8 @@ struct Importer<'a> {
     /// The version of the new server and its tools.
     version: PgVersion,
     jobs: usize,
+    /// Further options of `pg_dump`.
+    options: &'a [&'a str],
 }
 
 impl Importer<'_> {
@@ -321,7 +325,8 @@ impl Importer<'_> {
         let name = &database.name;
         let save = |jobs: usize| {
             let mut save = self.survey.tools.command("pg_dump", name);
-            save.args(snapshot.map(|it| format!("--snapshot={it}")));
+            save.args(self.options)
+                .args(snapshot.map(|it| format!("--snapshot={it}")));
             // The database's owner may have set a client encoding that lacks some of its characters.
             save.arg(format!("--encoding={}", database.encoding))
                 .args([

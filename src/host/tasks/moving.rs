@@ -3,26 +3,29 @@
 //! Any of its work may be dropped at any await: when a request arrives, and when this member ceases to lead. The next plan begins from the record.
 
 mod cutover;
+mod differences;
+mod exits;
 mod following;
 mod run;
 mod steps;
 
+use std::cell::Cell;
+use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
-use serde_json::{Map, json};
-use tokio::sync::{mpsc, watch};
+use serde_json::{Map, Value, json};
+use tokio::sync::{mpsc, oneshot, watch};
 
 use super::{Context, update_report};
 use crate::clock;
 use crate::cluster::wire;
-use crate::config::import::Import;
 use crate::config::{Config, Secret};
 use crate::moving::{self, Move, Phase, Route, Step, Wish};
 use crate::postgres::moving::subscription::PasswordFile;
-use crate::postgres::moving::{Broken, Source};
+use crate::postgres::moving::{Broken, LISTS_ALL, Source};
 use crate::stores::{Document, Expect, Freshness, Refusal, Store, Write};
 use crate::support::causes;
 use crate::view::moving::{MoveRequest, Moves, Report};
@@ -60,6 +63,7 @@ pub(in crate::host) fn start(
     context: Context,
     store: Store,
     config: &Config,
+    initial: Map<String, Value>,
     pooler_password: watch::Receiver<Option<Secret>>,
 ) -> Moves {
     let report = watch::Sender::new(Arc::default());
@@ -68,13 +72,25 @@ pub(in crate::host) fn start(
         password_file: PasswordFile::absent(&context.settings()),
         context,
         store,
-        import: config.bootstrap.import.clone(),
+        config: config.clone(),
+        initial,
+        progress: Cell::default(),
         own_database: config.local_database(),
         pooler_password,
         report: report.clone(),
     };
+    let ((probes, mut asked), source) = (
+        mpsc::channel::<oneshot::Sender<bool>>(4),
+        mover.source().ok(),
+    );
+    tokio::task::spawn_local(async move {
+        while let Some(reply) = asked.recv().await {
+            let _gone = reply.send(exits::answers(source.as_ref()).await).is_err();
+        }
+    });
     tokio::task::spawn_local(mover.run(requests));
     Moves {
+        probes,
         report,
         requests: sender,
     }
@@ -83,7 +99,10 @@ pub(in crate::host) fn start(
 struct Mover {
     context: Context,
     store: Store,
-    import: Option<Import>,
+    config: Config,
+    /// The dynamic configuration with which this member started.
+    initial: Map<String, Value>,
+    progress: Cell<following::Progress>,
     /// The database that the agent uses once the cluster is open.
     own_database: String,
     pooler_password: watch::Receiver<Option<Secret>>,
@@ -106,7 +125,11 @@ impl Mover {
             tokio::select! {
                 begins = begins => if !begins { return },
                 Some(request) = requests.recv() => {
-                    let _gone = request.reply.send(Err("this member leads no move".to_owned())).is_err();
+                    let served = match request.wish == Wish::Cancel {
+                        true => Box::pin(self.cancel_copy()).await.map_err(|error| causes::line(&error)),
+                        false => Err("this member leads no move".to_owned()),
+                    };
+                    let _gone = request.reply.send(served.map(|()| Vec::new())).is_err();
                     continue;
                 }
             }
@@ -116,26 +139,50 @@ impl Mover {
                 _ = ends => {}
             }
             self.password_file.remove();
+            self.progress.take();
             self.report.send_replace(Arc::default());
         }
     }
 
     async fn lead(&self, requests: &mut mpsc::Receiver<MoveRequest>) -> Infallible {
+        let mut waiting = VecDeque::new();
         loop {
             self.doing(None);
-            let mut request = tokio::select! {
-                Some(request) = requests.recv() => request,
-                never = self.look_after() => match never {},
+            let mut request = match waiting.pop_front() {
+                Some(request) => request,
+                None => tokio::select! {
+                    Some(request) = requests.recv() => request,
+                    never = self.look_after() => match never {},
+                },
             };
-            let served = self
-                .serve(&mut request)
-                .await
-                .map_err(|error| causes::line(&error));
+            let served = tokio::select! {
+                served = LISTS_ALL.scope(request.lists_all, self.serve(&mut request)) => served.map_err(|error| causes::line(&error)),
+                () = self.interruption(requests, &mut waiting) => Err("another command has interrupted this one".to_owned()),
+            };
             if let Err(reason) = &served {
                 tracing::warn!("move: {reason}");
             }
             let _gone = request.reply.send(served).is_err();
         }
+    }
+
+    /// Queues the requests that arrive, and returns once the first in the queue is a way out of the present phase.
+    async fn interruption(
+        &self,
+        requests: &mut mpsc::Receiver<MoveRequest>,
+        waiting: &mut VecDeque<MoveRequest>,
+    ) {
+        while let Some(request) = requests.recv().await {
+            let wish = request.wish;
+            waiting.push_back(request);
+            if matches!(wish, Wish::Cancel | Wish::TakeOver | Wish::Abandon)
+                && let Ok(Some(record)) = self.read().await
+                && moving::plan(record.phase, wish).is_ok_and(|steps| !steps.is_empty())
+            {
+                return waiting.rotate_right(1);
+            }
+        }
+        std::future::pending().await
     }
 
     /// Does what the move's phase asks for.
@@ -180,6 +227,7 @@ impl Mover {
         let record = self.read().await?.context("no move is under way")?;
         let steps = moving::plan(record.phase, request.wish).map_err(anyhow::Error::msg)?;
         let mut run = Run::new(record, request.max_pause);
+        run.accepted = request.accepted.take();
         let taken = async {
             let (before, after) = steps.split_at(usize::from(steps.first() == Some(&Step::Verify)));
             // A user who interrupts the long verification must not get a cutover later.
@@ -191,10 +239,24 @@ impl Mover {
             self.take(&mut run, after).await
         };
         if let Err(error) = taken.await {
+            // The probe must not delay the lifting of a fence.
+            let may_be_lost = run.fenced_at.is_none()
+                && !run.record.phase.is_open()
+                && request.wish != Wish::TakeOver;
             drop(run);
-            return Err(self.cancel_if_broken(error).await);
+            let error = self.cancel_if_broken(error).await;
+            if may_be_lost && !exits::answers(self.source().ok().as_ref()).await {
+                bail!(
+                    "{}; if the source is lost for good, run `patronictl move cutover --without-source`",
+                    causes::line(&error)
+                );
+            }
+            return Err(error);
         }
-        let remark = run.record.remark.filter(|_| request.wish != Wish::Cancel);
+        let remark = run
+            .record
+            .remark
+            .filter(|_| !matches!(request.wish, Wish::Cancel | Wish::Compare));
         run.lines.extend(remark.map(|it| format!("Note: {it}")));
         Ok(run.lines)
     }
@@ -221,7 +283,7 @@ impl Mover {
     }
 
     fn source(&self) -> anyhow::Result<Source> {
-        let import = self.import.as_ref();
+        let import = self.config.bootstrap.import.as_ref();
         Source::new(
             &import
                 .context(

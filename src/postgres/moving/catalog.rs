@@ -1,71 +1,133 @@
-//! Notices a change of the source's schema, which no subscription carries. Some changes rewrite rows without sending them.
+//! Notices a change of the source's schema, which no subscription carries.
 //!
-//! The versions of the catalogs' rows are recorded with the copy. Where vacuum, truncation, a refresh or a reindex writes a row anew, its contents
-//! stand in for its version.
+//! The definitions are recorded with the copy, as the contents of the catalogs' rows. PostgreSQL's functions that print them would take locks and
+//! ignore the snapshot. `ALTER … TYPE … USING` can rewrite a table without changing a definition, so the versions of its columns' rows are recorded too.
 
+mod row_versions;
+
+use std::collections::BTreeSet;
+
+use super::relations::IS_USERS;
 use super::{Broken, listed, pipe, texts};
 use crate::postgres::sql::{Session, SqlError};
 
-/// Catalogs whose rows belong to a schema, each with the column that says which.
-const IN_SCHEMAS: [(&str, &str); 7] = [
-    ("pg_proc", "pronamespace"),
-    ("pg_type", "typnamespace"),
-    ("pg_collation", "collnamespace"),
-    ("pg_operator", "oprnamespace"),
-    ("pg_statistic_ext", "stxnamespace"),
-    ("pg_ts_config", "cfgnamespace"),
-    ("pg_ts_dict", "dictnamespace"),
+const DEFINITIONS: &str = "howdah_move.definitions";
+const ROW_VERSIONS: &str = "howdah_move.catalog";
+
+/// Catalogs of objects, each with the condition for the users' own.
+const OBJECTS: [(&str, &str); 18] = [
+    ("pg_namespace", "oid IN (TABLE spaces)"),
+    ("pg_proc", "pronamespace IN (TABLE spaces) AND oid >= 16384"),
+    ("pg_type", "typnamespace IN (TABLE spaces) AND oid >= 16384"),
+    (
+        "pg_collation",
+        "collnamespace IN (TABLE spaces) AND oid >= 16384",
+    ),
+    (
+        "pg_operator",
+        "oprnamespace IN (TABLE spaces) AND oid >= 16384",
+    ),
+    ("pg_statistic_ext", "stxnamespace IN (TABLE spaces)"),
+    (
+        "pg_ts_config",
+        "cfgnamespace IN (TABLE spaces) AND oid >= 16384",
+    ),
+    (
+        "pg_ts_dict",
+        "dictnamespace IN (TABLE spaces) AND oid >= 16384",
+    ),
+    (
+        "pg_constraint",
+        "connamespace IN (TABLE spaces) AND oid >= 16384",
+    ),
+    ("pg_attrdef", "adrelid IN (TABLE relations)"),
+    ("pg_policy", "polrelid IN (TABLE relations)"),
+    ("pg_rewrite", "ev_class IN (TABLE relations)"),
+    (
+        "pg_trigger",
+        "tgrelid IN (TABLE relations) AND NOT (tgisinternal AND tgenabled = 'O')",
+    ),
+    ("pg_extension", "true"),
+    ("pg_default_acl", "true"),
+    ("pg_cast", "oid >= 16384"),
+    ("pg_event_trigger", "true"),
+    ("pg_foreign_server", "true"),
 ];
 
-/// Catalogs whose rows belong to a relation, likewise.
-const OF_RELATIONS: [(&str, &str); 4] = [
-    ("pg_attrdef", "adrelid"),
-    ("pg_policy", "polrelid"),
-    ("pg_rewrite", "ev_class"),
-    ("pg_publication_rel", "prrelid"),
+/// Catalogs that describe parts of an object, each with that object's catalog, the column with its OID, and the condition on that column.
+const PARTS: [(&str, &str, &str, &str); 6] = [
+    (
+        "pg_inherits",
+        "pg_class",
+        "inhrelid",
+        "IN (TABLE relations)",
+    ),
+    (
+        "pg_sequence",
+        "pg_class",
+        "seqrelid",
+        "IN (TABLE relations)",
+    ),
+    (
+        "pg_foreign_table",
+        "pg_class",
+        "ftrelid",
+        "IN (TABLE relations)",
+    ),
+    (
+        "pg_enum",
+        "pg_type",
+        "enumtypid",
+        "IN (SELECT oid FROM pg_type WHERE typnamespace IN (TABLE spaces))",
+    ),
+    (
+        "pg_aggregate",
+        "pg_proc",
+        "aggfnoid::oid",
+        "IN (SELECT oid FROM pg_proc WHERE pronamespace IN (TABLE spaces) AND oid >= 16384)",
+    ),
+    ("pg_ts_config_map", "pg_ts_config", "mapcfg", ">= 16384"),
 ];
 
-const OF_DATABASE: [&str; 6] = [
-    "pg_extension",
-    "pg_default_acl",
-    "pg_cast",
-    "pg_event_trigger",
-    "pg_foreign_server",
-    "pg_publication",
-];
+/// The row `it`, without what changes when an object is rebuilt or made again as it was.
+const CONTENTS: &str = "regexp_replace((to_jsonb(it) - '{oid,indexrelid,indcheckxmin,indisclustered,conindid,conparentid,tgconstrindid,tgconstraint,tgparentid}'::text[])::text,
+    ' :(location|stmt_location|stmt_len) -?[0-9]+', '', 'g')";
 
-/// A subquery with the class, OID and version of each object.
-fn objects_sql() -> String {
-    let versioned = |catalog: &str, condition: &str| {
-        format!(
-            " UNION ALL SELECT tableoid, oid, concat_ws(' ', tableoid, oid, xmin) FROM {catalog} WHERE oid >= 16384{condition}"
-        )
-    };
-    let in_schemas = IN_SCHEMAS
-        .map(|(catalog, column)| versioned(catalog, &format!(" AND {column} IN (TABLE spaces)")));
-    let of_relations = OF_RELATIONS.map(|(catalog, column)| {
-        versioned(catalog, &format!(" AND {column} IN (TABLE relations)"))
+/// A subquery with the class, OID and definition of each object. A publication that was changed and changed back has lost rows, so its version counts.
+/// The option `pg_attver` is PostgreSQL's own, and changes with every `ALTER … TYPE`.
+async fn objects_sql(source: &Session) -> Result<String, SqlError> {
+    let objects = OBJECTS.map(|(catalog, condition)| {
+        format!(" UNION ALL SELECT tableoid, oid, {CONTENTS} FROM {catalog} it WHERE {condition}")
     });
-    let of_database = OF_DATABASE.map(|catalog| versioned(catalog, ""));
-    format!(
+    let parts = PARTS.map(|(catalog, class, id, condition)| format!(" UNION ALL SELECT '{class}'::regclass, {id}, {CONTENTS} FROM {catalog} it WHERE {id} {condition}"));
+    let compression = if source.version().await?.at_least(14) {
+        "attcompression"
+    } else {
+        "NULL::text"
+    };
+    Ok(format!(
         "(WITH spaces AS (SELECT oid FROM pg_namespace WHERE nspname !~ '^pg_(toast|temp)'),
         relations AS (SELECT oid FROM pg_class WHERE oid >= 16384 AND relkind NOT IN ('i', 'I') AND relnamespace IN (TABLE spaces))
-        SELECT tableoid, oid, concat_ws(' ', oid, relname, relnamespace, relowner, relkind, relpersistence, relacl, reloptions, relreplident,
-            relrowsecurity, relforcerowsecurity) FROM pg_class WHERE oid IN (TABLE relations)
-        UNION ALL SELECT c.tableoid, c.oid, concat_ws(' ', 'index', relname, indrelid, indkey, indisunique) FROM pg_index JOIN pg_class c ON c.oid = indexrelid
+        SELECT tableoid, oid, (oid, relname, relnamespace, relowner, relkind, relpersistence, relacl, reloptions, relreplident, relrowsecurity,
+            relforcerowsecurity, relpartbound)::text FROM pg_class WHERE oid IN (TABLE relations)
+        UNION ALL SELECT c.tableoid, c.oid, (relname, relam, reloptions, {CONTENTS})::text FROM pg_index it JOIN pg_class c ON c.oid = indexrelid
             WHERE indrelid IN (TABLE relations) AND indisvalid AND relname !~ '_cc(new|old)[0-9]*$'
-        UNION ALL SELECT 'pg_class'::regclass, attrelid, concat_ws(' ', 'column', attrelid, attnum, xmin) FROM pg_attribute WHERE attrelid IN (TABLE relations) AND attnum > 0
-        UNION ALL SELECT 'pg_class'::regclass, inhrelid, concat_ws(' ', 'parent', inhrelid, inhparent) FROM pg_inherits WHERE inhrelid IN (TABLE relations)
-        UNION ALL SELECT 'pg_class'::regclass, seqrelid, concat('sequence', s) FROM pg_sequence s WHERE seqrelid IN (TABLE relations)
-        UNION ALL SELECT 'pg_type'::regclass, enumtypid, concat_ws(' ', 'label', e.oid, enumlabel) FROM pg_enum e JOIN pg_type t ON t.oid = enumtypid WHERE typnamespace IN (TABLE spaces)
-        UNION ALL SELECT tableoid, oid, concat_ws(' ', tableoid, oid, conname, convalidated, condeferrable, condeferred) FROM pg_constraint
-            WHERE oid >= 16384 AND connamespace IN (TABLE spaces)
-        UNION ALL SELECT tableoid, oid, concat_ws(' ', tableoid, oid, tgname, tgenabled, tgfoid, tgtype) FROM pg_trigger WHERE tgrelid IN (TABLE relations)
-        UNION ALL SELECT tableoid, oid, concat_ws(' ', tableoid, oid, xmin) FROM pg_namespace WHERE oid IN (TABLE spaces)
-        {}{}{}) objects (class, id, version)",
-        in_schemas.concat(),
-        of_relations.concat(),
-        of_database.concat()
+        UNION ALL SELECT 'pg_class'::regclass, attrelid, (attrelid, attnum, attname, atttypid, atttypmod, attcollation, attnotnull, attidentity, attgenerated,
+            attstorage, {compression}, attstattarget, attacl, ARRAY(SELECT o FROM unnest(attoptions) o WHERE o !~ '^pg_attver='), attfdwoptions)::text
+            FROM pg_attribute WHERE attrelid IN (TABLE relations) AND attnum > 0
+        UNION ALL SELECT tableoid, oid, (tableoid, oid, xmin)::text FROM pg_publication
+        UNION ALL SELECT tableoid, oid, (tableoid, oid, xmin)::text FROM pg_publication_rel
+        {}{}) objects (class, id, version)",
+        objects.concat(),
+        parts.concat()
+    ))
+}
+
+/// Selects each table's name, in the form of [`super::relations::Relation::name`], and the versions of its columns' rows.
+fn columns_sql() -> String {
+    format!(
+        r#"(SELECT format('"%s"."%s"', replace(nspname, '"', '""'), replace(relname, '"', '""')), string_agg(a.xmin::text, ' ' ORDER BY attnum)
+        FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace JOIN pg_attribute a ON attrelid = c.oid WHERE relkind = 'r' AND attnum > 0 AND {IS_USERS} GROUP BY 1)"#
     )
 }
 
@@ -75,11 +137,8 @@ fn digest_sql(objects: &str) -> String {
     )
 }
 
-fn named_sql() -> String {
-    format!(
-        "(SELECT version, pg_describe_object(class, id, 0) FROM {})",
-        objects_sql()
-    )
+fn named_sql(objects: &str) -> String {
+    format!("(SELECT version, pg_describe_object(class, id, 0) FROM {objects})")
 }
 
 /// Records the schema as `source` sees it, which must be in the snapshot of the copy.
@@ -87,35 +146,131 @@ fn named_sql() -> String {
 /// # Errors
 /// A statement fails.
 pub async fn record(source: &Session, local: &Session) -> Result<(), SqlError> {
-    // A publication of all tables refuses no insert.
-    local
-        .execute("CREATE TABLE howdah_move.catalog (version text, name text)")
-        .await?;
-    pipe(source, &named_sql(), local, "howdah_move.catalog").await
+    // A publication of all tables refuses updates of a table without a key.
+    let create = format!(
+        "CREATE TABLE {DEFINITIONS} (version text, name text); CREATE TABLE howdah_move.columns (name text PRIMARY KEY, versions text)"
+    );
+    local.execute(&create).await?;
+    pipe(
+        source,
+        &named_sql(&objects_sql(source).await?),
+        local,
+        DEFINITIONS,
+    )
+    .await?;
+    pipe(source, &columns_sql(), local, "howdah_move.columns").await
+}
+
+async fn exists(local: &Session, table: &str) -> Result<bool, SqlError> {
+    Ok(!texts(local, &format!("SELECT to_regclass('{table}')"))
+        .await?
+        .is_empty())
+}
+
+/// Whether the move began with a record that misses a replaced index or trigger.
+pub(super) async fn began_with_row_versions(local: &Session) -> Result<bool, SqlError> {
+    exists(local, ROW_VERSIONS).await
 }
 
 /// # Errors
 /// Fails with [`Broken`] if the source's schema differs from the recorded one.
 pub async fn check(source: &Session, local: &Session, database: &str) -> anyhow::Result<()> {
-    let (present, recorded) = (
-        digest_sql(&objects_sql()),
-        digest_sql("howdah_move.catalog"),
-    );
+    if !exists(local, DEFINITIONS).await? {
+        local
+            .execute(&format!("BEGIN; LOCK {ROW_VERSIONS}"))
+            .await?;
+        if !exists(local, DEFINITIONS).await? {
+            source
+                .execute("BEGIN ISOLATION LEVEL REPEATABLE READ")
+                .await?;
+            compare(
+                source,
+                &row_versions::objects_sql(),
+                local,
+                ROW_VERSIONS,
+                database,
+            )
+            .await?;
+            record(source, local).await?;
+            source.execute("COMMIT").await?;
+        }
+        local.execute("COMMIT").await?;
+    }
+    compare(
+        source,
+        &objects_sql(source).await?,
+        local,
+        DEFINITIONS,
+        database,
+    )
+    .await
+}
+
+async fn compare(
+    source: &Session,
+    objects: &str,
+    local: &Session,
+    table: &str,
+    database: &str,
+) -> anyhow::Result<()> {
+    let (present, recorded) = (digest_sql(objects), digest_sql(table));
     let (present, recorded) = tokio::try_join!(texts(source, &present), texts(local, &recorded))?;
     if present == recorded {
         return Ok(());
     }
-    local.execute("DROP TABLE IF EXISTS pg_temp.present; CREATE TEMPORARY TABLE present (LIKE howdah_move.catalog)").await?;
-    pipe(source, &named_sql(), local, "pg_temp.present").await?;
-    let changed = "SELECT coalesce(old.name, new.name) FROM howdah_move.catalog old FULL JOIN pg_temp.present new USING (version)
-        WHERE old.version IS NULL OR new.version IS NULL GROUP BY 1 ORDER BY coalesce(old.name, new.name) LIKE 'table %' DESC, 1";
-    let changed = texts(local, changed).await?;
+    local
+        .execute(&format!(
+            "DROP TABLE IF EXISTS pg_temp.present; CREATE TEMPORARY TABLE present (LIKE {table})"
+        ))
+        .await?;
+    pipe(source, &named_sql(objects), local, "pg_temp.present").await?;
+    let changed = format!(
+        "SELECT coalesce(old.name, new.name) FROM {table} old FULL JOIN pg_temp.present new USING (version)
+        WHERE old.version IS NULL OR new.version IS NULL GROUP BY 1 ORDER BY coalesce(old.name, new.name) LIKE 'table %' DESC, 1"
+    );
+    let changed = texts(local, &changed).await?;
     if changed.is_empty() {
         return Ok(());
     }
-    Err(Broken(format!(
-        "the schema of the source's database {database} has changed, which a logical move cannot follow: {}",
-        listed(&changed)
-    ))
-    .into())
+    tracing::warn!(
+        "move: these objects of the source's database {database} have changed: {}",
+        changed.join(", ")
+    );
+    let changed = listed(&changed).replace("(--all lists", "(the leader's log lists");
+    Err(Broken(format!("the schema of the source's database {database} has changed, which a logical move cannot follow: {changed}")).into())
+}
+
+/// Lists the tables whose columns' rows have other versions than when the table was last known to be equal, with those versions.
+pub(super) async fn rewritten(
+    source: &Session,
+    local: &Session,
+) -> Result<Vec<(String, String)>, SqlError> {
+    let read =
+        async |session: &Session, query: &str| -> Result<BTreeSet<(String, String)>, SqlError> {
+            Ok(session
+                .query(query, &[])
+                .await?
+                .iter()
+                .map(|row| (row.get(0), row.get(1)))
+                .collect())
+        };
+    let (present, recorded) = (
+        read(source, &columns_sql()).await?,
+        read(local, "TABLE howdah_move.columns").await?,
+    );
+    Ok(present.difference(&recorded).cloned().collect())
+}
+
+pub(super) async fn note_compared(
+    local: &Session,
+    table: &str,
+    versions: &str,
+) -> Result<(), SqlError> {
+    local
+        .query(
+            "UPDATE howdah_move.columns SET versions = $2 WHERE name = $1",
+            &[&table, &versions],
+        )
+        .await
+        .map(drop)
 }

@@ -30,7 +30,7 @@ pub const ALL_WAYS: &[Way] = &[PHYSICAL, LOGICAL, IMPORT];
 
 /// The beginning of a note that is no warning, because nearly every source has the superuser `postgres`.
 const RESERVED_LOGINS: &str = "in the production mode only the members can log in as";
-const DUMPS: &[Way] = &[LOGICAL, IMPORT];
+pub const DUMPS: &[Way] = &[LOGICAL, IMPORT];
 const LIVE: &[Way] = &[PHYSICAL, LOGICAL];
 
 /// The member that would take the copy.
@@ -88,14 +88,22 @@ impl Database {
     }
 }
 
+#[derive(Debug, Clone)]
+pub struct Extension {
+    pub database: String,
+    pub name: String,
+    pub version: String,
+}
+
 /// What was found at the source.
 #[derive(Debug)]
 pub struct Survey {
     pub tools: Tools,
     databases: Vec<Database>,
     pub is_superuser: bool,
-    /// The source's settings that the new cluster takes over.
-    pub parameters: BTreeMap<String, String>,
+    settings: BTreeMap<String, super::server_settings::Setting>,
+    /// The extensions in the databases.
+    pub extensions: Vec<Extension>,
     findings: Vec<(&'static [Way], Finding)>,
 }
 
@@ -115,7 +123,8 @@ impl Survey {
             tools,
             databases: Vec::new(),
             is_superuser,
-            parameters: BTreeMap::new(),
+            settings: BTreeMap::new(),
+            extensions: Vec::new(),
             findings: Vec::new(),
         };
         let theirs = survey.tools.version;
@@ -197,7 +206,7 @@ impl Survey {
         Ok(())
     }
 
-    fn block(&mut self, ways: &'static [Way], text: impl Into<String>) {
+    pub fn block(&mut self, ways: &'static [Way], text: impl Into<String>) {
         self.findings.push((
             ways,
             Finding {
@@ -207,7 +216,7 @@ impl Survey {
         ));
     }
 
-    fn note(&mut self, ways: &'static [Way], text: impl Into<String>) {
+    pub fn note(&mut self, ways: &'static [Way], text: impl Into<String>) {
         self.findings.push((
             ways,
             Finding {
@@ -316,18 +325,30 @@ impl Survey {
     }
 
     async fn check_contents(&mut self, here: &Here<'_>) -> anyhow::Result<()> {
+        const UNREADABLE_OBJECTS: &str = "SELECT oid FROM pg_largeobject_metadata WHERE current_setting('lo_compat_privileges') = 'off' AND NOT EXISTS (
+            SELECT 1 FROM aclexplode(coalesce(lomacl, acldefault('L', lomowner))) WHERE privilege_type = 'SELECT' AND (grantee = 0 OR pg_has_role(grantee, 'USAGE')))";
+
         let unreadable = format!(
-            "SELECT c.oid::regclass FROM pg_class c WHERE {IS_USERS} AND CASE WHEN relkind IN ('r', 'S')
-                THEN NOT has_table_privilege(c.oid, 'SELECT') OR NOT has_schema_privilege(relnamespace, 'USAGE') OR row_security_active(c.oid) END ORDER BY 1"
+            "SELECT c.oid::regclass FROM pg_class c WHERE ({IS_USERS} OR c.oid IN (SELECT unnest(extconfig) FROM pg_extension)) AND CASE WHEN relkind IN ('r', 'S', 'p')
+                THEN NOT has_table_privilege(c.oid, 'SELECT') OR NOT has_schema_privilege(relnamespace, 'USAGE') OR (relkind = 'r' AND row_security_active(c.oid)) END ORDER BY 1"
         );
         let mut lacking: BTreeMap<String, Vec<String>> = BTreeMap::new();
         for Database { name, .. } in self.databases.clone() {
-            for extension in self
+            let found = self
                 .tools
-                .column(&name, "SELECT extname FROM pg_extension")
-                .await?
+                .rows(&name, "SELECT extname, extversion FROM pg_extension")
+                .await?;
+            for [extension, version] in found
+                .into_iter()
+                .filter_map(|it| <[String; 2]>::try_from(it).ok())
             {
+                self.extensions.push(Extension {
+                    database: name.clone(),
+                    name: extension.clone(),
+                    version,
+                });
                 if extension == "pg_cron" {
+                    self.note(ALL_WAYS, format!("the members must preload pg_cron, and have the parameter cron.database_name = {name} from their first start"));
                     self.note(ALL_WAYS, format!("the database {name} has jobs of pg_cron; they run here once the cluster admits clients, so make sure that the source stops running them"));
                 }
                 if here
@@ -343,6 +364,11 @@ impl Survey {
                 && let Some(tables) = self.names_in(&name, &unreadable).await?
             {
                 self.block(DUMPS, format!("the login cannot read all rows of these in the database {name}: {tables}; make it a member of their owners, and give it BYPASSRLS for row security"));
+            }
+            if !self.is_superuser
+                && let Some(objects) = self.names_in(&name, UNREADABLE_OBJECTS).await?
+            {
+                self.block(DUMPS, format!("the login cannot read these large objects in the database {name}: {objects}; make it a member of their owners"));
             }
         }
         if here.extensions.is_none() {

@@ -12,9 +12,18 @@ use crate::postgres::sql::{Session, SqlError};
 /// The first half of the advisory lock's key.
 const LOCK_CLASS: i32 = 0x686f_7764;
 
-/// The sessions that could write to the databases `$1`, except those of the process IDs `$2`. Autovacuum has no user.
-const SESSIONS: &str = "FROM pg_stat_activity a WHERE datname = ANY ($1::text[]) AND pid <> ALL ($2::int[]) AND usesysid IS NOT NULL
-    AND pid NOT IN (SELECT pid FROM pg_stat_replication)";
+/// The condition that the session `a` could write. Autovacuum has no user. A replication connection can run SQL, so only a move's own stream is
+/// spared. The scheduler of `pg_cron` needs a new session for each job; few logins may see its type, and its user is the first superuser.
+pub(super) const MAY_WRITE: &str = "usesysid IS NOT NULL
+    AND NOT EXISTS (SELECT FROM pg_replication_slots WHERE active_pid = a.pid AND starts_with(slot_name, 'howdah_move') AND usename = session_user)
+    AND NOT coalesce(backend_type = 'pg_cron launcher', usesysid = 10 AND application_name = 'pg_cron scheduler')";
+
+/// The sessions that could write to the databases `$1`, except those of the process IDs `$2`.
+fn sessions_sql() -> String {
+    format!(
+        "FROM pg_stat_activity a WHERE datname = ANY ($1::text[]) AND pid <> ALL ($2::int[]) AND {MAY_WRITE}"
+    )
+}
 
 /// The only session through which this move changes the fence (see [`crate::moving`]).
 pub struct Control(Session);
@@ -40,6 +49,15 @@ impl Control {
         Ok(Control(session))
     }
 
+    /// Whether the source's address leads to the server of `local`, as it does once the lost source's name has been given to this cluster.
+    ///
+    /// # Errors
+    /// A query fails.
+    pub async fn leads_to(&self, local: &Session) -> Result<bool, SqlError> {
+        let started = "SELECT pg_postmaster_start_time()";
+        Ok(texts(&self.0, started).await? == texts(local, started).await?)
+    }
+
     /// Closes the databases, and returns when only the sessions with the process IDs `spared` are left. The caller limits the wait.
     ///
     /// # Errors
@@ -56,7 +74,7 @@ impl Control {
             Ok(rows.iter().map(|row| row.get(0)).collect())
         };
         let mut earlier = logins().await?;
-        let end = format!("SELECT pg_terminate_backend(pid) {SESSIONS}");
+        let end = format!("SELECT pg_terminate_backend(pid) {}", sessions_sql());
         loop {
             let ended = session.query(&end, &[&databases, &spared]).await;
             if ended.context("end the source's sessions")?.is_empty() && earlier.is_empty() {
@@ -146,7 +164,10 @@ pub(super) fn unendable_sql(sessions: &str) -> String {
 /// Names what is in the way.
 pub async fn check(source: &Session, databases: &[String]) -> anyhow::Result<()> {
     let rows = source
-        .query(&unendable_sql(SESSIONS), &[&databases, &Vec::<i32>::new()])
+        .query(
+            &unendable_sql(&sessions_sql()),
+            &[&databases, &Vec::<i32>::new()],
+        )
         .await?;
     let users: Vec<String> = rows.iter().map(|row| row.get(0)).collect();
     if !users.is_empty() {
@@ -172,11 +193,16 @@ pub async fn all_databases(source: &Source) -> anyhow::Result<Vec<String>> {
     Ok(texts(&session, &query).await?)
 }
 
-/// Gives the members of a standby cluster a role with which they can replicate from each other. It has no password, so it opens nothing at the source.
+/// Gives the members of a standby cluster a role of their own, which they cannot create in the copy. It has no password at the source.
 ///
 /// # Errors
 /// A statement fails.
-pub async fn provide_role(source: &Session, role: &str, name: &str) -> Result<(), SqlError> {
+pub async fn provide_role(
+    source: &Session,
+    role: &str,
+    attribute: &str,
+    name: &str,
+) -> Result<(), SqlError> {
     let there = "SELECT FROM pg_roles WHERE rolname = $1::text";
     if !source.query(there, &[&role]).await?.is_empty() {
         return Ok(());
@@ -184,7 +210,7 @@ pub async fn provide_role(source: &Session, role: &str, name: &str) -> Result<()
     let role = quote_identifier(role);
     source
         .execute(&format!(
-            "CREATE ROLE {role} LOGIN REPLICATION; COMMENT ON ROLE {role} IS '{name}'"
+            "CREATE ROLE {role} LOGIN {attribute}; COMMENT ON ROLE {role} IS '{name}'"
         ))
         .await
 }

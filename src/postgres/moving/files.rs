@@ -1,14 +1,23 @@
 //! The files of a physical copy that describe the source's host, and what such a copy lacks.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use crate::config::server_files;
 use crate::postgres::Settings;
 use crate::postgres::directory::disk;
 
-/// The beginnings of the names of the settings that must not move: paths, TLS, archiving, and the source's own standbys.
-const OF_THE_HOST: [&str; 13] = [
+/// The beginnings of the names of the settings that must not move: paths, log files, TLS, archiving, and the source's own standbys.
+const OF_THE_HOST: [&str; 22] = [
+    "config_file",
+    "dynamic_library_path",
+    "extension_control_path",
+    "krb_server_keyfile",
+    "log_destination",
+    "log_directory",
+    "log_filename",
+    "logging_collector",
+    "promote_trigger_file",
     "ssl",
     "archive_",
     "restore_command",
@@ -50,15 +59,18 @@ pub fn forget_certificate(settings: &Settings) -> anyhow::Result<()> {
     forget(&settings.data_dir, "postgresql.auto.conf", &["ssl"])
 }
 
-/// Removes the settings whose names begin with one of `beginnings` from a file, and from those in the data directory that it includes.
+/// Removes the settings whose names begin with one of `beginnings` from a file, and from those in the data directory that it includes. It also
+/// removes the lines that include any other file.
 fn forget(data_dir: &Path, file: &str, beginnings: &[&str]) -> anyhow::Result<()> {
-    let mut statements = server_files::read(&data_dir.join(file));
-    statements.retain(|it| {
-        beginnings
-            .iter()
-            .any(|beginning| it.name.starts_with(beginning))
-    });
     let inside = data_dir.canonicalize()?;
+    let is_elsewhere = |path: PathBuf| !path.canonicalize().is_ok_and(|it| it.starts_with(&inside));
+    let mut statements = server_files::read_with_includes(&data_dir.join(file));
+    statements.retain(|it| {
+        it.included().is_some_and(is_elsewhere)
+            || beginnings
+                .iter()
+                .any(|beginning| it.name.starts_with(beginning))
+    });
     for statement in statements {
         if !statement.file.canonicalize()?.starts_with(&inside) {
             continue;
@@ -97,14 +109,14 @@ mod tests {
         let write = |name: &str, text: &str| fs::write(settings.data_dir.join(name), text).unwrap();
         write(
             "postgresql.conf",
-            "ssl = on\nwork_mem = 7MB\nhba_file = '/etc/x'\ninclude 'more.conf'\n",
+            "ssl = on\nwork_mem = 7MB\nhba_file = '/etc/x'\ninclude 'more.conf'\ninclude_dir '/etc/old'\nlog_directory = '/old'\n",
         );
         write("more.conf", "ARCHIVE_COMMAND 'cp'\ntimezone = 'UTC'");
         forget_host(&settings).unwrap();
-        let left = server_files::read(&settings.data_dir.join("postgresql.conf"));
+        let left = server_files::read_with_includes(&settings.data_dir.join("postgresql.conf"));
         assert_eq!(
             Vec::from_iter(left.iter().map(|it| &it.name)),
-            ["work_mem", "timezone"]
+            ["work_mem", "include", "timezone"]
         );
     }
 }

@@ -16,6 +16,9 @@ use crate::postgres::{Settings, loader};
 /// How many sequences one statement reads.
 const SEQUENCE_BATCH: usize = 200;
 
+/// How many owners of one database have a session at once. There may be more owners than the server admits sessions.
+const MAX_SESSIONS: usize = 16;
+
 /// Sessions in one local database, each with the rights of one owner.
 pub struct Owners {
     settings: Settings,
@@ -33,8 +36,19 @@ impl Owners {
         }
     }
 
+    pub(super) fn release(&mut self, owner: &str) {
+        self.sessions.remove(owner);
+    }
+
     pub(super) async fn session(&mut self, owner: &str) -> anyhow::Result<&Session> {
+        // Each login replaces the rule in pg_hba.conf that admitted the last.
+        static LOGIN: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+
         if !self.sessions.contains_key(owner) {
+            if self.sessions.len() >= MAX_SESSIONS {
+                self.sessions.pop_last();
+            }
+            let _alone = LOGIN.lock().await;
             let session = Box::pin(loader::delegate(&self.settings, &self.database, owner)).await?;
             session.execute(SESSION_SQL).await?;
             self.sessions.insert(owner.to_owned(), session);

@@ -10,7 +10,7 @@ use crate::postgres::sql::{Session, SqlError};
 
 /// How long the source's clients may queue behind one of our requests for a lock. It is below the usual `deadlock_timeout`, so that no client becomes
 /// the victim of a deadlock with us.
-pub(super) const LOCK_TIMEOUT: &str = "200ms";
+const LOCK_TIMEOUT: &str = "200ms";
 const LOCK_ATTEMPTS: u32 = 60;
 pub(super) const LOCK_RETRY_DELAY: Duration = Duration::from_millis(500);
 
@@ -19,10 +19,25 @@ pub(super) fn is_busy(error: &SqlError) -> bool {
     matches!(error.code(), Some("55P03" | "40P01"))
 }
 
-/// Changes a table in one transaction. The first lock keeps no client waiting, and is awaited long enough for autovacuum to give way.
+/// The statements that come before a stronger lock on a table. Their lock keeps no writer waiting, and is awaited for longer than
+/// `deadlock_timeout`, after which autovacuum gives way.
+pub(super) async fn displace_vacuum_sql(source: &Session, table: &str) -> Result<String, SqlError> {
+    let patience = texts(
+        source,
+        "SELECT (extract(epoch FROM current_setting('deadlock_timeout')::interval) + 2)::int",
+    )
+    .await?
+    .concat();
+    Ok(format!(
+        "SET LOCAL lock_timeout = '{patience}s'; LOCK TABLE ONLY {table} IN SHARE UPDATE EXCLUSIVE MODE; SET LOCAL lock_timeout = '{LOCK_TIMEOUT}'"
+    ))
+}
+
+/// Changes a table in one transaction.
 async fn alter(source: &Session, table: &str, statements: &str) -> anyhow::Result<()> {
     let all = format!(
-        "SET LOCAL lock_timeout = '3s'; LOCK TABLE ONLY {table} IN SHARE UPDATE EXCLUSIVE MODE; SET LOCAL lock_timeout = '{LOCK_TIMEOUT}'; {statements}"
+        "{}; {statements}",
+        displace_vacuum_sql(source, table).await?
     );
     let mut attempt = 1;
     loop {

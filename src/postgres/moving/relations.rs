@@ -1,5 +1,6 @@
 //! The users' tables and sequences in one database, and what each needs in order to move.
 
+use crate::moving::Route;
 use crate::postgres::bootstrap::quote_identifier;
 use crate::postgres::sql::{Session, SqlError};
 
@@ -7,6 +8,8 @@ use crate::postgres::sql::{Session, SqlError};
 pub(super) const IS_USERS: &str = "c.oid >= 16384 AND c.relpersistence <> 't'
     AND c.relnamespace NOT IN (SELECT oid FROM pg_namespace WHERE nspname IN ('howdah_move', 'information_schema'))
     AND NOT EXISTS (SELECT 1 FROM pg_depend e WHERE e.classid = 'pg_class'::regclass AND e.objid = c.oid AND e.deptype = 'e')";
+
+const STREAMED_SQL: &str = "SELECT srrelid FROM pg_subscription_rel JOIN pg_subscription s ON s.oid = srsubid WHERE subname = 'howdah_move'";
 
 /// Selects a row if the database holds anything of a user.
 pub(super) fn has_contents_sql() -> String {
@@ -44,6 +47,23 @@ pub(super) fn streaming_sql() -> String {
             ELSE 'with a full identity' END
         FROM pg_class c WHERE relkind = 'r' AND {IS_USERS} ORDER BY 2"
     )
+}
+
+/// Names the tables whose changes this route's stream does not carry.
+///
+/// # Errors
+/// The query fails.
+pub async fn unstreamable(session: &Session, route: Route) -> Result<Vec<String>, SqlError> {
+    let query = match route {
+        Route::Physical => format!(
+            "SELECT c.oid::regclass FROM pg_class c WHERE relkind = 'r' AND relpersistence = 'u' AND {IS_USERS}"
+        ),
+        Route::Logical => format!(
+            "SELECT name FROM ({}) it (id, name, identity, streams) WHERE streams = 'not'",
+            streaming_sql()
+        ),
+    };
+    super::texts(session, &query).await
 }
 
 /// Selects the superusers' tables and materialized views that may evaluate something that an ordinary role has written. Their rows would be written
@@ -110,6 +130,11 @@ pub struct Relation {
 }
 
 impl Relation {
+    /// Whether this is a table whose rows are copied behind the fence.
+    pub(super) fn is_copied_late(&self) -> bool {
+        !self.is_streamed && !self.is_sequence
+    }
+
     /// The table and its columns as `COPY` takes them.
     pub(super) fn with_columns(&self) -> String {
         match self.columns.is_empty() {
@@ -119,7 +144,7 @@ impl Relation {
     }
 }
 
-/// Lists the users' tables and sequences.
+/// Lists the users' tables and sequences, by owner.
 ///
 /// # Errors
 /// The query fails.
@@ -128,8 +153,8 @@ pub async fn list(session: &Session) -> Result<Vec<Relation>, SqlError> {
         "SELECT c.oid, nspname::text, relname::text, pg_get_userbyid(relowner)::text,
             ARRAY(SELECT attname::text FROM pg_attribute WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped AND attgenerated = '' ORDER BY attnum),
             relkind = 'S', relpersistence = 'u',
-            c.oid IN (SELECT srrelid FROM pg_subscription_rel JOIN pg_subscription s ON s.oid = srsubid WHERE subname = 'howdah_move')
-        FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace WHERE relkind IN ('r', 'S') AND {IS_USERS} ORDER BY 2, 3"
+            c.oid IN ({STREAMED_SQL})
+        FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace WHERE relkind IN ('r', 'S') AND {IS_USERS} ORDER BY 4, 2, 3"
     );
     let rows = session.query(&query, &[]).await?;
     let relations = rows.iter().map(|row| {
@@ -149,6 +174,9 @@ pub async fn list(session: &Session) -> Result<Vec<Relation>, SqlError> {
 
 /// Turns off the triggers that would fire a second time for arriving rows, and the row security that would refuse them. [`resume`] undoes it.
 ///
+/// A `TRUNCATE` arrives without the partitioned and unstreamed tables that it named, and PostgreSQL refuses it if one of those has a foreign key to
+/// another. It looks for such keys only if `relhastriggers` is set, so that is cleared. Dropping the keys would mean validating them in the pause.
+///
 /// # Errors
 /// A statement fails, and nothing is changed.
 pub async fn suspend(local: &Session, only_unlogged: bool) -> Result<(), SqlError> {
@@ -167,6 +195,15 @@ pub async fn suspend(local: &Session, only_unlogged: bool) -> Result<(), SqlErro
                     EXECUTE format('ALTER TABLE ONLY %s %s', it.name, it.change);
                     INSERT INTO howdah_move.undo VALUES (format('ALTER TABLE ONLY %s %s', it.name, it.undo));
                 END LOOP;
+                FOR it IN
+                    SELECT oid, oid::regclass AS name FROM pg_class WHERE relhastriggers AND oid IN ({STREAMED_SQL})
+                        AND oid IN (SELECT confrelid FROM pg_constraint WHERE contype = 'f' AND conrelid NOT IN ({STREAMED_SQL}))
+                LOOP
+                    EXECUTE format('LOCK ONLY %s IN SHARE ROW EXCLUSIVE MODE', it.name);
+                    UPDATE pg_class SET relhastriggers = false WHERE oid = it.oid;
+                    INSERT INTO howdah_move.undo VALUES (format('LOCK ONLY %s IN SHARE ROW EXCLUSIVE MODE; UPDATE pg_class SET relhastriggers = true WHERE oid = %s',
+                        it.name, it.oid)) ON CONFLICT DO NOTHING;
+                END LOOP;
             END $$"
         ))
         .await
@@ -177,9 +214,11 @@ pub async fn suspend(local: &Session, only_unlogged: bool) -> Result<(), SqlErro
 /// # Errors
 /// A statement fails, and nothing is changed.
 pub async fn resume(local: &Session) -> Result<(), SqlError> {
+    // The commit is sent apart, so that a call that was given up has no effect later.
     local
-        .execute("DO $$ DECLARE it text; BEGIN IF to_regclass('howdah_move.undo') IS NOT NULL THEN
+        .execute("BEGIN; DO $$ DECLARE it text; BEGIN IF to_regclass('howdah_move.undo') IS NOT NULL THEN
                 FOR it IN DELETE FROM howdah_move.undo RETURNING statement LOOP EXECUTE it; END LOOP;
             END IF; END $$")
-        .await
+        .await?;
+    local.execute("COMMIT").await
 }

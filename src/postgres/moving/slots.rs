@@ -112,6 +112,15 @@ pub async fn held(source: &Session, name: &str, limit: u64) -> anyhow::Result<u6
     Ok(bytes)
 }
 
+/// Whether the source counts one of the move's streams as a synchronous standby.
+///
+/// # Errors
+/// The query fails.
+pub async fn confirm_commits(source: &Session, name: &str) -> Result<bool, SqlError> {
+    let query = "SELECT FROM pg_stat_replication JOIN pg_replication_slots ON active_pid = pid WHERE starts_with(slot_name, $1::text) AND sync_state <> 'async'";
+    Ok(!source.query(query, &[&name]).await?.is_empty())
+}
+
 /// Drops the slots whose names begin with `prefix`, and ends the sessions that use them. The caller limits the wait.
 ///
 /// # Errors

@@ -161,6 +161,18 @@ impl Pair {
         Ok(!self.source.query(there, &[&slot]).await?.is_empty())
     }
 
+    /// Whether the subscription has a worker that has outlasted its first changes. One that fails is started again every few seconds.
+    ///
+    /// # Errors
+    /// The query fails.
+    pub async fn is_receiving(&self) -> Result<bool, SqlError> {
+        let query = format!(
+            "SELECT 1 FROM pg_stat_subscription JOIN pg_stat_activity USING (pid)
+            WHERE subid IN (SELECT s.oid {OURS}) AND received_lsn IS NOT NULL AND backend_start < now() - interval '1s'"
+        );
+        Ok(!texts(&self.local, &query).await?.is_empty())
+    }
+
     /// Stops the subscription, and gives it a new slot. Its name is new too, so that a former leader cannot use it.
     ///
     /// # Errors
@@ -176,6 +188,8 @@ impl Pair {
             database, local, ..
         } = self;
         disable(local).await?;
+        // A cutover that was given up late has resumed the tables.
+        relations::suspend(local, false).await?;
         let anchor = slots::anchor(name, number);
         let (streams, random) = (format!("{name}_{number}_stream_"), rand::random::<u32>());
         let confirmed = format!(

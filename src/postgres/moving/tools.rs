@@ -88,9 +88,26 @@ impl Tools {
     /// # Errors
     /// The connection or the query fails.
     pub async fn rows(&self, database: &str, query: &str) -> anyhow::Result<Vec<Vec<String>>> {
-        let records = self.records(database, query).await?;
-        let fields = |record: &String| record.split(FIELD_SEPARATOR).map(str::to_owned).collect();
-        Ok(records.iter().map(fields).collect())
+        Ok(fields(&self.records(database, query).await?))
+    }
+
+    /// Like [`Tools::rows`], with the settings that a client gets. The query must name the schema of everything that it uses.
+    pub(super) async fn rows_as_client(
+        &self,
+        database: &str,
+        query: &str,
+    ) -> anyhow::Result<Vec<Vec<String>>> {
+        let plain = Tools {
+            takes_options: false,
+            ..self.clone()
+        };
+        Ok(fields(
+            &records(
+                plain.command_with("psql", &[("dbname", database), ("client_encoding", "UTF8")]),
+                query,
+            )
+            .await?,
+        ))
     }
 
     /// Like [`Tools::rows`], for a query with one column.
@@ -103,11 +120,22 @@ impl Tools {
 
     /// Returns each row as one text, so the value of a single column stays whole even if it contains the separator.
     pub(super) async fn records(&self, database: &str, query: &str) -> anyhow::Result<Vec<String>> {
-        records(self.command("psql", database), query).await
+        records(
+            self.command("psql", database),
+            &session_settings::in_transaction(query),
+        )
+        .await
     }
 }
 
-/// Runs a query and returns its rows, unaffected by settings that the database's owner has made. Names may contain any character but NUL.
+fn fields(records: &[String]) -> Vec<Vec<String>> {
+    records
+        .iter()
+        .map(|it| it.split(FIELD_SEPARATOR).map(str::to_owned).collect())
+        .collect()
+}
+
+/// Runs a query and returns its rows. Names may contain any character but NUL.
 async fn records(mut psql: Command, query: &str) -> anyhow::Result<Vec<String>> {
     psql.args([
         "--no-psqlrc",
@@ -118,10 +146,7 @@ async fn records(mut psql: Command, query: &str) -> anyhow::Result<Vec<String>> 
         "--set=ON_ERROR_STOP=1",
     ])
     .arg(format!("--field-separator={FIELD_SEPARATOR}"))
-    .arg(format!(
-        "--command={}",
-        session_settings::in_transaction(query)
-    ));
+    .arg(format!("--command={query}"));
     let answer = Box::pin(binaries::run_checked(psql)).await?;
     Ok(answer.split_terminator('\0').map(str::to_owned).collect())
 }

@@ -9,10 +9,10 @@ use anyhow::{Context as _, bail};
 use futures_util::StreamExt as _;
 
 use super::late::Owners;
-use super::publication::{LOCK_RETRY_DELAY, LOCK_TIMEOUT, is_busy};
+use super::publication::{LOCK_RETRY_DELAY, displace_vacuum_sql, is_busy};
 use super::relations::Relation;
 use super::subscription::{APPLIED_SQL, Pair};
-use super::{Source, await_position, emit_marker, texts};
+use super::{Broken, Source, await_position, catalog, emit_marker, texts};
 use crate::postgres::sql::{Session, SqlError};
 
 /// How long a table's writers may be held while its last changes arrive. After twice as long the source ends the session, in case this member hangs.
@@ -51,37 +51,87 @@ pub async fn tables(
     owners: &mut Owners,
 ) -> anyhow::Result<()> {
     let theirs = source.session(&pair.database).await?;
-    let encoding = texts(&theirs, "SHOW server_encoding").await?.concat();
-    for table in relations.iter().filter(|it| it.is_streamed) {
-        let (name, database) = (&table.name, &pair.database);
-        let ours = owners.session(&table.owner).await?;
-        let mut attempt = 1;
-        while !open_snapshots(pair, &theirs, ours, name)
-            .await
-            .with_context(|| format!("compare the table {name}"))?
-        {
-            if attempt == ATTEMPTS {
-                bail!(
-                    "the table {name} of the database {database} cannot be compared, because long transactions keep writing to it; try again without them"
-                );
-            }
-            attempt += 1;
-            tokio::time::sleep(LOCK_RETRY_DELAY).await;
+    let mut tables = relations.iter().filter(|it| it.is_streamed).peekable();
+    while let Some(table) = tables.next() {
+        if let Some(difference) = compare(pair, Some(&theirs), table, owners).await? {
+            bail!("{difference}; cancel the move, and begin it again");
         }
-        let copy = format!(
-            "COPY {} TO STDOUT (ENCODING '{encoding}')",
-            table.with_columns()
-        );
-        let (expected, found) =
-            tokio::try_join!(Digest::of(&theirs, &copy), Digest::of(ours, &copy))?;
-        tokio::try_join!(theirs.execute("COMMIT"), ours.execute("COMMIT"))?;
-        if expected != found {
-            bail!(
-                "the table {name} of the database {database} has {expected} at the source, but {found} here; cancel the move, and begin it again"
-            );
+        if tables.peek().is_none_or(|it| it.owner != table.owner)
+            && !relations
+                .iter()
+                .any(|it| it.owner == table.owner && it.is_copied_late())
+        {
+            owners.release(&table.owner);
         }
     }
     Ok(())
+}
+
+/// Compares the tables whose rows may have been rewritten without being sent. `source` is `None` behind the fence, once the stream has caught up.
+///
+/// # Errors
+/// Fails with [`Broken`] if a table differs.
+pub async fn rewritten(
+    source: Option<&Source>,
+    pair: &Pair,
+    relations: &[Relation],
+    owners: &mut Owners,
+) -> anyhow::Result<()> {
+    for (name, versions) in catalog::rewritten(&pair.source, &pair.local).await? {
+        if let Some(table) = relations
+            .iter()
+            .find(|it| it.is_streamed && it.name == name)
+        {
+            let theirs = match source {
+                Some(source) => Some(source.session(&pair.database).await?),
+                None => None,
+            };
+            if let Some(difference) = compare(pair, theirs.as_ref(), table, owners).await? {
+                catalog::check(&pair.source, &pair.local, &pair.database).await?;
+                return Err(Broken(format!("ALTER TABLE has rewritten rows at the source, which a logical move cannot follow: {difference}")).into());
+            }
+        }
+        catalog::note_compared(&pair.local, &name, &versions).await?;
+    }
+    Ok(())
+}
+
+/// Says how a table differs. While the source takes writes, that needs a `second` session there.
+async fn compare(
+    pair: &Pair,
+    second: Option<&Session>,
+    table: &Relation,
+    owners: &mut Owners,
+) -> anyhow::Result<Option<String>> {
+    let (name, database) = (&table.name, &pair.database);
+    let (theirs, ours) = (
+        second.unwrap_or(&pair.source),
+        owners.session(&table.owner).await?,
+    );
+    let encoding = texts(ours, "SHOW server_encoding").await?.concat();
+    let mut attempt = 1;
+    while second.is_some()
+        && !open_snapshots(pair, theirs, ours, name)
+            .await
+            .with_context(|| format!("compare the table {name}"))?
+    {
+        if attempt == ATTEMPTS {
+            bail!(
+                "the table {name} of the database {database} cannot be compared, because long transactions, a manual VACUUM or one against wraparound keep it locked; try again without them"
+            );
+        }
+        attempt += 1;
+        tokio::time::sleep(LOCK_RETRY_DELAY).await;
+    }
+    let copy = format!(
+        "COPY {} TO STDOUT (ENCODING '{encoding}')",
+        table.with_columns()
+    );
+    let (expected, found) = tokio::try_join!(Digest::of(theirs, &copy), Digest::of(ours, &copy))?;
+    if second.is_some() {
+        tokio::try_join!(theirs.execute("COMMIT"), ours.execute("COMMIT"))?;
+    }
+    Ok((expected != found).then(|| format!("the table {name} of the database {database} has {expected} at the source, but {found} here")))
 }
 
 /// Stands for the rows of a table, in any order.
@@ -124,8 +174,9 @@ async fn open_snapshots(
         "BEGIN ISOLATION LEVEL REPEATABLE READ; LOCK TABLE ONLY {table} IN ACCESS SHARE MODE"
     );
     let hold = format!(
-        "{begin}; SAVEPOINT held; SET LOCAL lock_timeout = '{LOCK_TIMEOUT}'; SET LOCAL idle_in_transaction_session_timeout = {};
+        "{begin}; SAVEPOINT held; {}; SET LOCAL idle_in_transaction_session_timeout = {};
         LOCK TABLE ONLY {table} IN SHARE MODE",
+        displace_vacuum_sql(theirs, table).await?,
         2 * HOLD_TIMEOUT.as_millis()
     );
     let is_equal = match theirs.execute(&hold).await {

@@ -13,7 +13,7 @@ pub const PROVIDER: &str = "provider";
 
 const OLD_SERVER: &str = r#"
     export PGDATA=/var/lib/postgresql/data PATH=/usr/lib/postgresql/$PG_MAJOR/bin:$PATH
-    initdb -N -U provider --pwfile <(echo provider-password) -E UTF8 --locale en_US.UTF-8 -A trust
+    [ -e $PGDATA/PG_VERSION ] || initdb -N -U provider --pwfile <(echo provider-password) -E UTF8 --locale en_US.UTF-8 -A trust
     printf '%s\n' 'local all all trust' 'host all all all md5' 'host replication all all md5' >$PGDATA/pg_hba.conf
     cd $PGDATA
     openssl req -x509 -nodes -subj /CN=old -newkey ec -pkeyopt ec_paramgen_curve:P-256 -keyout old.key -out old.crt
@@ -33,8 +33,10 @@ pub struct Scene {
     pub old: Container,
     pub members: Vec<Container>,
     client: Container,
-    /// The name of the members' superuser.
-    superuser: &'static str,
+    /// The members' image.
+    pub image: String,
+    /// Further options of `docker run` for the members.
+    pub options: Vec<String>,
     pub lab: Lab,
 }
 
@@ -70,16 +72,14 @@ impl Scene {
             old,
             members: Vec::new(),
             client,
-            superuser: "postgres",
+            image: image(),
+            options: Vec::new(),
             lab,
         }
     }
 
     /// Starts the members, which move the old server in as `login`. Without a route, they import it.
     pub fn start_members(&mut self, count: usize, route: &str, login: &str, more: &[&str]) {
-        if route == "physical" {
-            self.superuser = PROVIDER;
-        }
         let names: Vec<String> = (1..=count).map(|number| format!("db{number}")).collect();
         let secret = try_run_once(&[&image(), "howdah", "secret"]).unwrap();
         let settings = [
@@ -100,10 +100,11 @@ impl Scene {
         let options: Vec<&str> = settings
             .flat_map(|it| ["-e", it])
             .chain(["--memory", "1g", "--no-healthcheck"])
+            .chain(self.options.iter().map(String::as_str))
             .collect();
         self.members = names
             .iter()
-            .map(|name| self.lab.run(name, &image(), &options, &[]))
+            .map(|name| self.lab.run(name, &self.image, &options, &[]))
             .collect();
     }
 
@@ -117,7 +118,7 @@ impl Scene {
         database: &str,
         statement: &str,
     ) -> Result<String, String> {
-        psql(member, self.superuser, database, statement)
+        psql(member, "postgres", database, statement)
     }
 
     /// Runs `patronictl` on a member that runs.

@@ -18,10 +18,21 @@ use crate::postgres::moving::tools::Tools;
 use crate::postgres::moving::{Broken, Source, fence, files};
 use crate::postgres::sql::Target;
 use crate::view::moving::Report;
+use crate::view::node::NodeView;
 
 const WAL_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// How long the source may take to be cleaned up, which needs locks on its tables.
 const CLEAN_TIMEOUT: Duration = Duration::from_secs(300);
+
+fn is_cancelled(view: &Arc<NodeView>) -> bool {
+    let stored = view
+        .snapshot
+        .as_ref()
+        .and_then(|it| it.cluster.config.as_ref());
+    stored
+        .and_then(|it| Move::of(&it.data))
+        .is_some_and(|it| it.phase.is_cancelled())
+}
 
 impl JobContext {
     /// Changes what `move status` shows.
@@ -30,6 +41,16 @@ impl JobContext {
             moves
                 .report
                 .send_modify(|report| change(Arc::make_mut(report)));
+        }
+    }
+
+    /// Never returns once the move is cancelled. A failure would end the agent, which is needed to answer `patronictl move`.
+    pub(in crate::host::jobs) async fn rest_if_cancelled(&self) {
+        if is_cancelled(&self.view.borrow()) {
+            tracing::warn!(
+                "the move is cancelled, so nothing is copied; remove the members and their volumes"
+            );
+            std::future::pending::<()>().await;
         }
     }
 
@@ -69,11 +90,14 @@ impl JobContext {
         clean()
             .await
             .context("remove an earlier attempt's objects from the source")?;
+        self.report_move(|report| report.activity = Some("beginning the copy".to_owned()));
+        let mut view = self.view.subscribe();
         let outcome = tokio::select! {
+            biased;
+            true = async { view.wait_for(is_cancelled).await.is_ok() } => Err(anyhow::anyhow!("the move is cancelled")),
             outcome = Box::pin(copy) => outcome,
             error = watch => Err(error),
         };
-        self.report_move(|report| *report = Report::default());
         if outcome.is_err()
             && let Err(error) = clean().await
         {
@@ -81,6 +105,8 @@ impl JobContext {
                 "the source may keep objects of the move; `patronictl move clean` removes them: {error:#}"
             );
         }
+        self.report_move(|report| *report = Report::default());
+        self.rest_if_cancelled().await;
         outcome
     }
 
@@ -90,6 +116,9 @@ impl JobContext {
         from: &Upstream,
         reporter: &Reporter,
     ) -> anyhow::Result<Ended> {
+        if matches!(from, Upstream::Remote { .. }) {
+            self.rest_if_cancelled().await;
+        }
         let (Some(mut record), Some(import), Upstream::Remote { .. }) =
             (self.new_move(), &self.plan.bootstrap.import, from)
         else {
@@ -124,8 +153,20 @@ impl JobContext {
             self.report_move(|report| {
                 report.activity = Some("copying the source's files".to_owned())
             });
-            if let Some(role) = &settings.replication.username {
-                fence::provide_role(&source.session(&source.first).await?, role, name).await?;
+            // Without a superuser of their own, the members would take the source's, and lock its users out.
+            for (user, attribute) in [
+                (&settings.superuser, "SUPERUSER"),
+                (&settings.replication, "REPLICATION"),
+            ] {
+                if let Some(role) = &user.username {
+                    fence::provide_role(
+                        &source.session(&source.first).await?,
+                        role,
+                        attribute,
+                        name,
+                    )
+                    .await?;
+                }
             }
             let slot = Temporary::physical(&source, format!("{name}_copy")).await?;
             let ended = Box::pin(self.copy_from(from, None, reporter)).await?;
@@ -137,7 +178,7 @@ impl JobContext {
         };
         let ended = self.guarding(&source, import, name, copy).await?;
         let findings = Findings {
-            parameters: survey.parameters,
+            parameters: survey.parameters(way),
             record: Some(record),
         };
         let (_, dynamic) = self.with_findings(&findings)?;

@@ -7,8 +7,15 @@ use crate::types::{Moment, PgState, Timeline};
 use crate::view::node::{NodeView, ViewReceiver};
 
 /// Whether this member is responsible for the backups: it is the leader, its PostgreSQL takes writes, and this is not a standby cluster.
+/// Until its cutover, a move leaves the repository alone, so that another move can use it.
 pub(super) fn is_responsible(view: &NodeView, now: Moment) -> bool {
-    view.takes_writes(now) && view.system_id.is_some() && !view.settings.standby_cluster
+    view.takes_writes(now)
+        && view.system_id.is_some()
+        && !view.settings.standby_cluster
+        && !view
+            .configuration
+            .as_deref()
+            .is_some_and(crate::moving::is_closed)
 }
 
 /// The timeline of a member that [is responsible](is_responsible).

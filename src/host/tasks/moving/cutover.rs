@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{bail, ensure};
 use futures_util::future::try_join_all;
 
-use super::following::{FLUSHED_SQL, REPLAYED_SQL};
+use super::following::{FLUSHED_SQL, replayed_sql};
 use super::run::{Run, Side};
 use super::{Mover, update_report, within};
 use crate::clock;
@@ -28,7 +28,7 @@ const MEMBERS_TIMEOUT: Duration = Duration::from_secs(60);
 const WAKE_INTERVAL: Duration = Duration::from_millis(25);
 
 /// What marks the data that has all commits of the present cutover.
-fn mark(record: &Move) -> String {
+pub(super) fn mark(record: &Move) -> String {
     format!(
         "{} cutover {}",
         record.name,
@@ -84,7 +84,7 @@ impl Mover {
     /// Waits until this standby has replayed all that the source has acknowledged so far, and a majority has received it.
     async fn replay_all(&self, source: &Session, local: &Session) -> anyhow::Result<()> {
         let marker = emit_marker(source).await?;
-        await_position(local, REPLAYED_SQL, marker).await?;
+        await_position(local, &replayed_sql(source).await?, marker).await?;
         self.await_majority(local, marker).await
     }
 
@@ -128,9 +128,15 @@ impl Mover {
                 continue;
             }
             catalog::check(&pair.source, &pair.local, &pair.database).await?;
+            verify::rewritten(Some(&source), pair, relations, owners).await?;
             verify::tables(&source, pair, relations, owners).await?;
             late::refresh_views(&pair.source, &pair.local, owners).await?;
         }
+        // A table that was rewritten during the long comparison would otherwise be compared in the pause.
+        for side in run.sides.iter_mut().filter(|_| route == Route::Logical) {
+            verify::rewritten(Some(&source), &side.pair, &side.relations, &mut side.owners).await?;
+        }
+        self.compare(run).await?;
         self.doing(Some("rehearsing the cutover".to_owned()));
         let took = self
             .rehearse(&run.record, &mut run.sides)
@@ -159,7 +165,6 @@ impl Mover {
                 .await
             }
             Route::Logical => {
-                run.lines.extend(notes_on_roles(pair).await?);
                 let all = format!(
                     "SELECT datname FROM pg_database WHERE datallowconn AND datname <> 'template1' AND NOT {} ORDER BY 1",
                     pooler::IS_LOOKUP_DATABASE
@@ -214,6 +219,19 @@ impl Mover {
 
     /// Needs no source, so that any leader can do it, and can be repeated.
     pub(super) async fn open(&self, record: &Move) -> anyhow::Result<()> {
+        let (settings, control) = (self.context.settings(), self.await_promotion(record).await?);
+        try_join_all(
+            record
+                .databases
+                .iter()
+                .map(|database| open_database(&settings, record, database)),
+        )
+        .await?;
+        self.await_members(record, &control).await
+    }
+
+    /// Returns a session with the primary, once that can enter every database.
+    pub(super) async fn await_promotion(&self, record: &Move) -> anyhow::Result<Session> {
         let settings = self.context.settings();
         let control = moving::local(&settings, &settings.database).await?;
         let promoted = async {
@@ -227,21 +245,23 @@ impl Mover {
             // The fence has arrived with the WAL.
             fence::allow_connections(&control, &record.databases, true).await?;
         }
-        try_join_all(
-            record
-                .databases
-                .iter()
-                .map(|database| open_database(&settings, record, database)),
-        )
-        .await?;
+        Ok(control)
+    }
+
+    /// Waits until the cluster would survive the loss of this leader.
+    pub(super) async fn await_members(
+        &self,
+        record: &Move,
+        control: &Session,
+    ) -> anyhow::Result<()> {
         if record.route == Route::Physical {
-            Box::pin(self.provide_roles(&settings, &control)).await?;
+            Box::pin(self.provide_roles(&self.context.settings(), control)).await?;
         }
-        self.spread(&control).await?;
+        self.spread(control).await?;
         within(
             MEMBERS_TIMEOUT,
             "choosing a synchronous standby",
-            self.await_synchronous(&control),
+            self.await_synchronous(control),
         )
         .await
     }
@@ -295,7 +315,7 @@ async fn open_database(settings: &Settings, record: &Move, database: &str) -> an
     let local = moving::local(settings, database).await?;
     ensure!(
         late::mark_of(&local).await? == Some(mark(record)),
-        "this leader lacks the source's last changes to the database {database}, so the cluster stays closed; `patronictl move cancel` opens the source again"
+        "this leader lacks the source's last changes to the database {database}"
     );
     match record.route {
         Route::Physical => late::unstash(&local, &mut Owners::new(settings, database)).await,
@@ -304,35 +324,4 @@ async fn open_database(settings: &Settings, record: &Move, database: &str) -> an
             Ok(relations::resume(&local).await?)
         }
     }
-}
-
-/// Names the source's roles that could not log in here.
-async fn notes_on_roles(pair: &Pair) -> anyhow::Result<Vec<String>> {
-    let theirs = texts(
-        &pair.source,
-        "SELECT rolname FROM pg_roles WHERE rolcanlogin ORDER BY 1",
-    )
-    .await?;
-    let ours = texts(&pair.local, "SELECT rolname FROM pg_authid").await?;
-    let with_password = texts(
-        &pair.local,
-        "SELECT rolname FROM pg_authid WHERE rolpassword LIKE 'SCRAM%'",
-    )
-    .await?;
-    let (absent, present): (Vec<_>, Vec<_>) = theirs.into_iter().partition(|it| !ours.contains(it));
-    let locked: Vec<_> = present
-        .into_iter()
-        .filter(|it| !with_password.contains(it))
-        .collect();
-    let notes = [
-        (
-            absent,
-            "were created at the source after the copy, and do not exist here",
-        ),
-        (locked, "have no SCRAM password here"),
-    ];
-    let notes = notes.into_iter().filter(|(roles, _)| !roles.is_empty());
-    Ok(notes
-        .map(|(roles, what)| format!("Note: these roles {what}: {}", listed(&roles)))
-        .collect())
 }

@@ -5,15 +5,19 @@ use std::time::Duration;
 
 use futures_util::future::try_join_all;
 
+use super::run::Side;
 use super::{Mover, update_report, within};
+use crate::clock;
 use crate::cluster::Member;
 use crate::moving::{Move, Route};
+use crate::postgres::moving::late::{self, Origin};
 use crate::postgres::moving::subscription::Pair;
 use crate::postgres::moving::{
-    self, CONTROL_DATABASE, POLL_INTERVAL, Source, catalog, position, slots,
+    self, Broken, CONTROL_DATABASE, POLL_INTERVAL, Source, catalog, position, slots, verify,
 };
 use crate::postgres::sql::Session;
-use crate::types::Lsn;
+use crate::types::{Lsn, Moment};
+use crate::view::moving::Stall;
 
 const ROUND_INTERVAL: Duration = Duration::from_secs(2);
 /// The schema is compared in every so many rounds, because that reads the source's catalogs.
@@ -23,40 +27,125 @@ const ROUND_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long a round waits for the standbys before it leaves the anchors where they are.
 const STANDBY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Selects the position up to which this standby has applied its source's WAL.
-pub(super) const REPLAYED_SQL: &str = "SELECT pg_last_wal_replay_lsn()";
+/// How often the sequences are copied, and rewritten tables are looked for.
+const UPKEEP_INTERVAL: Duration = Duration::from_secs(10);
+/// How long there may be no receiver. PostgreSQL starts one every five seconds.
+const RECEIVER_TIMEOUT: Duration = Duration::from_secs(9);
+/// How long a stream that is behind may apply nothing.
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(30);
+
 pub(super) const FLUSHED_SQL: &str = "SELECT pg_current_wal_flush_lsn()";
 
+/// A query for the position up to which this standby has applied its source's WAL. It selects none unless the standby streams the source's
+/// timeline, because a copy that has diverged may be at a higher position.
+pub(super) async fn replayed_sql(source: &Session) -> anyhow::Result<String> {
+    let timeline = moving::texts(
+        source,
+        "SELECT left(pg_walfile_name(pg_current_wal_lsn()), 8)",
+    )
+    .await?;
+    let timeline = u32::from_str_radix(&timeline.concat(), 16)?;
+    Ok(format!(
+        "SELECT pg_last_wal_replay_lsn() FROM pg_stat_wal_receiver WHERE status = 'streaming' AND received_tli = {timeline} AND latest_end_lsn > '0/0'"
+    ))
+}
+
+/// What the last rounds have seen of the stream.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Progress {
+    absent_since: Option<Moment>,
+    /// The position of a stream that is behind, and since when it has had it.
+    behind: Option<(Lsn, Moment)>,
+}
+
+impl Progress {
+    fn note(&mut self, is_receiving: bool, applied: Lsn, end: Lsn, now: Moment) -> Option<Stall> {
+        self.absent_since = self.absent_since.or(Some(now)).filter(|_| !is_receiving);
+        self.behind = self
+            .behind
+            .filter(|(it, _)| *it == applied)
+            .or(Some((applied, now)))
+            .filter(|_| applied < end);
+        match self
+            .absent_since
+            .is_some_and(|it| now.since(it) >= RECEIVER_TIMEOUT)
+        {
+            true => Some(Stall::Fails),
+            false => self
+                .behind
+                .filter(|(_, it)| now.since(*it) >= PROGRESS_TIMEOUT)
+                .map(|_| Stall::StandsStill),
+        }
+    }
+}
+
 impl Mover {
-    /// Like [`Mover::follow`], and measures the pause once, for `move status`.
+    /// Like [`Mover::follow`], with the work that may take long beside it.
     pub(super) async fn follow_and_rehearse(&self, record: &Move) -> anyhow::Result<Infallible> {
-        let rehearsing = async {
-            let mut reports = self.report.subscribe();
-            let is_due = reports
-                .wait_for(|it| it.lag.is_some())
-                .await
-                .is_ok_and(|it| it.rehearsed.is_none());
-            if is_due {
-                let rehearsal = async {
-                    let mut sides = self.open_sides(&mut record.clone()).await?;
-                    self.rehearse(record, &mut sides).await
-                };
-                if let Err(error) = rehearsal.await {
-                    tracing::warn!("move: the pause cannot be measured: {error:#}");
+        let beside = async {
+            drop(
+                self.report
+                    .subscribe()
+                    .wait_for(|it| it.lag.is_some())
+                    .await?,
+            );
+            let mut logged = crate::host::log_dedup::LogDedup::default();
+            loop {
+                match Box::pin(self.keep_unstreamed(record)).await {
+                    Err(error) if error.is::<Broken>() => return Err(error),
+                    Err(error) if logged.is_new_line(&format!("{error:#}")) => {
+                        tracing::warn!("move: the cutover cannot be rehearsed: {error:#}")
+                    }
+                    Ok(()) | Err(_) => {}
                 }
+                tokio::time::sleep(UPKEEP_INTERVAL).await;
             }
-            std::future::pending().await
         };
         tokio::select! {
             failed = self.follow(record) => failed,
-            never = rehearsing => never,
+            failed = beside => failed,
         }
+    }
+
+    /// Measures the pause once, for `move status`. A logical copy's sequences are kept near the source's, in case that is lost.
+    async fn keep_unstreamed(&self, record: &Move) -> anyhow::Result<()> {
+        if self.report.borrow().rehearsed.is_none() {
+            self.rehearse(record, &mut self.open_sides(&mut record.clone()).await?)
+                .await?;
+        }
+        if record.route == Route::Physical {
+            return Ok(());
+        }
+        for Side {
+            pair,
+            mut relations,
+            mut owners,
+            ..
+        } in self.open_sides(&mut record.clone()).await?
+        {
+            verify::rewritten(Some(&self.source()?), &pair, &relations, &mut owners).await?;
+            relations.retain(|it| it.is_sequence);
+            late::copy_unstreamed(
+                &pair.source,
+                Origin::OpenSource,
+                &relations,
+                &pair.local,
+                &mut owners,
+            )
+            .await?;
+        }
+        Ok(())
     }
 
     /// Runs until something fails.
     pub(super) async fn follow(&self, record: &Move) -> anyhow::Result<Infallible> {
         let (source, settings) = (self.source()?, self.context.settings());
-        let limit = self.import.as_ref().map_or(u64::MAX, |it| it.wal_limit);
+        let limit = self
+            .config
+            .bootstrap
+            .import
+            .as_ref()
+            .map_or(u64::MAX, |it| it.wal_limit);
         let me = self
             .context
             .view
@@ -89,7 +178,7 @@ impl Mover {
                         slots::provide_physical(&theirs, &record.name, &me).await?;
                         position(
                             &moving::local(&settings, CONTROL_DATABASE).await?,
-                            REPLAYED_SQL,
+                            &replayed_sql(&theirs).await?,
                         )
                         .await?
                     }
@@ -103,9 +192,22 @@ impl Mover {
                         .await?
                     }
                 };
+                let is_receiving = applied != Lsn::ZERO
+                    && !try_join_all(pairs.iter().map(Pair::is_receiving))
+                        .await?
+                        .contains(&false);
+                let confirms_commits = slots::confirm_commits(&theirs, &record.name).await?;
+                let mut progress = self.progress.get();
+                let stall = progress.note(is_receiving, applied, end, clock::now());
+                self.progress.set(progress);
+                if let Some(stall) = stall.filter(|_| stall != self.report.borrow().stall) {
+                    tracing::warn!("move: {stall}");
+                }
                 update_report(&self.report, |report| {
-                    (report.held, report.lag, report.problem) =
-                        (Some(held), Some(end.ahead_of(applied)), None);
+                    report.lag = Some(end.ahead_of(applied)).filter(|_| applied != Lsn::ZERO);
+                    report.problem.take_if(|_| is_receiving || stall.is_some());
+                    (report.held, report.measured_at) = (Some(held), Some(clock::now()));
+                    (report.stall, report.confirms_commits) = (stall, confirms_commits);
                 });
                 Ok(())
             };
@@ -133,8 +235,10 @@ impl Mover {
         if !are_ours {
             self.password_file.remove();
             for (number, pair) in pairs.iter().enumerate() {
-                pair.take_over(source, &record.name, number, &self.password_file)
-                    .await?;
+                tokio::select! {
+                    taken = pair.take_over(source, &record.name, number, &self.password_file) => taken?,
+                    never = self.clear_the_way() => match never {},
+                }
             }
             self.password_file.write(source)?;
             try_join_all(pairs.iter().map(Pair::enable)).await?;
@@ -188,5 +292,33 @@ impl Mover {
             tokio::time::sleep(pause).await;
             pause = (pause + pause / 16).min(POLL_INTERVAL * 40);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_stream_that_stays_away_or_stays_behind_at_one_position_stalls() {
+        let (mut progress, begun) = (Progress::default(), clock::now());
+        let mut note = |seconds, is_receiving, applied| {
+            progress.note(
+                is_receiving,
+                Lsn(applied),
+                Lsn(9),
+                begun + Duration::from_secs(seconds),
+            )
+        };
+        assert_eq!(
+            [note(0, false, 1), note(6, true, 2), note(100, true, 3)],
+            [None; 3]
+        );
+        assert_eq!(note(200, true, 3), Some(Stall::StandsStill));
+        assert_eq!(
+            [note(300, true, 9), note(400, true, 9), note(500, false, 9)],
+            [None; 3]
+        );
+        assert_eq!(note(510, false, 9), Some(Stall::Fails));
     }
 }

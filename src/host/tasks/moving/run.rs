@@ -19,6 +19,8 @@ pub(super) struct Run {
     /// What the user is told in the end.
     pub(super) lines: Vec<String>,
     pub(super) max_pause: Duration,
+    /// The differences that the user accepts, or `None` for any.
+    pub(super) accepted: Option<Vec<u64>>,
     pub(super) sides: Vec<Side>,
     pub(super) control: Option<Control>,
     pub(super) fenced_at: Option<Moment>,
@@ -30,6 +32,7 @@ impl Run {
             record,
             lines: Vec::new(),
             max_pause,
+            accepted: None,
             sides: Vec::new(),
             control: None,
             fenced_at: None,
@@ -72,6 +75,9 @@ impl Side {
             verify::catch_up(&self.pair).await?;
         }
         catalog::check(source, local, database).await?;
+        if mark.is_some() {
+            verify::rewritten(None, &self.pair, &self.relations, &mut self.owners).await?;
+        }
         let origin = mark.map_or(Origin::OpenSource, |_| Origin::FencedSource);
         late::copy_unstreamed(source, origin, &self.relations, local, &mut self.owners).await?;
         // During a rehearsal, clients go on removing large objects.

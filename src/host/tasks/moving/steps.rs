@@ -1,8 +1,9 @@
 //! Carries out the steps of a plan.
 
+use std::convert::Infallible;
 use std::time::Duration;
 
-use anyhow::Context as _;
+use anyhow::{Context as _, ensure};
 
 use super::run::Run;
 use super::{Mover, update_report, within};
@@ -11,17 +12,23 @@ use crate::moving::{Move, Phase, Route, Step};
 use crate::postgres::loader;
 use crate::postgres::moving::fence::{self, Control};
 use crate::postgres::moving::{self, late, listed, relations, subscription};
+use crate::view::moving::{Report, Stall};
 
 /// How long the source may take for a few short statements.
-const SOURCE_TIMEOUT: Duration = Duration::from_secs(30);
+pub(super) const SOURCE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long the source may take to be cleaned up, which needs locks on its tables.
-const CLEAN_TIMEOUT: Duration = Duration::from_secs(300);
+pub(super) const CLEAN_TIMEOUT: Duration = Duration::from_secs(300);
+const EVICTION_INTERVAL: Duration = Duration::from_millis(200);
 
 impl Mover {
     pub(super) async fn take(&self, run: &mut Run, steps: &[Step]) -> anyhow::Result<()> {
         for step in steps {
             let begun = clock::now();
-            Box::pin(self.take_step(run, *step)).await?;
+            let is_closed = !run.record.phase.is_open() && !matches!(step, Step::Record(_));
+            tokio::select! {
+                taken = Box::pin(self.take_step(run, *step)) => taken?,
+                never = self.clear_the_way(), if is_closed => match never {},
+            }
             tracing::debug!(
                 "move: {step:?} took {} ms",
                 clock::now().since(begun).as_millis()
@@ -30,14 +37,46 @@ impl Mover {
         Ok(())
     }
 
+    /// Keeps ending the sessions on the copy that hold the move up.
+    pub(super) async fn clear_the_way(&self) -> Infallible {
+        loop {
+            tokio::time::sleep(EVICTION_INTERVAL).await;
+            let settings = self.context.settings();
+            if let Ok(local) = moving::local(&settings, &settings.database).await {
+                while moving::evict_blockers(&local).await.is_ok() {
+                    tokio::time::sleep(EVICTION_INTERVAL).await;
+                }
+            }
+        }
+    }
+
     async fn take_step(&self, run: &mut Run, step: Step) -> anyhow::Result<()> {
         match step {
+            Step::Compare => self.compare(run).await?,
             Step::Verify => {
-                let record = run.record.clone();
+                let (record, mut reports) = (run.record.clone(), self.report.subscribe());
+                reports.borrow().stall.map_or(Ok(()), Err)?;
                 tokio::select! {
                     verified = self.verify(run) => verified?,
                     failed = self.follow(&record) => match failed? {},
+                    true = async { reports.wait_for(|it| it.stall == Some(Stall::Fails)).await.is_ok() } => return Err(Stall::Fails.into()),
                 }
+            }
+            Step::Probe => self.ensure_source_is_lost().await?,
+            Step::Salvage => self.salvage(run).await?,
+            Step::Fence if run.record.phase == Phase::Guarding => {
+                let fencing = async {
+                    let local = moving::local(&self.context.settings(), &self.own_database).await?;
+                    ensure!(
+                        !run.control()?.leads_to(&local).await?,
+                        "the source's address leads to this cluster; run `patronictl move finish --without-source`"
+                    );
+                    run.control()?.fence(&run.record.databases, &[]).await
+                };
+                within(SOURCE_TIMEOUT, "closing the source", fencing).await?;
+                let remark = "the lost source has returned and is closed; it may have commits that this cluster lacks";
+                tracing::warn!("move: {remark}");
+                run.record.remark = Some(remark.to_owned());
             }
             Step::Lock => {
                 let source = self.source()?;
@@ -48,8 +87,15 @@ impl Mover {
                 let next = run.record.entering(phase);
                 self.write(&run.record, Some(&next)).await?;
                 if run.record.phase != phase {
+                    self.progress.take();
                     tracing::info!("move: the phase is {}", phase.name());
-                    update_report(&self.report, |report| report.problem = None);
+                    update_report(&self.report, |report| {
+                        *report = Report {
+                            activity: report.activity.take(),
+                            rehearsed: report.rehearsed,
+                            ..Report::default()
+                        };
+                    });
                 }
                 run.record = next;
                 if let (Phase::Moved, Some(since)) = (phase, run.fenced_at) {
@@ -84,7 +130,7 @@ impl Mover {
             }
             Step::Open => {
                 self.doing(Some("preparing for clients".to_owned()));
-                self.open(&run.record).await?;
+                self.open_or_retreat(run).await?;
             }
             Step::Lift if run.record.cutover.is_none() => {}
             Step::Lift => {
@@ -108,7 +154,12 @@ impl Mover {
                 run.control = None;
                 self.password_file.remove();
                 // Neither side's trouble keeps the other from being cleaned up.
-                let here = self.clean_here(&run.record).await;
+                let here = within(
+                    SOURCE_TIMEOUT * 2,
+                    "cleaning up this cluster",
+                    self.clean_here(&run.record),
+                )
+                .await;
                 within(
                     CLEAN_TIMEOUT,
                     "cleaning up the source",
@@ -134,8 +185,8 @@ impl Mover {
         Ok(())
     }
 
-    async fn clean_here(&self, record: &Move) -> anyhow::Result<()> {
-        if record.route == Route::Physical && !record.phase.is_open() {
+    pub(super) async fn clean_here(&self, record: &Move) -> anyhow::Result<()> {
+        if record.route == Route::Physical && record.phase.is_cancelled() {
             return Ok(());
         }
         let settings = self.context.settings();
@@ -162,7 +213,7 @@ impl Mover {
             .collect();
         let mut closed = fence::clean(&self.source()?, &run.record.name, &open).await?;
         closed.retain(|it| run.record.databases.contains(it));
-        if run.record.phase.is_open() && !closed.is_empty() {
+        if run.record.phase == Phase::Moved && !closed.is_empty() {
             run.record.remark = Some(format!(
                 "these closed databases of the source may keep objects of the move, which hold no WAL: {}; if you open them again, run `patronictl move clean`",
                 listed(&closed)

@@ -39,7 +39,7 @@ impl Survey {
             .await?
             .is_some()
         {
-            self.note(&[LOGICAL], "the source's own agent may drop the move's slots; add `ignore_slots: [{plugin: pgoutput}]` to that cluster's configuration");
+            self.note(&[LOGICAL], "the source's own agent may drop the move's slots, or restart its standbys to copy them; add `ignore_slots: [{plugin: pgoutput}]` to that cluster's configuration");
             if self
                 .databases
                 .iter()
@@ -47,6 +47,18 @@ impl Survey {
             {
                 self.note(LIVE, "the cutover closes the database postgres, which the source's own agent uses; run `patronictl pause` there before it");
             }
+        }
+        let standbys = self.ask("SHOW synchronous_standby_names").await?.concat();
+        // The next reload brings what the files have, which only some logins may read.
+        let written = self.ask("SELECT setting FROM pg_file_settings WHERE name = 'synchronous_standby_names' AND applied").await;
+        if standbys.contains('*') || written.is_ok_and(|it| it.concat().contains('*')) {
+            // A move that is under way rules the routes out, and its user must hear of this too.
+            self.note(super::ALL_WAYS, "synchronous_standby_names has *, so a move that follows becomes a synchronous standby: the source's commits may wait for it, and a failover there may lose those that only the move has confirmed; name the source's own standbys there first");
+        } else if !standbys.is_empty() {
+            self.note(&[PHYSICAL], format!("a member whose name is in the source's synchronous_standby_names, {standbys}, would confirm commits in that standby's place; give the members other names"));
+        }
+        if let Some(slots) = self.names("SELECT slot_name FROM pg_replication_slots WHERE active AND database IS NOT NULL AND slot_name !~ '^howdah_move'").await? {
+            self.note(LIVE, format!("the cutover disconnects the consumers of these slots, which may miss the last changes: {slots}"));
         }
         self.note(LIVE, "there is no way back after the cutover: the source stays closed, and does not get what is written here");
         if ways.contains(&PHYSICAL) {
@@ -192,6 +204,14 @@ impl Survey {
         {
             self.block(WAY, format!("the source's role {role} cannot replicate; choose another name with PATRONI_REPLICATION_USERNAME"));
         }
+        if let Some(role) = &here.settings.superuser.username
+            && !self
+                .ask("SELECT rolname FROM pg_roles")
+                .await?
+                .contains(role)
+        {
+            self.note(WAY, format!("the source gets the members' superuser {role} for the time of the move, without a password; make sure that no rule of its pg_hba.conf admits strangers without one"));
+        }
         let unlogged = format!(
             "SELECT c.oid::regclass FROM pg_class c WHERE relkind = 'r' AND relpersistence = 'u' AND {IS_USERS} ORDER BY 1"
         );
@@ -261,6 +281,13 @@ impl Survey {
         if let Some(tables) = self.names_in(name, &foreign).await? {
             self.block(WAY, format!("the login cannot publish these tables of the database {name}: {tables}; make it a member of their owners"));
         }
+        let unlockable = format!(
+            "SELECT c.oid::regclass FROM pg_class c WHERE relkind = 'r' AND {IS_USERS} AND pg_has_role(relowner, 'USAGE')
+            AND NOT has_table_privilege(c.oid, CASE WHEN current_setting('server_version_num')::int < 170000 THEN '' ELSE 'MAINTAIN, ' END || 'UPDATE, DELETE, TRUNCATE') ORDER BY 1"
+        );
+        if let Some(tables) = self.names_in(name, &unlockable).await? {
+            self.block(WAY, format!("the login cannot lock these tables of the database {name}: {tables}; grant it UPDATE on them"));
+        }
         self.check_exposure(WAY, name).await?;
         let tables = self.tools.rows(name, &relations::streaming_sql()).await?;
         let streamed = |how: &str| {
@@ -284,8 +311,14 @@ impl Survey {
         if let Some(views) = self.names_in(name, stale).await? {
             self.note(WAY, format!("the database {name} forces row security, so these materialized views keep their contents from the time of the copy: {views}; refresh them after the cutover"));
         }
-        let sessions = "FROM pg_stat_activity a WHERE datname = current_database() AND usesysid IS NOT NULL AND pid NOT IN (SELECT pid FROM pg_stat_replication)";
-        if let Some(users) = self.names_in(name, &fence::unendable_sql(sessions)).await? {
+        let sessions = format!(
+            "FROM pg_stat_activity a WHERE datname = current_database() AND {}",
+            fence::MAY_WRITE
+        );
+        if let Some(users) = self
+            .names_in(name, &fence::unendable_sql(&sessions))
+            .await?
+        {
             self.note(WAY, format!("the login may not end the sessions of {users} in the database {name}; close them before the cutover, or grant it pg_signal_backend"));
         }
         Ok(())

@@ -1,7 +1,10 @@
 //! Sorts the settings of the source's server into those that the new cluster takes over and those that it does not.
 
-use super::{ALL_WAYS, DUMPS, Survey, listed};
+use std::collections::BTreeMap;
+
+use super::{ALL_WAYS, IMPORT, LOGICAL, PHYSICAL, Survey, Way, listed};
 use crate::config::limits;
+use crate::postgres::moving::server_settings::{self, Kind, Setting};
 
 /// The settings that are taken over because they change what a query answers.
 const CARRIED: [&str; 4] = [
@@ -12,36 +15,76 @@ const CARRIED: [&str; 4] = [
 ];
 
 impl Survey {
-    pub(super) async fn check_settings(&mut self) -> anyhow::Result<()> {
-        // Those of the host are left out: paths, TLS, logging, archiving and replication.
-        const QUERY: &str = "SELECT lower(name), setting, source IN ('configuration file', 'command line', 'environment variable'),
-                setting <> boot_val AND name !~ '^(lc_|dynamic_shared|shared_buffers|max_stack|local_preload)'
-                AND category ~ '^(Client Connection|Query Tuning|Version and Platform|Resource Usage|Autovacuum|Vacuuming|Lock Management)'
-            FROM pg_settings ORDER BY 1";
+    /// The source's settings that the new cluster takes over in this way.
+    #[must_use]
+    pub fn parameters(&self, way: Way) -> BTreeMap<String, String> {
+        let carried = self
+            .settings
+            .iter()
+            .filter(|(name, it)| is_carried(name, it, way));
+        carried
+            .map(|(name, it)| (name.clone(), it.value.clone()))
+            .collect()
+    }
 
-        let mut left = Vec::new();
-        for row in self.tools.rows(&self.tools.first, QUERY).await? {
-            let Ok([name, value, is_set, matters]) = <[String; 4]>::try_from(row) else {
-                continue;
+    /// The libraries that the source preloads, if the login may know.
+    #[must_use]
+    pub fn preloaded(&self) -> &str {
+        self.settings
+            .get("shared_preload_libraries")
+            .map_or("", |it| &it.value)
+    }
+
+    pub(super) async fn check_settings(&mut self) -> anyhow::Result<()> {
+        self.settings = server_settings::read(&self.tools).await?;
+        if !self.preloaded().is_empty() {
+            self.note(ALL_WAYS, format!("the source preloads {}; install those on every member, and name them in postgresql.parameters.shared_preload_libraries", self.preloaded()));
+        }
+        for ways in ALL_WAYS.chunks(1) {
+            let left = self.settings.iter().filter(|(name, it)| {
+                it.is_changed
+                    && it.kind != Kind::OfHost
+                    && !is_carried(name, it, ways[0])
+                    && limits::default(name).is_none()
+                    && !name.starts_with("lc_")
+                    && *name != "shared_preload_libraries"
+            });
+            let left: Vec<String> = left
+                .map(|(name, it)| {
+                    if it.kind == Kind::Custom {
+                        name.clone()
+                    } else {
+                        format!("{name} = {}", it.value)
+                    }
+                })
+                .collect();
+            let unless = if ways == [PHYSICAL] {
+                ", unless they are set in its data directory"
+            } else {
+                ""
             };
-            let limit = limits::default(&name);
-            let is_carried = match (name.as_str(), limit) {
-                (_, Some(default)) => value.parse().is_ok_and(|value: u32| value > default),
-                ("wal_level", _) => value == "logical",
-                ("track_commit_timestamp", _) => value == "on",
-                (name, _) => is_set == "t" && CARRIED.contains(&name),
-            };
-            if is_carried {
-                self.parameters.insert(name, value);
-            } else if name == "shared_preload_libraries" && !value.is_empty() {
-                self.note(ALL_WAYS, format!("the source preloads {value}; install those on every member, and name them in postgresql.parameters.shared_preload_libraries"));
-            } else if is_set == "t" && matters == "t" && limit.is_none() {
-                left.push(format!("{name} = {value}"));
+            if !left.is_empty() {
+                self.note(ways, format!("these settings of the source's server are not taken over{unless}: {}; set those that you need with `patronictl edit-config`", listed(&left)));
             }
         }
-        if !left.is_empty() {
-            self.note(DUMPS, format!("these settings of the source's server are not taken over: {}; set those that you need with `patronictl edit-config`", listed(&left)));
+        if !self.is_superuser {
+            self.note(&[LOGICAL], "the login cannot read the server's custom settings, such as app.tenant, nor those that its own role overrides; set those that you need with `patronictl edit-config`");
         }
         Ok(())
+    }
+}
+
+fn is_carried(name: &str, setting: &Setting, way: Way) -> bool {
+    match (name, limits::default(name)) {
+        (_, Some(default)) => setting
+            .value
+            .parse()
+            .is_ok_and(|value: u32| value > default),
+        ("wal_level", _) => setting.value == "logical",
+        ("track_commit_timestamp", _) => setting.value == "on",
+        _ => {
+            (setting.is_set && CARRIED.contains(&name))
+                || (setting.is_changed && setting.kind == Kind::Behaviour && way != IMPORT)
+        }
     }
 }

@@ -1,0 +1,195 @@
+//! Loads the source's roles and schemas into a scratch server for `move check`, in the way of an import. That finds what no list predicts.
+
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context as _, bail};
+use serde_json::Value;
+
+use super::{DEFAULT_DATABASE, Importer};
+use crate::config::extensions;
+use crate::postgres::files::validate;
+use crate::postgres::moving::check::{DUMPS, Extension, Survey};
+use crate::postgres::process::binaries;
+use crate::postgres::{Credentials, Settings, copies, provision, ready};
+use crate::support::causes;
+use crate::types::PgVersion;
+
+/// No role of the source has this name.
+const SUPERUSER: &str = "howdah_trial";
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+const START_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Adds what the trial finds to the survey, or that it could not be made.
+pub(crate) async fn load_schemas(survey: &mut Survey, settings: &Settings, version: PgVersion) {
+    if let Err(error) = Box::pin(on_scratch_server(survey, settings, version)).await {
+        survey.note(
+            DUMPS,
+            format!(
+                "the schema was not loaded on trial: {}",
+                causes::line(&error)
+            ),
+        );
+    }
+}
+
+async fn on_scratch_server(
+    survey: &mut Survey,
+    settings: &Settings,
+    version: PgVersion,
+) -> anyhow::Result<()> {
+    let private = std::fs::Permissions::from_mode(0o700);
+    let directory = tempfile::Builder::new()
+        .prefix("howdah-")
+        .permissions(private)
+        .tempdir()
+        .context("create a temporary directory")?;
+    let (sockets, data_dir) = (
+        directory.path().display().to_string(),
+        directory.path().join("data"),
+    );
+    let scratch = Settings {
+        data_dir: data_dir.clone(),
+        config_dir: data_dir.clone(),
+        unix_socket_directories: Some(vec![sockets.clone()]),
+        use_unix_socket: true,
+        database: DEFAULT_DATABASE.to_owned(),
+        superuser: Credentials {
+            username: Some(SUPERUSER.to_owned()),
+            ..Credentials::default()
+        },
+        ..settings.clone()
+    };
+    let mut initdb = scratch.tool("initdb");
+    initdb
+        .args([
+            "-N",
+            "--auth=trust",
+            "--encoding=UTF8",
+            "--username",
+            SUPERUSER,
+        ])
+        .arg(&data_dir);
+    binaries::run_checked(initdb).await?;
+    let mut server = scratch.tool("postgres");
+    server.arg("-D").arg(&data_dir).args([
+        "-F",
+        "-h",
+        "",
+        "-k",
+        &sockets,
+        "-p",
+        &scratch.port.to_string(),
+    ]);
+    server
+        .args(copies::quiet(version))
+        .args(options(survey, &scratch).await);
+    let mut server = std::pin::pin!(binaries::run(server));
+    let loaded = tokio::select! {
+        ended = &mut server => bail!("the scratch server has ended: {}", ended?.complaint()),
+        loaded = load(survey, &scratch, version, directory.path()) => loaded,
+    };
+    let mut stop = scratch.tool("pg_ctl");
+    stop.args(["stop", "--mode=immediate", "-D"]).arg(&data_dir);
+    tokio::try_join!(binaries::run_checked(stop), server)?;
+    loaded
+}
+
+/// The settings that the check asks the user to give the members.
+async fn options(survey: &Survey, scratch: &Settings) -> Vec<String> {
+    let names = Value::from_iter(survey.extensions.iter().map(|it| it.name.as_str()));
+    let needed = extensions::read(&names)
+        .0
+        .into_iter()
+        .filter_map(|it| it.library);
+    let mut libraries = Vec::new();
+    for library in survey
+        .preloaded()
+        .split(',')
+        .map(str::trim)
+        .chain(needed.map(|it| it as &str))
+    {
+        if !library.is_empty()
+            && validate::objection(scratch, "shared_preload_libraries", library)
+                .await
+                .is_none()
+        {
+            libraries.push(library);
+        }
+    }
+    let cron = survey.extensions.iter().find(|it| it.name == "pg_cron");
+    let mut options = vec![format!(
+        "--shared_preload_libraries={}",
+        libraries.join(",")
+    )];
+    options.extend(cron.map(|it| format!("--cron.database_name={}", it.database)));
+    options.extend(
+        survey
+            .parameters(None)
+            .get("max_locks_per_transaction")
+            .map(|it| format!("--max_locks_per_transaction={it}")),
+    );
+    options
+}
+
+async fn load(
+    survey: &mut Survey,
+    inside: &Settings,
+    version: PgVersion,
+    dumps: &Path,
+) -> anyhow::Result<()> {
+    let started = async {
+        while !inside.data_dir.join("postmaster.pid").exists()
+            || ready::ping(inside).await != ready::Ping::Accepting
+        {
+            tokio::time::sleep(START_POLL_INTERVAL).await;
+        }
+    };
+    tokio::time::timeout(START_TIMEOUT, started)
+        .await
+        .context("the scratch server does not start")?;
+    note_versions(survey, inside).await?;
+    let importer = Importer {
+        survey,
+        inside,
+        version,
+        jobs: 1,
+        options: &["--schema-only", "--lock-wait-timeout=10000"],
+    };
+    importer.roles().await.context("copy the roles")?;
+    let mut failures = Vec::new();
+    for (number, database) in survey.databases(None).into_iter().enumerate() {
+        if let Err(error) = importer
+            .database(&database, &dumps.join(number.to_string()), None)
+            .await
+        {
+            failures.push((database.name, causes::line(&error)));
+        }
+    }
+    for (name, why) in failures {
+        match why.contains("timeout") {
+            true => survey.note(DUMPS, format!("the database {name} was not loaded on trial, because a client holds a lock: {why}")),
+            false => survey.block(DUMPS, format!("the schema of the database {name} does not load here, so change it at the source first: {why}")),
+        }
+    }
+    Ok(())
+}
+
+/// A dump creates each extension in this member's version, whose tables may not take the source's rows.
+async fn note_versions(survey: &mut Survey, inside: &Settings) -> anyhow::Result<()> {
+    let session = provision::session(inside, DEFAULT_DATABASE).await?;
+    let other = "SELECT default_version FROM pg_available_extensions WHERE name = $1::text AND default_version <> $2";
+    for Extension {
+        database,
+        name,
+        version,
+    } in survey.extensions.clone()
+    {
+        for row in session.query(other, &[&name, &version]).await? {
+            let ours: &str = row.get(0);
+            survey.note(DUMPS, format!("the extension {name} has the version {version} in the database {database}, and gets {ours} here; if the two are not compatible, update it at the source first"));
+        }
+    }
+    Ok(())
+}

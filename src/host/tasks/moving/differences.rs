@@ -1,0 +1,78 @@
+//! Shows the user what the source's logins would find different here, and stops a cutover at what they have not accepted.
+
+use anyhow::{Context as _, ensure};
+
+use super::Mover;
+use super::run::Run;
+use crate::config::Dynamic;
+use crate::host::instance::effective::Effective;
+use crate::moving::{self, Route};
+use crate::postgres::moving::logins::Comparison;
+use crate::postgres::moving::subscription::Pair;
+use crate::postgres::moving::tools::Tools;
+use crate::postgres::moving::{fence, server_settings};
+use crate::types::Role;
+use crate::view::moving::fingerprint;
+
+impl Mover {
+    pub(super) async fn compare(&self, run: &mut Run) -> anyhow::Result<()> {
+        self.doing(Some("comparing what each login gets".to_owned()));
+        let (source, settings, bootstrap) = (
+            self.source()?,
+            self.context.settings(),
+            &self.config.bootstrap,
+        );
+        let mut opened = self
+            .context
+            .view
+            .borrow()
+            .configuration
+            .as_deref()
+            .cloned()
+            .unwrap_or_default();
+        opened.shift_remove(moving::KEY);
+        let rules = Effective::build(
+            &self.config,
+            &Dynamic::read(&opened)?.0,
+            Some(Role::Primary),
+        )
+        .0
+        .pg_hba
+        .unwrap_or_default();
+        let tools = Tools::connect(
+            &bootstrap.import.as_ref().context("no source is set")?.from,
+            &settings,
+        )
+        .await?;
+        let mut comparison =
+            Comparison::new(&settings, &rules, server_settings::read(&tools).await?).await?;
+        let application = bootstrap
+            .application
+            .as_ref()
+            .and_then(|it| Some((it.username.as_str(), it.password.as_ref()?.expose())));
+        let databases = match run.record.route {
+            Route::Physical => fence::all_databases(&source).await?,
+            Route::Logical => run.record.databases.clone(),
+        };
+        for database in &databases {
+            comparison
+                .add(
+                    &Pair::open(&source, &settings, database).await?,
+                    application,
+                )
+                .await?;
+        }
+        let [mut differences, notes] = comparison.lines();
+        if let Some(accepted) = &run.accepted {
+            differences.retain(|it| !accepted.contains(&fingerprint(it)));
+            ensure!(
+                differences.is_empty(),
+                "more differs than you have accepted, so run the command again. {}",
+                differences.join(". ")
+            );
+        } else {
+            run.lines.extend(differences.into_iter().chain(notes));
+        }
+        Ok(())
+    }
+}

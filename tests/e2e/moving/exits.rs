@@ -1,0 +1,195 @@
+//! Moves that do not go as planned.
+
+use testkit::containers::moving::{PATIENCE, PROVIDER, Scene};
+
+use super::{CUTOVER, Holder, SETTINGS, as_client, plain_source, schema};
+use crate::docker::{docker, wait_until};
+
+const TAKE_OVER: [&str; 4] = ["move", "cutover", "--without-source", "--force"];
+const CANCEL: [&str; 3] = ["move", "cancel", "--force"];
+
+fn is_open(scene: &Scene) -> bool {
+    scene.at_source(
+        "template1",
+        "SELECT datallowconn FROM pg_database WHERE datname = 'app'",
+    ) == "t"
+}
+
+#[track_caller]
+fn assert_refused(scene: &Scene, command: &[&str], reason: &str) {
+    let said = scene.ctl(command).unwrap_err();
+    assert!(said.contains(reason), "{said}");
+}
+
+fn opens_without_its_source(route: &str, is_cancelled: bool) {
+    let mut scene = plain_source(&format!("move-lost-{route}-{is_cancelled}"));
+    scene.at_source("app", "SET ROLE app; CREATE SEQUENCE small AS smallint INCREMENT -2 START -32000; SELECT nextval('small')");
+    scene.start_members(if is_cancelled { 1 } else { 3 }, route, PROVIDER, &SETTINGS);
+    scene.await_status("Expected pause");
+    scene.await_members();
+    scene.at_source(
+        "app",
+        "SELECT setval('orders_id_seq', 5000000); INSERT INTO orders DEFAULT VALUES",
+    );
+    let leader = scene.leader();
+    wait_until("the row arrives", PATIENCE, || {
+        scene
+            .at_member(&leader, "app", "SELECT count(*) FROM orders")
+            .unwrap()
+            == "2"
+    });
+    let open = if is_cancelled {
+        ["edit-config", "--force", "-s", "move=null"]
+    } else {
+        TAKE_OVER
+    };
+    if is_cancelled {
+        scene.ctl(&CANCEL).unwrap();
+    } else {
+        leader
+            .in_its_network(&format!(
+                "iptables -A OUTPUT -d {} -j REJECT",
+                scene.old.ip().unwrap()
+            ))
+            .unwrap();
+    }
+    assert_refused(&scene, &open, "reaches the source");
+
+    scene.old.kill();
+    leader.clear_firewall();
+    assert!(scene.ctl(&open).unwrap().contains("May be missing"));
+    let inserted = as_client(
+        &scene,
+        "app",
+        "INSERT INTO orders DEFAULT VALUES RETURNING id > 5000001, nextval('small') < -32000",
+    );
+    assert_eq!(inserted.unwrap(), "t|t");
+
+    scene.old.start();
+    scene.await_status("Phase: done");
+    assert!(!is_open(&scene));
+    scene.ctl(&["move", "finish"]).unwrap();
+}
+
+#[test]
+fn a_logical_copy_opens_without_its_source_and_closes_it_on_its_return() {
+    opens_without_its_source("logical", false);
+}
+
+#[test]
+fn a_physical_copy_opens_without_its_source_and_closes_it_on_its_return() {
+    opens_without_its_source("physical", false);
+}
+
+#[test]
+fn a_cancelled_move_opens_by_the_same_steps() {
+    opens_without_its_source("logical", true);
+    opens_without_its_source("physical", true);
+}
+
+#[test]
+fn a_cluster_that_does_not_open_gives_the_writes_back_and_cancel_interrupts() {
+    let mut scene = plain_source("move-stuck");
+    scene.at_source("app", "CREATE TABLE visits (page text)");
+    scene.start_members(1, "logical", PROVIDER, &[]);
+    scene.await_status("Expected pause");
+    // A stopped process cannot be ended.
+    let reader = Holder::new(&scene.members[0], "postgres", "app", "TABLE visits");
+    reader.signal("STOP");
+    assert_refused(
+        &scene,
+        &["move", "cutover", "--force"],
+        "did not open within 10 s",
+    );
+    assert!(is_open(&scene));
+    reader.signal("CONT");
+
+    let reader = Holder::new(&scene.members[0], "postgres", "app", "TABLE visits");
+    reader.signal("STOP");
+    std::thread::scope(|scope| {
+        scope.spawn(|| assert_refused(&scene, &CUTOVER, "interrupted"));
+        scene.await_status("Phase: opening");
+        scope.spawn(|| scene.ctl(&CANCEL).unwrap());
+        wait_until("the source is open", PATIENCE / 6, || is_open(&scene));
+        reader.signal("CONT");
+    });
+}
+
+#[test]
+fn a_move_is_cancelled_in_its_copy_and_later_and_the_next_has_backups() {
+    let mut scene = plain_source("move-again");
+    let (before, old) = (schema(&scene), scene.old.clone());
+    scene.options = vec![format!("--volume={}:/backups", scene.lab.volume("backups"))];
+    let begin = |scene: &mut Scene, count| {
+        for member in &scene.members {
+            docker(&["rm", "-fv", &member.full]);
+        }
+        scene.start_members(
+            count,
+            "logical",
+            PROVIDER,
+            &["PATRONI_BACKUP_REPOSITORY=/backups"],
+        );
+    };
+    let writer = Holder::new(&old, "app", "app", "INSERT INTO orders DEFAULT VALUES");
+    begin(&mut scene, 3);
+    scene.await_status("open transactions");
+    scene.ctl(&CANCEL).unwrap();
+    writer.end();
+    scene.await_status("Phase: cancelled");
+    assert_eq!(schema(&scene), before);
+
+    for end in [&CANCEL[..], &CUTOVER] {
+        begin(&mut scene, 1);
+        scene.await_status("Expected pause");
+        scene.ctl(end).unwrap();
+    }
+    wait_until("the first backup is taken", PATIENCE, || {
+        scene
+            .ctl(&["backup", "list"])
+            .is_ok_and(|it| it.contains(" full "))
+    });
+}
+
+#[test]
+fn a_stream_that_fails_is_a_problem_until_it_is_mended() {
+    let mut scene = plain_source("move-stream");
+    scene.start_members(1, "logical", PROVIDER, &[]);
+    assert!(!scene.await_status("Expected pause").contains("Problem"));
+    let here = |statement| {
+        scene
+            .at_member(&scene.members[0], "app", statement)
+            .unwrap()
+    };
+    here("INSERT INTO orders VALUES (7)");
+    scene.at_source("app", "INSERT INTO orders VALUES (7)");
+    scene.await_status("Problem: the stream from the source keeps failing");
+    assert_refused(&scene, &CUTOVER, "keeps failing");
+    here("DELETE FROM orders WHERE id = 7");
+    wait_until("the problem is gone", PATIENCE, || {
+        !scene.await_status("following").contains("Problem")
+    });
+
+    docker(&[
+        "exec",
+        "-d",
+        &scene.old.full,
+        "psql",
+        "-U",
+        PROVIDER,
+        "dbname=app replication=database",
+        "-c",
+        "SELECT pg_sleep(600)",
+    ]);
+    let sleepers = || {
+        scene.at_source(
+            "template1",
+            "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'PgSleep'",
+        )
+    };
+    wait_until("the replication connection runs SQL", PATIENCE, || {
+        sleepers() == "1"
+    });
+    scene.ctl(&CUTOVER).unwrap();
+    assert_eq!(sleepers(), "0");
+}

@@ -1,0 +1,118 @@
+//! What a move finds out by trying and comparing.
+
+use testkit::containers::moving::PROVIDER;
+
+use super::{CUTOVER, as_client, plain_source};
+use crate::docker::docker;
+use crate::released::Released;
+
+#[test]
+fn the_check_loads_the_schema() {
+    let scene = plain_source("move-trial");
+    let check = || {
+        scene
+            .old
+            .shell("patronictl move check postgresql://provider:provider-password@old/app")
+            .unwrap()
+    };
+    let said = check();
+    assert!(!said.contains("does not load"), "{said}");
+    // A dump leaves an extension's members to the extension, which does not have this one.
+    scene.at_source("app", "CREATE EXTENSION citext; CREATE TYPE gone AS ENUM (); CREATE TABLE uses (it gone); ALTER EXTENSION citext ADD TYPE gone");
+    let said = check();
+    assert!(
+        said.contains("does not load") && said.contains("public.gone"),
+        "{said}"
+    );
+}
+
+#[test]
+fn a_difference_is_shown_and_must_be_accepted() {
+    let mut scene = plain_source("move-logins");
+    for statement in [
+        "ALTER DATABASE app OWNER TO provider",
+        "ALTER SYSTEM SET search_path = shop, public",
+        "SELECT pg_reload_conf()",
+    ] {
+        scene.at_source("postgres", statement);
+    }
+    scene.start_members(1, "logical", PROVIDER, &[]);
+    scene.await_status("Expected pause");
+    let said = scene
+        .ctl(&["move", "cutover", "--check", "--max-pause", "60"])
+        .unwrap();
+    assert!(!said.contains("Differs"), "{said}");
+
+    scene.at_source(
+        "postgres",
+        "ALTER ROLE app SET work_mem = '9MB'; ALTER ROLE app CREATEDB",
+    );
+    let cut_over = |answer: &str| {
+        scene.members[0].shell(&format!(": >/tmp/said; ({answer}) | patronictl move cutover --max-pause 60 >/tmp/said 2>&1; cat /tmp/said")).unwrap()
+    };
+    let said = cut_over(
+        "until grep -qE 'y/N|Error' /tmp/said; do sleep 0.1; done; psql -qU postgres -c 'ALTER ROLE app NOLOGIN'; echo y",
+    );
+    for part in [
+        "work_mem is '9MB' at the source",
+        "have CREATEDB only at the source: app",
+        "more differs than you have accepted",
+    ] {
+        assert!(said.contains(part), "{said}");
+    }
+    scene
+        .at_member(&scene.members[0], "app", "ALTER ROLE app LOGIN")
+        .unwrap();
+    let said = cut_over("echo y");
+    assert!(
+        said.contains("takes the writes, and the source is closed"),
+        "{said}"
+    );
+    assert_eq!(
+        as_client(&scene, "app", "SHOW search_path").unwrap(),
+        "shop, public"
+    );
+    assert!(as_client(&scene, "app", "DROP SCHEMA public CASCADE").is_err());
+}
+
+#[test]
+fn an_index_that_is_replaced_under_its_name_cancels_the_move() {
+    let mut scene = plain_source("move-index");
+    scene.at_source("app", "CREATE UNIQUE INDEX once ON orders (id)");
+    scene.start_members(1, "logical", PROVIDER, &[]);
+    scene.await_status("Expected pause");
+    scene.at_source(
+        "app",
+        "DROP INDEX once; CREATE UNIQUE INDEX once ON orders (id) WHERE id > 5",
+    );
+    assert!(
+        scene
+            .await_status("Phase: cancelled")
+            .contains("index public.once")
+    );
+}
+
+#[test]
+fn a_move_that_d313282_began_goes_on() {
+    for route in ["logical", "physical"] {
+        let mut scene = plain_source(&format!("move-released-{route}"));
+        let released = Released::build(&scene.lab, "d313282");
+        scene.image.clone_from(&released.0);
+        scene.start_members(1, route, PROVIDER, &[]);
+        scene.await_status("Expected pause");
+        let (member, program) = (&scene.members[0], tempfile::NamedTempFile::new().unwrap());
+        member.stop();
+        let [from, to] =
+            [&scene.old, member].map(|it| format!("{}:/usr/local/bin/howdah", it.full));
+        docker(&["cp", &from, program.path().to_str().unwrap()]);
+        docker(&["cp", program.path().to_str().unwrap(), &to]);
+        scene.at_source("app", "INSERT INTO orders DEFAULT VALUES");
+        member.start();
+        scene.await_status("Expected pause");
+        assert!(scene.ctl(&CUTOVER).unwrap().contains("The new cluster"));
+        assert_eq!(
+            as_client(&scene, "app", "SELECT count(*) FROM orders").unwrap(),
+            "2"
+        );
+    }
+}

@@ -59,7 +59,8 @@ fn start_upkeep(scene: &Scene) {
     let script = "until [ -e /tmp/closed ]; do psql -qX -U app app -v ON_ERROR_STOP=1 -c 'TRUNCATE batches, lines, drafts' \
         -c 'INSERT INTO batches VALUES (1); INSERT INTO lines VALUES (1, 1)' -c 'VACUUM FULL batches' -c 'REINDEX TABLE kinds' \
         -c 'CLUSTER typed USING typed_pkey; ALTER TABLE typed SET WITHOUT CLUSTER' -c 'ALTER TABLE kinds ALTER day TYPE date USING day + 0' \
-        -c 'ANALYZE accounts' -c 'REFRESH MATERIALIZED VIEW totals' -c 'GRANT USAGE ON SCHEMA public TO PUBLIC' && touch /tmp/kept; sleep 2; done";
+        -c 'ANALYZE accounts' -c 'REFRESH MATERIALIZED VIEW totals' \
+        -c 'GRANT ALL ON FUNCTION work TO batch; REVOKE ALL ON FUNCTION work FROM batch' && touch /tmp/kept; sleep 2; done";
     docker(&["exec", "-d", &scene.old.full, "bash", "-c", script]);
     wait_until(
         "the upkeep has run, and autovacuum is at work",

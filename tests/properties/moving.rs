@@ -119,6 +119,9 @@ impl World {
             Step::Lift if holds_lock => self.is_fenced &= record.cutover.is_none(),
             Step::Drain => self.copy = (self.commits, record.cutover),
             Step::Open if self.copy.1 == record.cutover => {}
+            Step::Probe if record.phase == Phase::Salvaging => {
+                *steps = plan(record.phase, Wish::Cancel).unwrap().to_vec()
+            }
             Step::Open => *steps = retreat(record.route).to_vec(),
             Step::Record(_) | Step::Forget | Step::Fence | Step::Lift | Step::Probe => {
                 steps.clear()
@@ -235,12 +238,6 @@ fn from_every_state_a_command_leads_to_exactly_one_side_that_takes_writes() {
             world.settle(None)?;
             if loses_source {
                 world.settle(Some(Wish::TakeOver))?;
-            } else if world
-                .record
-                .as_ref()
-                .is_some_and(|it| it.phase == Phase::Salvaging)
-            {
-                world.settle(Some(Wish::Cancel))?;
             }
             prop_assert_ne!(world.is_open(), world.source_takes_writes());
             if world.record.is_some() {

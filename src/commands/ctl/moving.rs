@@ -415,6 +415,11 @@ impl Session<'_> {
                 return error(reason);
             }
             match tokio::time::timeout(SETTLE_TIMEOUT, settled(&target)).await {
+                Ok(Some(Phase::Guarding | Phase::Salvaging)) => {
+                    return error(format!(
+                        "{reason}. A cutover without the source has taken its place"
+                    ));
+                }
                 Ok(Some(phase)) if phase.is_open() => {
                     self.screen.line(&format!("Note: {reason}"))?
                 }
@@ -424,7 +429,7 @@ impl Session<'_> {
                 Ok(None) => return error(reason),
                 Err(_) => {
                     return error(format!(
-                        "{reason}. The source may be closed: see `patronictl move status`; `patronictl move cancel` opens it again"
+                        "{reason}. The source may be closed: see `patronictl move status`; `patronictl move cancel` opens it again, and `cutover --without-source` is for a lost one"
                     ));
                 }
             }
@@ -455,7 +460,13 @@ impl Session<'_> {
             .zip(report["measured_seconds_ago"].as_u64())
         {
             _ if record.phase.is_cancelled() => {
-                "all commits since the move was cancelled".to_owned()
+                format!(
+                    "all commits since the cancelled move ceased to follow{}",
+                    record
+                        .remark
+                        .map(|it| format!(" ({it})"))
+                        .unwrap_or_default()
+                )
             }
             Some((lag, ago)) => {
                 format!("the source's last commits: the copy was {lag} bytes behind {ago} s ago")
@@ -468,7 +479,7 @@ impl Session<'_> {
         let unstreamed = match record.route {
             Route::Physical => "all rows of unlogged tables",
             Route::Logical => {
-                "changes to large objects, materialized views, roles, and the tables that are copied during the pause"
+                "changes to large objects, materialized views, roles, and the tables that are copied during the pause, whose foreign keys may not hold"
             }
         };
         self.screen.line(&format!("May be missing: {commits}"))?;

@@ -178,6 +178,7 @@ impl Mover {
             if matches!(wish, Wish::Cancel | Wish::TakeOver | Wish::Abandon)
                 && let Ok(Some(record)) = self.read().await
                 && moving::plan(record.phase, wish).is_ok_and(|steps| !steps.is_empty())
+                && !(wish == Wish::TakeOver && exits::answers(self.source().ok().as_ref()).await)
             {
                 return waiting.rotate_right(1);
             }
@@ -209,7 +210,10 @@ impl Mover {
                                     .to_owned(),
                             );
                         }
-                        self.take(&mut run, steps).await
+                        match self.take(&mut run, steps).await {
+                            Err(error) => Err(self.cancel_if_broken(error).await),
+                            Ok(()) => Ok(()),
+                        }
                     }
                 }
             };

@@ -90,16 +90,34 @@ const PARTS: [(&str, &str, &str, &str); 6] = [
 ];
 
 /// The row `it`, without what changes when an object is rebuilt or made again as it was.
-const CONTENTS: &str = "regexp_replace((to_jsonb(it) - '{oid,indexrelid,indcheckxmin,indisclustered,conindid,conparentid,tgconstrindid,tgconstraint,tgparentid}'::text[])::text,
+const CONTENTS: &str = "regexp_replace((to_jsonb(it) - '{oid,nspacl,proacl,typacl,indexrelid,indcheckxmin,indisclustered,conindid,conparentid,tgconstrindid,tgconstraint,tgparentid}'::text[])::text,
     ' :(location|stmt_location|stmt_len) -?[0-9]+', '', 'g')";
+
+/// The privileges on an object of this catalog in a fixed order, including those that it has by default.
+fn privileges_sql(catalog: &str) -> String {
+    let (prefix, kind) = match catalog {
+        "pg_class" => ("rel", "CASE relkind WHEN 'S' THEN 's' ELSE 'r' END"),
+        "pg_namespace" => ("nsp", "'n'"),
+        "pg_proc" => ("pro", "'f'"),
+        "pg_type" => ("typ", "'T'"),
+        _ => return "''".to_owned(),
+    };
+    format!(
+        r#"ARRAY(SELECT unnest(coalesce({prefix}acl, acldefault({kind}::"char", {prefix}owner)))::text ORDER BY 1)::text"#
+    )
+}
 
 /// A subquery with the class, OID and definition of each object. A publication that was changed and changed back has lost rows, so its version counts.
 /// The option `pg_attver` is PostgreSQL's own, and changes with every `ALTER … TYPE`.
 async fn objects_sql(source: &Session) -> Result<String, SqlError> {
     let objects = OBJECTS.map(|(catalog, condition)| {
-        format!(" UNION ALL SELECT tableoid, oid, {CONTENTS} FROM {catalog} it WHERE {condition}")
+        format!(
+            " UNION ALL SELECT tableoid, oid, {CONTENTS} || {} FROM {catalog} it WHERE {condition}",
+            privileges_sql(catalog)
+        )
     });
     let parts = PARTS.map(|(catalog, class, id, condition)| format!(" UNION ALL SELECT '{class}'::regclass, {id}, {CONTENTS} FROM {catalog} it WHERE {id} {condition}"));
+    let privileges = privileges_sql("pg_class");
     let compression = if source.version().await?.at_least(14) {
         "attcompression"
     } else {
@@ -108,7 +126,7 @@ async fn objects_sql(source: &Session) -> Result<String, SqlError> {
     Ok(format!(
         "(WITH spaces AS (SELECT oid FROM pg_namespace WHERE nspname !~ '^pg_(toast|temp)'),
         relations AS (SELECT oid FROM pg_class WHERE oid >= 16384 AND relkind NOT IN ('i', 'I') AND relnamespace IN (TABLE spaces))
-        SELECT tableoid, oid, (oid, relname, relnamespace, relowner, relkind, relpersistence, relacl, reloptions, relreplident, relrowsecurity,
+        SELECT tableoid, oid, (oid, relname, relnamespace, relowner, relkind, relpersistence, {privileges}, reloptions, relreplident, relrowsecurity,
             relforcerowsecurity, relpartbound)::text FROM pg_class WHERE oid IN (TABLE relations)
         UNION ALL SELECT c.tableoid, c.oid, (relname, relam, reloptions, {CONTENTS})::text FROM pg_index it JOIN pg_class c ON c.oid = indexrelid
             WHERE indrelid IN (TABLE relations) AND indisvalid AND relname !~ '_cc(new|old)[0-9]*$'

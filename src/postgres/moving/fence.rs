@@ -86,11 +86,19 @@ impl Control {
         }
     }
 
+    /// The databases that admit sessions, other than PostgreSQL's own.
+    ///
+    /// # Errors
+    /// The query fails.
+    pub async fn open_databases(&self) -> Result<Vec<String>, SqlError> {
+        let open = "SELECT datname FROM pg_database WHERE datallowconn AND datconnlimit <> -2 AND datname NOT IN ('template0', 'template1', 'postgres')";
+        texts(&self.0, open).await
+    }
+
     /// # Errors
     /// A database is open that [`all_databases`] would have listed.
     pub async fn refuse_open(&self) -> anyhow::Result<()> {
-        let open = "SELECT datname FROM pg_database WHERE datallowconn AND datconnlimit <> -2 AND datname NOT IN ('template0', 'template1', 'postgres')";
-        let open = texts(&self.0, open).await?;
+        let open = self.open_databases().await?;
         anyhow::ensure!(
             open.is_empty(),
             "these databases were created at the source during the cutover: {}; try again",

@@ -147,6 +147,10 @@ impl<'a> Comparison<'a> {
                 .connect(),
         )
         .await?;
+        // A standby refuses the serializable transactions that may be the default.
+        session
+            .execute("BEGIN ISOLATION LEVEL READ COMMITTED")
+            .await?;
         let rows = session
             .query(OURS, &[&theirs.keys().collect::<Vec<_>>()])
             .await?;

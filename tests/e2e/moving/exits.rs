@@ -27,16 +27,17 @@ fn opens_without_its_source(route: &str, is_cancelled: bool) {
     scene.start_members(if is_cancelled { 1 } else { 3 }, route, PROVIDER, &SETTINGS);
     scene.await_status("Expected pause");
     scene.await_members();
+    scene.at_source("postgres", "CREATE DATABASE late");
     scene.at_source(
         "app",
-        "SELECT setval('orders_id_seq', 5000000); INSERT INTO orders DEFAULT VALUES",
+        "SELECT setval('orders_id_seq', 5000000); INSERT INTO orders VALUES (DEFAULT), (2147483647)",
     );
     let leader = scene.leader();
     wait_until("the row arrives", PATIENCE, || {
         scene
             .at_member(&leader, "app", "SELECT count(*) FROM orders")
             .unwrap()
-            == "2"
+            == "3"
     });
     let open = if is_cancelled {
         ["edit-config", "--force", "-s", "move=null"]
@@ -68,6 +69,11 @@ fn opens_without_its_source(route: &str, is_cancelled: bool) {
     scene.old.start();
     scene.await_status("Phase: done");
     assert!(!is_open(&scene));
+    let late = scene.at_source(
+        "template1",
+        "SELECT datallowconn FROM pg_database WHERE datname = 'late'",
+    );
+    assert_eq!(late == "f", route == "physical");
     scene.ctl(&["move", "finish"]).unwrap();
 }
 
@@ -192,4 +198,27 @@ fn a_stream_that_fails_is_a_problem_until_it_is_mended() {
     });
     scene.ctl(&CUTOVER).unwrap();
     assert_eq!(sleepers(), "0");
+}
+
+#[test]
+fn a_source_that_returns_before_the_ports_open_keeps_the_writes() {
+    let mut scene = plain_source("move-returns");
+    scene.at_source(
+        "postgres",
+        "ALTER SYSTEM SET default_transaction_isolation = serializable",
+    );
+    scene.at_source("postgres", "SELECT pg_reload_conf()");
+    scene.start_members(1, "physical", PROVIDER, &SETTINGS);
+    scene.await_status("Expected pause");
+    scene.ctl(&["move", "cutover", "--check"]).unwrap();
+    scene.members[0].shell("touch /tmp/hold").unwrap();
+    scene.old.pause();
+    std::thread::scope(|scope| {
+        scope.spawn(|| assert_refused(&scene, &TAKE_OVER, "reached the source again"));
+        scene.await_status("Phase: salvaging");
+        scene.old.unpause();
+        scene.members[0].shell("rm /tmp/hold").unwrap();
+    });
+    scene.await_status("Phase: cancelled");
+    assert!(is_open(&scene));
 }

@@ -13,7 +13,10 @@ use crate::cluster::wire;
 use crate::moving::{Move, Phase, Route, retreat};
 use crate::peers::Members;
 use crate::postgres::moving::late::{self, Owners};
-use crate::postgres::moving::{self, Source, fence, listed, relations, sequences, subscription};
+use crate::postgres::moving::{
+    self, Broken, Source, fence, listed, relations, sequences, subscription,
+};
+use crate::postgres::pooler::IS_LOOKUP_DATABASE;
 use crate::stores::{Document, Expect, Freshness, Write};
 use crate::support::causes;
 
@@ -105,8 +108,9 @@ impl Mover {
         bail!(why)
     }
 
-    /// A source that this member cannot reach may be alive, so every member is asked.
-    pub(super) async fn ensure_source_is_lost(&self) -> anyhow::Result<()> {
+    /// A source that this member cannot reach may be alive, so every member is asked. One that is back during the salvage cancels the move, because
+    /// the operator's confirmation must not apply to its next outage.
+    pub(super) async fn ensure_source_is_lost(&self, phase: Phase) -> anyhow::Result<()> {
         self.doing(Some(
             "making sure that no member reaches the source".to_owned(),
         ));
@@ -153,6 +157,13 @@ impl Mover {
         for (name, reaches) in [(&view.name, Some(own))].into_iter().chain(others) {
             match reaches {
                 Some(false) => {}
+                Some(true) if phase == Phase::Salvaging => {
+                    return Err(Broken(format!(
+                        "{name} has reached the source again during a cutover without it"
+                    ))
+                    .into());
+                }
+                None if phase == Phase::Salvaging => {}
                 Some(true) => bail!(
                     "{name} reaches the source, which may take writes; stop the source and its standbys first"
                 ),
@@ -170,19 +181,18 @@ impl Mover {
         self.password_file.remove();
         let (settings, record) = (self.context.settings(), &mut run.record);
         let control = self.await_promotion(record).await?;
+        // Each attempt raises the sequences further, so this wait, which may fail for long, comes first too.
+        self.await_members(record, &control).await?;
+        let all = format!(
+            "SELECT datname FROM pg_database WHERE datallowconn AND datconnlimit <> -2 AND datname !~ '^template[01]$' AND NOT {IS_LOOKUP_DATABASE}"
+        );
+        let mut databases = moving::texts(&control, &all).await?;
         if record.databases.is_empty() {
-            record.databases = moving::texts(
-                &control,
-                "SELECT datname FROM pg_database WHERE datallowconn AND NOT datistemplate",
-            )
-            .await?;
+            record.databases.clone_from(&databases);
         }
-        let present = moving::texts(
-            &control,
-            "SELECT datname FROM pg_database WHERE datallowconn",
-        )
-        .await?;
-        for database in record.databases.iter().filter(|it| present.contains(it)) {
+        // A physical copy also has the databases that were created since the record was written.
+        databases.retain(|it| record.route == Route::Physical || record.databases.contains(it));
+        for database in &databases {
             let (local, mut owners) = (
                 moving::local(&settings, database).await?,
                 Owners::new(&settings, database),
@@ -197,15 +207,18 @@ impl Mover {
             } else if is_drained {
                 late::unstash(&local, &mut owners).await?;
             }
-            sequences::raise(
+            let doubtful = sequences::raise(
                 &local,
                 Some(&mut owners).filter(|_| record.route == Route::Logical),
             )
             .await?;
+            if !doubtful.is_empty() && record.route == Route::Logical && !is_drained {
+                run.lines.push(format!("Note: these sequences of the database {database} have little room, and may repeat a value; check them: {}", listed(&doubtful)));
+            }
             let stale = relations::unstreamable(&local, record.route).await?;
             if !stale.is_empty() && !is_drained {
                 run.lines.push(format!(
-                    "Note: these tables of the database {database} are empty or out of date: {}",
+                    "Note: these tables of the database {database} are empty or out of date, which may violate their foreign keys: {}",
                     listed(&stale)
                 ));
             }

@@ -200,6 +200,9 @@ impl Mover {
                 let mut progress = self.progress.get();
                 let stall = progress.note(is_receiving, applied, end, clock::now());
                 self.progress.set(progress);
+                if let (Some(Stall::StandsStill), Some(pair)) = (stall, pairs.first()) {
+                    moving::evict_blockers(&pair.local).await?;
+                }
                 if let Some(stall) = stall.filter(|_| stall != self.report.borrow().stall) {
                     tracing::warn!("move: {stall}");
                 }

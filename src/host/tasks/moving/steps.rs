@@ -62,7 +62,7 @@ impl Mover {
                     true = async { reports.wait_for(|it| it.stall == Some(Stall::Fails)).await.is_ok() } => return Err(Stall::Fails.into()),
                 }
             }
-            Step::Probe => self.ensure_source_is_lost().await?,
+            Step::Probe => self.ensure_source_is_lost(run.record.phase).await?,
             Step::Salvage => self.salvage(run).await?,
             Step::Fence if run.record.phase == Phase::Guarding => {
                 let fencing = async {
@@ -71,7 +71,17 @@ impl Mover {
                         !run.control()?.leads_to(&local).await?,
                         "the source's address leads to this cluster; run `patronictl move finish --without-source`"
                     );
-                    run.control()?.fence(&run.record.databases, &[]).await
+                    let mut databases = run.record.databases.clone();
+                    if run.record.route == Route::Physical {
+                        databases.extend(run.control()?.open_databases().await?);
+                        // This adds `postgres` if it has been filled, and fails if it is closed already.
+                        databases.extend(
+                            fence::all_databases(&self.source()?)
+                                .await
+                                .unwrap_or_default(),
+                        );
+                    }
+                    run.control()?.fence(&databases, &[]).await
                 };
                 within(SOURCE_TIMEOUT, "closing the source", fencing).await?;
                 let remark = "the lost source has returned and is closed; it may have commits that this cluster lacks";

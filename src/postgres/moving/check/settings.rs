@@ -67,6 +67,13 @@ impl Survey {
                 self.note(ways, format!("these settings of the source's server are not taken over{unless}: {}; set those that you need with `patronictl edit-config`", listed(&left)));
             }
         }
+        if self
+            .settings
+            .get("default_transaction_isolation")
+            .is_some_and(|it| it.value == "serializable")
+        {
+            self.note(super::LIVE, "transactions are serializable by default, which PostgreSQL refuses on a standby; clients of the port for reads must choose another isolation level");
+        }
         if !self.is_superuser {
             self.note(&[LOGICAL], "the login cannot read the server's custom settings, such as app.tenant, nor those that its own role overrides; set those that you need with `patronictl edit-config`");
         }

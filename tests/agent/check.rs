@@ -26,7 +26,7 @@ fn findings_are_listed_until_they_are_put_right() {
     };
     assert_eq!(
         checks(),
-        "api-tls asynchronous postgres-tls superuser members voters backup"
+        "api-tls asynchronous postgres-tls superuser unsafe-setting members voters backup"
     );
     let said = ctl(node, &["check"]).unwrap_err();
     println!("{said}");
@@ -44,6 +44,7 @@ fn findings_are_listed_until_they_are_put_right() {
         "-p",
         "synchronous_commit=local",
     ];
+    node.query("ALTER SYSTEM SET fsync = on");
     ctl(node, &edit).unwrap();
     wait_until("the findings follow the settings", TIMEOUT, || {
         checks() == "api-tls postgres-tls trust synchronous-commit members voters backup"

@@ -1,4 +1,6 @@
-//! Members whose configuration names another kind of store than they last used.
+//! Members whose configuration names another store than they last used.
+
+use testkit::safety::Rule;
 
 use crate::cluster::{Cluster, Node, TIMEOUT, wait_until};
 use crate::etcd::{Etcd, Wire};
@@ -137,4 +139,59 @@ fn a_store_that_was_used_before_does_not_elect_its_last_leader() {
         cluster.await_healthy();
         cluster.nodes[cluster.await_primary()].query(&format!("TABLE t{round}"));
     }
+}
+
+/// Two members on this etcd, which have recorded that they are.
+fn pair_on(etcd: &Wire) -> Cluster {
+    let mut cluster = Cluster::prepare(2);
+    cluster
+        .nodes
+        .iter_mut()
+        .for_each(|node| start_on(node, etcd));
+    cluster.await_healthy();
+    for node in &cluster.nodes {
+        let record = node.data().join("pg_replslot/howdah.membership");
+        wait_until("the member has recorded its peer", TIMEOUT, || {
+            std::fs::read_to_string(&record)
+                .is_ok_and(|text| cluster.nodes.iter().all(|it| text.contains(&it.name)))
+        });
+    }
+    cluster
+}
+
+#[test]
+fn a_second_etcd_gets_no_leader_of_its_own() {
+    let stores = [Etcd::start(), Etcd::start()];
+    let [first, second] = stores.each_ref().map(Etcd::wire);
+    let mut cluster = pair_on(&first);
+    let leader = cluster.await_primary();
+    let standby = &mut cluster.nodes[1 - leader];
+    assert!(standby.stop().success());
+    start_on(standby, &second);
+    wait_until("the member says what it waits for", TIMEOUT, || {
+        Rule::OneWriter.check(|| assert!(standby.sql("CREATE TABLE forked ()").is_err()));
+        standby
+            .log()
+            .contains(&format!("store was etcd3 at 127.0.0.1:{}", first.port))
+    });
+    cluster.nodes[leader].query("CREATE TABLE t ()");
+    assert!(cluster.nodes[leader].stop().success());
+    start_on(&mut cluster.nodes[leader], &second);
+    cluster.await_healthy();
+    cluster.nodes[cluster.await_primary()].query("TABLE t");
+}
+
+#[test]
+fn the_same_etcd_at_another_address_waits_for_nobody() {
+    let etcd = Etcd::start();
+    let (first, second) = (etcd.wire(), etcd.wire());
+    let mut cluster = pair_on(&first);
+    let leader = cluster.await_primary();
+    for at in [1 - leader, leader] {
+        assert!(cluster.nodes[at].stop().success());
+    }
+    start_on(&mut cluster.nodes[leader], &second);
+    wait_until("the member takes writes", TIMEOUT, || {
+        cluster.nodes[leader].sql("CREATE TABLE t ()").is_ok()
+    });
 }

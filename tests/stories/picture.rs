@@ -436,7 +436,8 @@ impl Picture {
                     return Err("expected: formerly in STORE with MEMBERS".to_owned());
                 };
                 self.obs.former_store = Some(howdah_core::ha::observation::FormerStore {
-                    kind: (*kind).to_owned(),
+                    name: (*kind).to_owned(),
+                    is_of_same_kind: false,
                     peers: peers.iter().map(|it| name(it)).collect(),
                 });
             }

@@ -71,10 +71,13 @@ pub struct Observation {
     pub grant: Option<Grant>,
 }
 
-/// The store in which this member last saw its cluster led, if that is of another kind than the configured one.
+/// The store in which this member last saw its cluster led, if the configured one is of another kind or at other addresses.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FormerStore {
-    pub kind: String,
+    /// Its kind, and its addresses if only they differ.
+    pub name: String,
+    /// Only the addresses differ, so the store may merely have moved.
+    pub is_of_same_kind: bool,
     /// The other members there.
     pub peers: std::collections::BTreeSet<MemberName>,
 }

@@ -301,10 +301,10 @@ impl Why {
             )
             .waits_for("the node that runs the primary, or a failover that names this member"),
             Why::PeersInFormerStore { former } => says(format!(
-                "not leading, because this member's store was {kind}, where {} may still have a leader: configure {kind} again, or give them this store too. \
+                "not leading, because this member's store was {store}, where {} may still have a leader: configure {store} again, or give them this store too. \
                  If they are stopped for good, run `patronictl failover --candidate` with this member's name",
                 former.peers.iter().map(|it| it.as_str()).collect::<Vec<_>>().join(", "),
-                kind = former.kind
+                store = former.name
             ))
             .waits_for("those members, or a failover that names this member"),
             Why::AskingCandidates => says("asking whether another member can lead").waits_for(MEMBER_RESPONSES),

@@ -1,4 +1,4 @@
-//! Records in which kind of store this member has which peers, so that a later start notices another kind ([`FormerStore`]). The file is in a
+//! Records in which store this member has which peers, so that a later start notices another store ([`FormerStore`]). The file is in a
 //! directory that clones and backups leave out.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,6 +23,9 @@ struct Record {
     scope: String,
     member: String,
     store: String,
+    /// The addresses of an external store. The embedded one has an identity instead.
+    #[serde(default)]
+    servers: BTreeSet<String>,
     members: BTreeSet<String>,
     /// Any copy of the embedded store on this disk was made after the member had been in `store`.
     #[serde(default)]
@@ -44,6 +47,10 @@ impl Record {
             scope: config.scope.clone(),
             member: config.name.to_string(),
             store: store.to_owned(),
+            servers: match &config.dcs {
+                DcsSection::Raft(_) => BTreeSet::new(),
+                external => external.servers().into_iter().collect(),
+            },
             members,
             has_no_stale_copy: false,
         }
@@ -112,7 +119,10 @@ pub(in crate::host) async fn start(config: &Config, context: Context) -> Option<
         config,
         found.iter().flat_map(|it| it.members.clone()).collect(),
     );
-    let former = found.filter(|it| it.store != own.store);
+    let former = found.filter(|it| {
+        it.store != own.store || (!it.servers.is_empty() && it.servers.is_disjoint(&own.servers))
+    });
+    let is_of_same_kind = former.as_ref().is_some_and(|it| it.store == own.store);
     tokio::task::spawn_local(keep(own, context));
     former.map(|it| FormerStore {
         peers: it
@@ -121,7 +131,11 @@ pub(in crate::host) async fn start(config: &Config, context: Context) -> Option<
             .filter_map(|name| MemberName::new(name).ok())
             .filter(|name| *name != config.name)
             .collect(),
-        kind: it.store,
+        name: match is_of_same_kind {
+            true => format!("{} at {}", it.store, Vec::from_iter(it.servers).join(",")),
+            false => it.store,
+        },
+        is_of_same_kind,
     })
 }
 

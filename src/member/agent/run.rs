@@ -303,8 +303,7 @@ impl Agent {
         if leader.is_some() && self.last_cluster.as_deref().and_then(other) != leader {
             self.backoff.leader_changed();
         }
-        self.former_store
-            .take_if(|_| crate::ha::is_store_in_use(&cluster));
+        self.former_store.take_if(|it| it.is_continued_by(&cluster));
         server.notify(self, Notice::Read(&cluster));
         let cluster = Arc::new(cluster);
         self.store_health.heard = Some(clock::now());

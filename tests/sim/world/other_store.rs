@@ -31,7 +31,8 @@ impl World {
         }
         let others = self.nodes.iter().enumerate().filter(|it| it.0 != node);
         Some(FormerStore {
-            kind: "another".to_owned(),
+            name: "another".to_owned(),
+            is_of_same_kind: false,
             peers: others.map(|it| it.1.name.clone()).collect(),
         })
     }

@@ -1,10 +1,10 @@
-//! Keeps a member whose configuration names another kind of store from leading there, while its peers may still have a leader in the former one.
+//! Keeps a member whose configuration names another store from leading there, while its peers may still have a leader in the former one.
 //!
 //! A peer shows that it has left by publishing its document in the new store. That needs no address, which may have changed too.
 
-use crate::cluster::{Cluster, Member};
+use crate::cluster::{Cluster, Initialize, Member};
 use crate::ha::decision::Why;
-use crate::ha::observation::{Observation, Position};
+use crate::ha::observation::{FormerStore, Observation, Position};
 use crate::types::{PgState, Role};
 
 /// Whether the cluster lives in this store. A key alone may be left over from an earlier use of it.
@@ -14,6 +14,15 @@ pub fn is_in_use(cluster: &Cluster) -> bool {
         it.state == Some(PgState::Running)
             && matches!(it.role, Some(Role::Primary | Role::StandbyLeader))
     })
+}
+
+impl FormerStore {
+    /// Whether the configured store, which holds `cluster`, has taken this one's place or is this one. Only a leader records a system identifier.
+    #[must_use]
+    pub fn is_continued_by(&self, cluster: &Cluster) -> bool {
+        is_in_use(cluster)
+            || (self.is_of_same_kind && matches!(cluster.initialize, Initialize::Done(_)))
+    }
 }
 
 /// The new store has no record of who has every commit, so the election must be able to compare the WAL of every peer that has any.

@@ -33,6 +33,7 @@ use howdah::config::{
 };
 use howdah::host;
 use howdah::init;
+use howdah::support::build;
 use howdah::support::causes;
 use howdah::support::printable;
 use howdah::support::telemetry;
@@ -113,6 +114,11 @@ fn is_yaml_configuration(arguments: &[OsString]) -> bool {
 }
 
 fn main() -> ExitCode {
+    let checked_out = git_version::git_version!(
+        args = ["--always", "--abbrev=40", "--exclude=*"],
+        fallback = ""
+    );
+    build::set_commit(option_env!("HOWDAH_COMMIT").unwrap_or(checked_out));
     match program(std::env::args_os()) {
         Program::Daemon(name, arguments) => match daemon::parse(name, &arguments) {
             Request::Run(config) => run_daemon(&arguments, config.as_deref()),
@@ -295,10 +301,11 @@ fn run_agent(loaded: Loaded) -> ExitCode {
         tracing::info!("{note}");
     }
     tracing::info!(
-        version = env!("CARGO_PKG_VERSION"),
+        version = build::VERSION,
         name = %loaded.config.name,
         scope = loaded.config.scope,
         store = loaded.config.dcs.name(),
+        commit = build::commit(),
         "howdah starts"
     );
     let mut builder = tokio::runtime::Builder::new_current_thread();

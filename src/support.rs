@@ -1,5 +1,6 @@
 //! Small tools that know nothing about clusters: files, sockets, text and the log. They use no other module.
 
+pub mod build;
 pub mod causes;
 pub mod control_groups;
 pub(crate) mod dial;

@@ -17,6 +17,7 @@ use clap::error::ErrorKind;
 use crate::cluster::CONTRACT_VERSION;
 use crate::commands::ctl::Screen;
 use crate::config::{Environment, sample, variables};
+use crate::support::build::{VERSION, commit};
 use validate::Probes;
 
 /// What a command line asks for.
@@ -164,11 +165,11 @@ pub fn parse_router(arguments: &[OsString]) -> Request {
 fn read<T: Parser>(called: &str, arguments: &[OsString]) -> Result<T, OneShotCommand> {
     // Scripts compare the number after Patroni's name with Patroni's versions.
     let version = if called.starts_with("patroni") {
-        format!("{CONTRACT_VERSION} (howdah {})", env!("CARGO_PKG_VERSION"))
+        format!("{CONTRACT_VERSION} (howdah {VERSION}) commit {}", commit())
     } else {
         format!(
-            "{} (speaks Patroni {CONTRACT_VERSION})",
-            env!("CARGO_PKG_VERSION")
+            "{VERSION} (speaks Patroni {CONTRACT_VERSION}) commit {}",
+            commit()
         )
     };
     let called = called.to_owned();
@@ -439,7 +440,7 @@ mod tests {
         assert_eq!(
             out,
             format!(
-                "howdah {} (speaks Patroni {CONTRACT_VERSION})\n",
+                "howdah {} (speaks Patroni {CONTRACT_VERSION}) commit unknown\n",
                 env!("CARGO_PKG_VERSION")
             )
         );

@@ -13,10 +13,14 @@ use serde::{Deserialize, Serialize};
 
 use crate::config::defaults::Release;
 use crate::config::{Config, DcsSection, production};
+use crate::support::build;
 
 /// The answer to `POST /check`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Facts {
+    /// Howdah's version and commit. Version 0.1.0 reports none.
+    #[serde(default)]
+    pub build: Option<String>,
     /// Which of this member's ports accept a change without a credential.
     pub open_ports: Option<String>,
     /// This member shows no credential to its external store, so the store asks for none.
@@ -142,6 +146,7 @@ impl Facts {
             DcsSection::Kubernetes(_) => (false, false),
         };
         Facts {
+            build: Some(format!("{} commit {}", build::VERSION, build::commit())),
             open_ports: config.open_ports(),
             store_is_open,
             store_is_plain,

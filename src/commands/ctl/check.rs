@@ -104,8 +104,13 @@ impl Session<'_> {
                 advice.entry(line).or_default().push(member.name.as_str());
             }
         }
-        for (line, names) in advice {
-            let line = format!("advice ({}): {line}", names.join(", "));
+        let advice = advice
+            .into_iter()
+            .map(|(line, names)| format!("advice ({}): {line}", names.join(", ")));
+        let answers = members()
+            .zip(&of_members)
+            .filter_map(|(member, facts)| Some((member, facts.as_ref().ok()?)));
+        for line in advice.chain(mixed_builds(answers)) {
             match arguments.format {
                 Format::Pretty => self.screen.line(&line)?,
                 // Scripts take every row for a finding.
@@ -198,6 +203,22 @@ fn of_member(member: &Member, facts: &Facts, has_others: bool) -> Vec<Finding> {
     found.extend(hazards::of_databases(facts));
     found.extend(hazards::of_leader_change(facts).filter(|_| has_others));
     found
+}
+
+/// Says who runs what, unless all run the same. It is no finding, because a script may check the cluster between the steps of an update.
+fn mixed_builds<'a>(answers: impl Iterator<Item = (&'a Member, &'a Facts)>) -> Option<String> {
+    let mut builds: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    for (member, facts) in answers {
+        builds
+            .entry(facts.build.as_deref().unwrap_or("0.1.0"))
+            .or_default()
+            .push(member.name.as_str());
+    }
+    let each: Vec<String> = builds
+        .iter()
+        .map(|(build, names)| format!("{build} on {}", names.join(", ")))
+        .collect();
+    (each.len() > 1).then(|| format!("advice: the members run different builds of Howdah ({}). Update them all to the same one", each.join("; ")))
 }
 
 /// The member's round trips as one line, unless all others are next to it.

@@ -461,6 +461,7 @@ mod tests {
                 broken_databases: None,
             };
             let mut facts = Facts {
+                build: None,
                 advice: Vec::new(),
                 failed_login: None,
                 full_disk: None,

@@ -15,9 +15,11 @@ permissions:
 jobs:
   test:
     runs-on: ubuntu-24.04
-    timeout-minutes: 150
+    timeout-minutes: 240
     steps:
       - uses: actions/checkout@v4
+      - run: .ci/publish check "$GITHUB_REF_NAME"
+        if: github.ref_type == 'tag'
       - run: .ci/in-debian .ci/run
         env:
           # Every test runs each night and before a release.
@@ -30,35 +32,10 @@ jobs:
 
   publish:
     needs: test
-    if: startsWith(github.ref, 'refs/tags/v') && vars.IMAGE != ''
-    strategy:
-      matrix:
-        runner: [ubuntu-24.04, ubuntu-24.04-arm]
-    runs-on: ${{ matrix.runner }}
-    timeout-minutes: 90
+    if: github.ref_type == 'tag'
+    uses: ./.github/workflows/publish.yml
+    secrets: inherit
     permissions:
+      actions: read
       contents: read
       packages: write
-    env:
-      IMAGE: ${{ vars.IMAGE }}
-      REGISTRY_USER: ${{ vars.REGISTRY_USER || github.actor }}
-      REGISTRY_TOKEN: ${{ secrets.REGISTRY_TOKEN || secrets.GITHUB_TOKEN }}
-    steps:
-      - uses: actions/checkout@v4
-      - run: echo "$REGISTRY_TOKEN" | docker login --username "$REGISTRY_USER" --password-stdin "${IMAGE%%/*}"
-      - run: .ci/publish build "$IMAGE"
-
-  join:
-    needs: publish
-    runs-on: ubuntu-24.04
-    permissions:
-      contents: read
-      packages: write
-    env:
-      IMAGE: ${{ vars.IMAGE }}
-      REGISTRY_USER: ${{ vars.REGISTRY_USER || github.actor }}
-      REGISTRY_TOKEN: ${{ secrets.REGISTRY_TOKEN || secrets.GITHUB_TOKEN }}
-    steps:
-      - uses: actions/checkout@v4
-      - run: echo "$REGISTRY_TOKEN" | docker login --username "$REGISTRY_USER" --password-stdin "${IMAGE%%/*}"
-      - run: .ci/publish join "$IMAGE"

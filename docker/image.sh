@@ -3,7 +3,7 @@
 #   image.sh howdah [TAG]       the Howdah image, from the release binary or BINARY
 #   image.sh overlay TAG        the same binary on BASE, which is any image of the official `postgres` family
 #   image.sh postgresql [TAG]   the first stage of the Howdah image, which can be built before the binary exists
-#   image.sh NAME [TAG]         consul, control-plane, etcd, haproxy, kubelet, kubernetes or zookeeper, from Debian's packages
+#   image.sh NAME [TAG]         consul, control-plane, etcd, haproxy, kubelet, kubernetes, patroni or zookeeper, from Debian's packages
 # PG_MAJOR selects the PostgreSQL version, and with it the Debian release. No release has 14 or 16, so those are overlays on the official image.
 # PG_OLDER="13 15" adds the binaries of older major versions, for `patronictl upgrade`.
 set -eu
@@ -41,6 +41,10 @@ case $what in
         # A label records what the image was built from. The build is too slow to rely on the builder's cache, which is lost when images are pruned.
         built=$(docker image inspect -f '{{index .Config.Labels "howdah.recipe"}}' "${2:-howdah-kubernetes}" 2>/dev/null || true)
         [ "$built" != "$recipe" ] || exit 0
+        ;;
+    patroni)
+        docker/image.sh postgresql >/dev/null
+        BASE=howdah-postgresql:$major
         ;;
     control-plane)
         docker/image.sh kubernetes
@@ -118,5 +122,6 @@ for older in ${PG_OLDER:-}; do
 done
 # The variant that starts as root, as the image `postgres` does (SECURITY.md).
 printf 'FROM %s\nUSER 0:0\nENV HOME=/root\n' "$1" | build --quiet -t "$1-root" - >/dev/null
+if [ "$1" = "howdah:pg$major" ]; then docker tag "$1" "$1-$version" && docker tag "$1-root" "$1-$version-root"; fi
 if [ "$1" = howdah:pg17 ]; then docker tag "$1" howdah:latest && docker tag "$1-root" howdah:latest-root; fi
 echo "built $1"

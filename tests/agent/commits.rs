@@ -5,10 +5,11 @@ use std::time::Duration;
 
 use howdah::clock;
 use rustix::process::{Signal, kill_process};
+use testkit::judge::{assert_one_writer, await_kept, longest_gap};
+use testkit::recorder::Recorder;
 
 use crate::cluster::{Cluster, TIMEOUT, wait_until};
 use crate::synchronous::await_sync_standbys;
-use crate::writer::{Writer, assert_one_writer, await_kept, longest_gap};
 
 /// The default timings. They are long enough to expose any wait for a turn of the loop or for the lease.
 const SETTINGS: (&str, &str) = (
@@ -36,7 +37,7 @@ fn await_all_on_duty(cluster: &Cluster, leader: usize) {
 fn a_killed_postmaster_costs_commits_no_more_than_its_restart() {
     let (cluster, leader) = quorum();
     let node = &cluster.nodes[leader];
-    let mut writer = Writer::start(&cluster);
+    let recorder = Recorder::on(&cluster);
     for _ in 0..3 {
         await_all_on_duty(&cluster, leader);
         let postmaster = node.postmaster().expect("PostgreSQL runs");
@@ -46,17 +47,17 @@ fn a_killed_postmaster_costs_commits_no_more_than_its_restart() {
             node.postmaster().is_some_and(|pid| pid != postmaster) && node.sql("SELECT 1").is_ok()
         });
         let accepts = clock::now();
-        let write = writer.await_write(accepts, TIMEOUT);
-        let took = write.at.since(accepts);
+        let write = recorder.written_after(accepts, TIMEOUT);
+        let took = write.acknowledged.since(accepts);
         println!(
             "postmaster killed: it accepts sessions after {} ms, and commits {} ms later",
             accepts.since(killed).as_millis(),
             took.as_millis()
         );
-        assert_eq!(write.port, node.port, "it was restarted in place");
+        assert_eq!(write.node, node.name, "it was restarted in place");
         assert!(took < SOON, "commits go on {took:?} after PostgreSQL");
     }
-    let acks = writer.finish();
+    let acks = recorder.finish();
     assert_one_writer(&acks);
     for node in &cluster.nodes {
         await_kept(&acks, node);
@@ -67,7 +68,7 @@ fn a_killed_postmaster_costs_commits_no_more_than_its_restart() {
 #[test]
 fn the_other_standby_follows_the_next_leader_before_its_promotion() {
     let (cluster, _) = quorum();
-    let writer = Writer::start(&cluster);
+    let recorder = Recorder::on(&cluster);
     let mut followed = false;
     // Retry, because on a busy machine the promotion can finish before the other standby follows.
     for _ in 0..5 {
@@ -108,7 +109,7 @@ fn the_other_standby_follows_the_next_leader_before_its_promotion() {
         let upstream = leader.sql("SHOW primary_conninfo");
         upstream.is_ok_and(|it| it.is_empty())
     });
-    let acks = writer.finish();
+    let acks = recorder.finish();
     println!(
         "planned switchovers: {} ms without a commit at most",
         longest_gap(&acks).as_millis()

@@ -5,10 +5,11 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::time::Duration;
 
 use howdah::clock;
+use testkit::judge::{assert_one_writer, await_kept, longest_gap};
+use testkit::recorder::Recorder;
 
 use crate::cluster::{Cluster, Node, PROGRAMS, TIMEOUT, TTL, short_lease, wait_until};
 use crate::etcd::{Etcd, Wire};
-use crate::writer::{Writer, assert_one_writer, await_kept, longest_gap};
 
 /// Starts three members in failsafe mode, and waits until each of them knows the member list.
 fn failsafe(etcd: &Etcd) -> (Cluster, Vec<Wire>) {
@@ -47,10 +48,10 @@ fn is_active(cluster: &Cluster, at: usize) -> bool {
 }
 
 /// Asserts for the duration `time` that `leader` is the only primary and takes writes.
-fn leads_alone(cluster: &Cluster, leader: usize, writer: &mut Writer, time: Duration) {
+fn leads_alone(cluster: &Cluster, leader: usize, recorder: &Recorder, time: Duration) {
     let began = clock::now();
     while clock::now().since(began) < time {
-        writer.await_write(clock::now(), TTL);
+        recorder.written_after(clock::now(), TTL);
         for at in 0..cluster.nodes.len() {
             assert_eq!(cluster.nodes[at].is_primary(), at == leader, "member {at}");
         }
@@ -63,13 +64,13 @@ fn survives(cut: impl Fn(usize, usize) -> bool) {
     let etcd = Etcd::start();
     let (cluster, wires) = failsafe(&etcd);
     let leader = cluster.await_primary();
-    let mut writer = Writer::start(&cluster);
+    let recorder = Recorder::on(&cluster);
     for (at, wire) in wires.iter().enumerate() {
         if cut(at, leader) {
             wire.cut();
         }
     }
-    leads_alone(&cluster, leader, &mut writer, TTL * 3);
+    leads_alone(&cluster, leader, &recorder, TTL * 3);
     for at in 0..3 {
         assert!(is_active(&cluster, at), "failsafe mode is active on {at}");
     }
@@ -80,10 +81,10 @@ fn survives(cut: impl Fn(usize, usize) -> bool) {
     wait_until("the leader is done with failsafe mode", TIMEOUT, || {
         !is_active(&cluster, leader)
     });
-    leads_alone(&cluster, leader, &mut writer, TTL);
+    leads_alone(&cluster, leader, &recorder, TTL);
     cluster.await_healthy();
     assert_eq!(cluster.primary(), Some(leader));
-    let acks = writer.finish();
+    let acks = recorder.finish();
     assert_one_writer(&acks);
     let gap = longest_gap(&acks);
     println!("longest time without a row: {} ms", gap.as_millis());
@@ -112,25 +113,25 @@ fn without_one_members_word_the_leader_stops_in_time_and_another_follows() {
     let etcd = Etcd::start();
     let (mut cluster, wires) = failsafe(&etcd);
     let old = cluster.await_primary();
-    let mut writer = Writer::start(&cluster);
+    let recorder = Recorder::on(&cluster);
     wires[old].cut();
-    leads_alone(&cluster, old, &mut writer, TTL * 2);
+    leads_alone(&cluster, old, &recorder, TTL * 2);
     let lost = cluster.others(old)[0];
     let killed = clock::now();
     cluster.nodes[lost].kill();
     wait_until("the leader stops", TTL, || !cluster.nodes[old].is_primary());
     let new = cluster.await_other(old, TTL * 2);
-    let first = writer.await_write(clock::now(), TIMEOUT);
+    let first = recorder.written_after(clock::now(), TIMEOUT);
     println!(
         "a member and the store lost: the next primary writes after {} ms",
-        first.at.since(killed).as_millis()
+        first.acknowledged.since(killed).as_millis()
     );
-    assert_eq!(first.port, cluster.nodes[new].port);
+    assert_eq!(first.node, cluster.nodes[new].name);
     cluster.nodes[lost].start();
     wires[old].mend();
     cluster.await_healthy();
     assert_eq!(cluster.primary(), Some(new));
-    assert_one_writer(&writer.finish());
+    assert_one_writer(&recorder.finish());
 }
 
 /// Starts etcd with cheap password hashing. By default each login takes 0.1 s of CPU time, and the machine may be busy.
@@ -163,18 +164,18 @@ fn a_leader_whose_user_is_removed_from_the_store_makes_way() {
     let users = ["first", "second", "third"];
     let cluster = with_users(&etcd, users);
     let old = cluster.await_primary();
-    let mut writer = Writer::start(&cluster);
+    let recorder = Recorder::on(&cluster);
     let removed = clock::now();
     etcd.delete_user(users[old], "secret");
     let new = cluster.await_other(old, TTL * 3);
-    let first = writer.await_write(clock::now(), TIMEOUT);
+    let first = recorder.written_after(clock::now(), TIMEOUT);
     println!(
         "the leader's user removed: the next primary writes after {} ms",
-        first.at.since(removed).as_millis()
+        first.acknowledged.since(removed).as_millis()
     );
-    assert_eq!(first.port, cluster.nodes[new].port);
+    assert_eq!(first.node, cluster.nodes[new].name);
     cluster.nodes[old].await_log("the store answers and refuses this member");
-    let acks = writer.finish();
+    let acks = recorder.finish();
     assert_one_writer(&acks);
     await_kept(&acks, &cluster.nodes[new]);
 }
@@ -185,10 +186,10 @@ fn one_user_that_all_members_share_is_removed_and_the_leader_goes_on() {
     let etcd = with_quick_logins();
     let cluster = with_users(&etcd, ["all"; 3]);
     let leader = cluster.await_primary();
-    let mut writer = Writer::start(&cluster);
+    let recorder = Recorder::on(&cluster);
     etcd.delete_user("all", "secret");
-    leads_alone(&cluster, leader, &mut writer, TTL * 3);
-    assert_one_writer(&writer.finish());
+    leads_alone(&cluster, leader, &recorder, TTL * 3);
+    assert_one_writer(&recorder.finish());
 }
 
 #[test]
@@ -197,21 +198,21 @@ fn a_leader_that_is_stopped_without_the_store_releases_the_others() {
     let etcd = Etcd::start();
     let (mut cluster, wires) = failsafe(&etcd);
     let old = cluster.await_primary();
-    let mut writer = Writer::start(&cluster);
+    let recorder = Recorder::on(&cluster);
     wires[old].cut();
-    leads_alone(&cluster, old, &mut writer, TTL * 2);
+    leads_alone(&cluster, old, &recorder, TTL * 2);
     cluster.nodes[old].stop();
     let stopped = clock::now();
     let new = cluster.await_other(old, TTL);
-    let first = writer.await_write(stopped, TIMEOUT);
-    let gap = first.at.since(stopped);
+    let first = recorder.written_after(stopped, TIMEOUT);
+    let gap = first.acknowledged.since(stopped);
     println!(
         "stopped without the store: the next primary writes after {} ms",
         gap.as_millis()
     );
-    assert_eq!(first.port, cluster.nodes[new].port);
+    assert_eq!(first.node, cluster.nodes[new].name);
     assert!(gap < TTL / 2, "they were bound for {gap:?}");
-    assert_one_writer(&writer.finish());
+    assert_one_writer(&recorder.finish());
 }
 
 #[test]
@@ -230,9 +231,9 @@ fn promises_end_with_the_leaders_lease_after_ttl_was_lowered() {
     }
     in_failsafe_mode(&cluster);
     let old = cluster.await_primary();
-    let mut writer = Writer::start(&cluster);
+    let recorder = Recorder::on(&cluster);
     wires[old].cut();
-    leads_alone(&cluster, old, &mut writer, TTL * 2);
+    leads_alone(&cluster, old, &recorder, TTL * 2);
     wires[old].mend();
     cluster.nodes[old].await_log("failsafe mode ends: the store has confirmed the lease");
     wait_until("the promises have ended", TTL * 3, || {
@@ -241,7 +242,7 @@ fn promises_end_with_the_leaders_lease_after_ttl_was_lowered() {
     let new = cluster.others(old)[0];
     cluster.switchover(new);
     assert_eq!(cluster.await_other(old, TTL), new);
-    assert_one_writer(&writer.finish());
+    assert_one_writer(&recorder.finish());
 }
 
 /// Makes PostgreSQL's start wait while a file `held` exists in the member's directory.
@@ -314,18 +315,18 @@ fn a_synchronous_primary_survives_a_crashed_backend_without_the_store() {
     wait_until("commits wait for a standby", TIMEOUT, || {
         node.query(is_synchronous) == "t"
     });
-    let mut writer = Writer::start(&cluster);
+    let recorder = Recorder::on(&cluster);
     wires.iter().for_each(Wire::cut);
-    leads_alone(&cluster, leader, &mut writer, TTL);
+    leads_alone(&cluster, leader, &recorder, TTL);
     let before = node.postmaster();
     let victim = node.server_processes("walwriter")[0];
     rustix::process::kill_process(victim, rustix::process::Signal::KILL).unwrap();
     wait_until("the server is back", TIMEOUT, || {
         node.postmaster().is_some_and(|it| Some(it) != before) && node.is_primary()
     });
-    leads_alone(&cluster, leader, &mut writer, TTL * 2);
+    leads_alone(&cluster, leader, &recorder, TTL * 2);
     assert_eq!(node.query(is_synchronous), "t");
-    await_kept(&writer.finish(), node);
+    await_kept(&recorder.finish(), node);
 }
 
 #[test]

@@ -4,19 +4,20 @@ use std::time::Duration;
 
 use howdah::clock;
 use rustix::process::{Signal, kill_process};
+use testkit::judge::{assert_kept, assert_one_writer};
+use testkit::recorder::Recorder;
 
 use crate::cluster::{Cluster, Node, TIMEOUT, TTL, give, short_lease, wait_until};
 use crate::etcd::Etcd;
 use crate::failsafe::metric;
 use crate::read_only::await_reads;
-use crate::writer::{Writer, assert_kept, assert_one_writer};
 
 /// Many tests rely on `assert_one_writer`, so this one shows that it can fail. A paused cluster leaves a standby alone that is promoted by hand.
 #[test]
 #[should_panic(expected = "two primaries at once")]
 fn the_writer_notices_a_second_primary() {
     let cluster = Cluster::start(2);
-    let mut writer = Writer::start(&cluster);
+    let recorder = Recorder::on(&cluster);
     let standby = &cluster.nodes[cluster.others(cluster.await_primary())[0]];
     cluster.configure(r#"{"pause": true}"#);
     wait_until("the standby is paused and has the table", TIMEOUT, || {
@@ -25,28 +26,28 @@ fn the_writer_notices_a_second_primary() {
     standby.query("SELECT pg_promote()");
     for node in cluster.nodes.iter().cycle().take(6) {
         wait_until("each server acknowledges in turn", TIMEOUT, || {
-            writer.await_write(clock::now(), TIMEOUT).port == node.port
+            recorder.written_after(clock::now(), TIMEOUT).node == node.name
         });
     }
-    assert_one_writer(&writer.finish());
+    assert_one_writer(&recorder.finish());
 }
 
 #[test]
 fn a_killed_postmaster_and_a_killed_agent_cost_no_failover() {
     let note = r#"/bin/sh -c 'echo "$0 $1 $2" >> callbacks'"#;
     let mut cluster = Cluster::start_with(3, &[("PATRONI_POSTGRESQL_CALLBACKS_ON_START", note)]);
-    let mut writer = Writer::start(&cluster);
+    let recorder = Recorder::on(&cluster);
     let leader = cluster.await_primary();
 
     let hurt = clock::now();
     kill_process(cluster.nodes[leader].postmaster().unwrap(), Signal::KILL).unwrap();
-    let back = writer.await_write(hurt + Duration::from_millis(20), TIMEOUT);
+    let back = recorder.written_after(hurt + Duration::from_millis(20), TIMEOUT);
     println!(
         "postmaster killed: first write after {} ms",
-        back.at.since(hurt).as_millis()
+        back.acknowledged.since(hurt).as_millis()
     );
     assert_eq!(
-        back.port, cluster.nodes[leader].port,
+        back.node, cluster.nodes[leader].name,
         "crash recovery in place"
     );
     cluster.await_healthy();
@@ -95,7 +96,7 @@ fn a_killed_postmaster_and_a_killed_agent_cost_no_failover() {
         "the WAL receivers were left alone"
     );
 
-    let acks = writer.finish();
+    let acks = recorder.finish();
     assert_one_writer(&acks);
     assert_kept(&acks, &cluster.nodes[leader]);
 }
@@ -104,12 +105,12 @@ fn a_killed_postmaster_and_a_killed_agent_cost_no_failover() {
 fn a_lost_node_is_replaced_and_rejoins() {
     short_lease();
     let mut cluster = Cluster::start(3);
-    let mut writer = Writer::start(&cluster);
+    let recorder = Recorder::on(&cluster);
     let old = cluster.await_primary();
     let lost = clock::now();
     cluster.nodes[old].kill();
-    let first = writer.await_write(lost + Duration::from_millis(200), TIMEOUT);
-    let took = first.at.since(lost);
+    let first = recorder.written_after(lost + Duration::from_millis(200), TIMEOUT);
+    let took = first.acknowledged.since(lost);
     println!("node killed: first write after {} ms", took.as_millis());
     let new = cluster.await_other(old, TIMEOUT);
     // The old primary may have written WAL that no standby received.
@@ -120,7 +121,7 @@ fn a_lost_node_is_replaced_and_rejoins() {
         Some(new),
         "the old one comes back as a replica"
     );
-    let acks = writer.finish();
+    let acks = recorder.finish();
     assert_one_writer(&acks);
 }
 
@@ -129,7 +130,7 @@ fn a_lost_node_is_replaced_and_rejoins() {
 fn a_leader_whose_data_is_moved_away_is_stopped_before_another_leads() {
     short_lease();
     let cluster = Cluster::start(3);
-    let mut writer = Writer::start(&cluster);
+    let recorder = Recorder::on(&cluster);
     let old = cluster.await_primary();
     let node = &cluster.nodes[old];
     let server = node.postmaster().unwrap();
@@ -138,18 +139,18 @@ fn a_leader_whose_data_is_moved_away_is_stopped_before_another_leads() {
     let new = cluster.await_other(old, TIMEOUT);
     let runs = std::fs::exists(format!("/proc/{}", server.as_raw_nonzero())).unwrap();
     assert!(!runs, "another leads while the old server runs");
-    let first = writer.await_write(hurt + TTL, TIMEOUT);
-    assert_ne!(first.port, cluster.nodes[old].port);
+    let first = recorder.written_after(hurt + TTL, TIMEOUT);
+    assert_ne!(first.node, cluster.nodes[old].name);
     cluster.await_healthy();
     assert_eq!(cluster.primary(), Some(new), "the old one is a new copy");
-    assert_one_writer(&writer.finish());
+    assert_one_writer(&recorder.finish());
 }
 
 #[test]
 fn a_frozen_agent_never_leaves_two_primaries() {
     short_lease();
     let cluster = Cluster::start_with(3, &[("PATRONI_GUARD", "on")]);
-    let mut writer = Writer::start(&cluster);
+    let recorder = Recorder::on(&cluster);
     let old = cluster.await_primary();
 
     // Init replaces a dead agent at once, and the new agent finds PostgreSQL running.
@@ -187,12 +188,12 @@ fn a_frozen_agent_never_leaves_two_primaries() {
         down.since(frozen).as_millis(),
         promoted.since(frozen).as_millis()
     );
-    writer.await_write(clock::now(), TIMEOUT);
+    recorder.written_after(clock::now(), TIMEOUT);
     // Either init replaces the unresponsive agent, or the agent resumes. In both cases the node rejoins.
     let _ = kill_process(agent, Signal::CONT);
     cluster.await_healthy();
     assert_eq!(cluster.primary(), Some(new));
-    assert_one_writer(&writer.finish());
+    assert_one_writer(&recorder.finish());
 }
 
 #[test]
@@ -201,7 +202,7 @@ fn without_a_majority_of_the_store_nobody_writes() {
     let mut cluster = Cluster::start(3);
     let leader = cluster.await_primary();
     let others = cluster.others(leader);
-    let mut writer = Writer::start(&cluster);
+    let recorder = Recorder::on(&cluster);
     let lost = clock::now();
     for other in &others {
         cluster.nodes[*other].kill();
@@ -224,8 +225,8 @@ fn without_a_majority_of_the_store_nobody_writes() {
         cluster.nodes[*other].start();
     }
     cluster.await_healthy();
-    writer.await_write(clock::now(), TIMEOUT);
-    let acks = writer.finish();
+    recorder.written_after(clock::now(), TIMEOUT);
+    let acks = recorder.finish();
     assert_one_writer(&acks);
 }
 
@@ -236,7 +237,7 @@ fn a_primary_whose_agent_died_is_stopped_by_the_next_one_although_the_store_is_s
     let etcd = Etcd::start();
     let (mut cluster, wires) = Cluster::start_over(&etcd, 2, &[]);
     let old = cluster.await_primary();
-    let writer = Writer::start(&cluster);
+    let recorder = Recorder::on(&cluster);
     let node = &mut cluster.nodes[old];
     node.signal(Signal::KILL);
     node.ended(TIMEOUT);
@@ -248,7 +249,7 @@ fn a_primary_whose_agent_died_is_stopped_by_the_next_one_although_the_store_is_s
     wires[old].mend();
     cluster.await_healthy();
     assert_eq!(cluster.primary(), Some(new));
-    assert_one_writer(&writer.finish());
+    assert_one_writer(&recorder.finish());
 }
 
 /// Makes two members over etcd diverge. The standby is frozen while the leader writes WAL that it never receives. Then `alone` runs, the leader is

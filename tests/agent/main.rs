@@ -88,5 +88,5 @@ mod volumes;
 mod voters;
 mod watchdog;
 
-use testkit::host::{cluster, etcd, network, small, writer};
+use testkit::host::{cluster, etcd, network, small};
 use testkit::port;

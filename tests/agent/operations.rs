@@ -5,24 +5,25 @@ use std::time::Duration;
 
 use howdah::clock;
 use rustix::process::{Signal, kill_process};
+use testkit::judge::{assert_kept, assert_one_writer, longest_gap};
+use testkit::recorder::Recorder;
 
 use crate::cluster::{Cluster, LONG_TTL, TIMEOUT, give, wait_until};
 use crate::etcd::Etcd;
-use crate::writer::{Writer, assert_kept, assert_one_writer, longest_gap};
 
 #[test]
 fn a_planned_change_of_the_leader_loses_nothing_and_waits_for_no_lease() {
     let cluster = Cluster::start(3);
-    let mut writer = Writer::start(&cluster);
+    let recorder = Recorder::on(&cluster);
     for _ in 0..2 {
         let old = cluster.await_primary();
         let to = cluster.others(old)[0];
         cluster.switchover(to);
         assert_eq!(cluster.await_other(old, TIMEOUT), to);
         cluster.await_healthy();
-        writer.await_write(clock::now(), TIMEOUT);
+        recorder.written_after(clock::now(), TIMEOUT);
     }
-    let acks = writer.finish();
+    let acks = recorder.finish();
     let gap = longest_gap(&acks);
     println!("switchover: no writes for {} ms", gap.as_millis());
     assert!(gap < LONG_TTL / 2, "nobody waits for the lease: {gap:?}");
@@ -52,7 +53,7 @@ fn a_planned_change_without_a_candidate_goes_to_the_highest_priority() {
         node.start();
     }
     cluster.await_healthy();
-    let writer = Writer::start(&cluster);
+    let recorder = Recorder::on(&cluster);
     for other in [0, 1, 0] {
         if cluster.primary() == Some(preferred) {
             cluster.switchover(other);
@@ -80,7 +81,7 @@ fn a_planned_change_without_a_candidate_goes_to_the_highest_priority() {
             lines.iter().any(|line| log.contains(line))
         });
     }
-    assert_one_writer(&writer.finish());
+    assert_one_writer(&recorder.finish());
 }
 
 /// If the leader stopped first, clients would have no primary until the candidate had connected.
@@ -89,7 +90,7 @@ fn a_switchover_begins_when_its_candidate_is_connected() {
     let cluster = Cluster::start(2);
     let old = cluster.await_primary();
     let (leader, candidate) = (&cluster.nodes[old], &cluster.nodes[1 - old]);
-    let mut writer = Writer::start(&cluster);
+    let recorder = Recorder::on(&cluster);
     // Only the startup process starts a WAL receiver, so freezing it keeps the candidate disconnected.
     let replay = candidate.server_processes("startup");
     assert_eq!(replay.len(), 1, "{replay:?}");
@@ -105,15 +106,15 @@ fn a_switchover_begins_when_its_candidate_is_connected() {
         leader.await_log(&format!(
             "the switchover waits for {name} to connect; still the leader"
         ));
-        let served = writer.await_write(clock::now(), TIMEOUT);
-        assert_eq!(served.port, leader.port);
+        let served = recorder.written_after(clock::now(), TIMEOUT);
+        assert_eq!(served.node, leader.name);
         kill_process(replay[0], Signal::CONT).unwrap();
         let answer = asked.join().unwrap();
         assert!(answer.as_ref().is_some_and(|it| it.0 == 200), "{answer:?}");
     });
     assert_eq!(cluster.await_other(old, TIMEOUT), 1 - old);
     cluster.await_healthy();
-    let acks = writer.finish();
+    let acks = recorder.finish();
     let gap = longest_gap(&acks);
     println!("switchover: no writes for {} ms", gap.as_millis());
     assert!(gap < LONG_TTL / 2, "nobody waits for the lease: {gap:?}");

@@ -4,10 +4,11 @@ use std::fs;
 
 use howdah::clock;
 use rustix::process::{Signal, kill_process};
+use testkit::judge::{assert_one_writer, await_kept};
+use testkit::recorder::Recorder;
 
 use crate::cluster::{Cluster, Node, TIMEOUT, TTL, short_lease, wait_until};
 use crate::etcd::Etcd;
-use crate::writer::{Writer, assert_one_writer, await_kept};
 
 /// A callback that appends the new role to the file `roles`.
 const TOLD: &str = "/bin/sh -c 'echo $1 >> roles'";
@@ -41,8 +42,8 @@ fn without_its_store_a_leader_is_read_whatever_happens_to_its_agent() {
     ];
     let (mut cluster, wires) = Cluster::start_over(&etcd, 3, &variables);
     let leader = cluster.await_primary();
-    let mut writer = Writer::start(&cluster);
-    writer.await_write(clock::now(), TIMEOUT);
+    let recorder = Recorder::on(&cluster);
+    recorder.written_after(clock::now(), TIMEOUT);
     for wire in &wires {
         wire.cut();
     }
@@ -87,8 +88,8 @@ fn without_its_store_a_leader_is_read_whatever_happens_to_its_agent() {
         wire.mend();
     }
     cluster.await_healthy();
-    writer.await_write(clock::now(), TIMEOUT);
-    let acks = writer.finish();
+    recorder.written_after(clock::now(), TIMEOUT);
+    let acks = recorder.finish();
     assert_one_writer(&acks);
     for node in &cluster.nodes {
         await_kept(&acks, node);

@@ -5,11 +5,11 @@ use std::net::TcpStream;
 use std::path::Path;
 
 use rustix::process::Signal;
+use testkit::recorder::Recorder;
 
 use crate::cluster::{Cluster, Node, TIMEOUT, TTL, wait_until};
 use crate::etcd::Etcd;
 use crate::port::free_port;
-use crate::writer::Writer;
 
 /// Writes the file from which a member takes the settings of its API.
 fn write_settings(node: &Node, password: &str) {
@@ -78,14 +78,14 @@ fn port_and_password_of_the_api_change_under_a_leader_and_the_members_find_each_
     }
 
     // The members accept the leader's failsafe requests only with the new password.
-    let mut writer = Writer::start(&cluster);
+    let recorder = Recorder::on(&cluster);
     for wire in &wires {
         wire.cut();
     }
     cluster.nodes[leader].await_log("failsafe mode: all members agree");
     let without_store = howdah::clock::now();
     while howdah::clock::now().since(without_store) < TTL * 2 {
-        writer.await_write(howdah::clock::now(), TTL);
+        recorder.written_after(howdah::clock::now(), TTL);
     }
     assert!(cluster.nodes[leader].is_primary());
 }

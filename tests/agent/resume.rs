@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
+use testkit::judge::assert_one_writer;
+use testkit::recorder::Recorder;
 use testkit::safety::Rule;
 
 use crate::cluster::{Cluster, TIMEOUT, TTL, short_lease, wait_until};
 use crate::etcd::{Etcd, Wire};
-use crate::writer::{Writer, assert_one_writer};
 
 /// A paused cluster of two whose leader has lost the store and its key, and the index of that leader.
 fn paused_and_cut_off(etcd: &Etcd) -> (Cluster, Vec<Wire>, usize) {
@@ -64,16 +65,16 @@ fn a_paused_leader_that_does_not_reach_the_store_is_replaced_once_it_has_stopped
     let etcd = Etcd::start();
     let (cluster, wires) = Cluster::start_over(&etcd, 2, &[]);
     let old = cluster.await_primary();
-    let mut writer = Writer::start(&cluster);
+    let recorder = Recorder::on(&cluster);
     cluster.configure(r#"{"pause": true}"#);
     cluster.nodes[old].await_log("PAUSE: no action");
     wires[old].cut();
     cluster.configure_at(1 - old, r#"{"pause": null}"#);
     let new = &cluster.nodes[cluster.await_other(old, TIMEOUT)];
     wait_until("the new leader acknowledges a row", TIMEOUT, || {
-        writer.await_write(howdah::clock::now(), TIMEOUT).port == new.port
+        recorder.written_after(howdah::clock::now(), TIMEOUT).node == new.name
     });
-    assert_one_writer(&writer.finish());
+    assert_one_writer(&recorder.finish());
 }
 
 /// The leader's agent is shut down in a pause, which leaves its PostgreSQL running.

@@ -5,21 +5,22 @@ use std::time::Duration;
 use howdah::clock;
 use howdah::postgres::process::Process;
 use rustix::process::Signal;
+use testkit::judge::assert_kept;
+use testkit::recorder::Recorder;
 
 use crate::cluster::{Cluster, LONG_TTL, TIMEOUT, give, wait_until};
 use crate::etcd::Etcd;
-use crate::writer::{Writer, assert_kept};
 
 #[test]
 fn a_stopped_replica_is_missed_by_nobody_and_a_stopped_leader_hands_over() {
     let mut cluster = Cluster::start(3);
-    let mut writer = Writer::start(&cluster);
+    let recorder = Recorder::on(&cluster);
     let leader = cluster.await_primary();
     let replica = cluster.others(leader)[0];
     let status = cluster.nodes[replica].stop();
     assert!(status.success(), "{status}");
     assert!(cluster.nodes[replica].postmaster().is_none());
-    writer.await_write(clock::now(), TIMEOUT);
+    recorder.written_after(clock::now(), TIMEOUT);
     cluster.nodes[replica].start();
     cluster.await_healthy();
 
@@ -27,15 +28,15 @@ fn a_stopped_replica_is_missed_by_nobody_and_a_stopped_leader_hands_over() {
     let status = cluster.nodes[leader].stop();
     assert!(status.success(), "{status}");
     assert!(cluster.nodes[leader].postmaster().is_none());
-    let first = writer.await_write(asked + Duration::from_millis(100), TIMEOUT);
+    let first = recorder.written_after(asked + Duration::from_millis(100), TIMEOUT);
     let new = cluster.await_other(leader, TIMEOUT);
-    let took = first.at.since(asked);
+    let took = first.acknowledged.since(asked);
     println!("leader stopped: first write after {} ms", took.as_millis());
     assert!(took < LONG_TTL / 2, "nobody waits for the lease: {took:?}");
     cluster.nodes[leader].start();
     cluster.await_healthy();
     assert!(!cluster.nodes[leader].log().contains("pg_rewind"));
-    let acks = writer.finish();
+    let acks = recorder.finish();
     assert_kept(&acks, &cluster.nodes[new]);
 }
 

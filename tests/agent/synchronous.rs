@@ -3,11 +3,12 @@
 use std::time::Duration;
 
 use howdah::clock;
+use testkit::judge::{assert_kept, assert_one_writer, await_kept};
+use testkit::recorder::Recorder;
 
 use crate::cluster::{Cluster, Node, TIMEOUT, short_lease, wait_until};
 use crate::etcd::Wire;
 use crate::port::free_port;
-use crate::writer::{Writer, assert_kept, assert_one_writer, await_kept};
 
 /// Starts three members, applies the configuration `mode`, and waits until `count` standbys are synchronous.
 fn synchronous(mode: &str, count: usize) -> Cluster {
@@ -55,19 +56,19 @@ fn names(cluster: &Cluster, at: usize) -> String {
 
 /// Kills the leader under load twice, and asserts that no acknowledged row is lost.
 fn survives_its_leader(cluster: &mut Cluster, synchronous: usize) {
-    let mut writer = Writer::start(cluster);
+    let recorder = Recorder::on(cluster);
     for _ in 0..2 {
         await_synchronous(cluster, synchronous);
-        writer.await_write(clock::now(), TIMEOUT);
+        recorder.written_after(clock::now(), TIMEOUT);
         let old = cluster.await_primary();
         let lost = clock::now();
         cluster.nodes[old].kill();
         let killed = clock::now();
         let new = cluster.await_other(old, TIMEOUT);
-        let first = writer.await_write(killed + Duration::from_millis(200), TIMEOUT);
-        let took = first.at.since(lost);
+        let first = recorder.written_after(killed + Duration::from_millis(200), TIMEOUT);
+        let took = first.acknowledged.since(lost);
         println!("node killed: first write after {} ms", took.as_millis());
-        assert_eq!(first.port, cluster.nodes[new].port);
+        assert_eq!(first.node, cluster.nodes[new].name);
         cluster.nodes[old].start();
         cluster.await_healthy();
         await_synchronous(cluster, synchronous);
@@ -78,7 +79,7 @@ fn survives_its_leader(cluster: &mut Cluster, synchronous: usize) {
             "a new list of standbys asks for no restart"
         );
     }
-    let acks = writer.finish();
+    let acks = recorder.finish();
     assert!(acks.len() > 100, "only {} rows", acks.len());
     assert_one_writer(&acks);
     for node in &cluster.nodes {
@@ -110,7 +111,7 @@ fn commits_go_on_without_the_synchronous_standby_and_another_takes_over() {
     short_lease();
     let mut cluster = synchronous(r#"{"synchronous_mode": true}"#, 1);
     let leader = cluster.await_primary();
-    let mut writer = Writer::start(&cluster);
+    let recorder = Recorder::on(&cluster);
     let duty = sync_standbys(&cluster);
     let lost = cluster
         .nodes
@@ -124,7 +125,7 @@ fn commits_go_on_without_the_synchronous_standby_and_another_takes_over() {
         now.len() == 1 && now != duty
     });
     let taken = clock::now();
-    writer.await_write(taken, TIMEOUT);
+    recorder.written_after(taken, TIMEOUT);
     println!(
         "synchronous standby killed: another on duty after {} ms",
         taken.since(killed).as_millis()
@@ -143,8 +144,8 @@ fn commits_go_on_without_the_synchronous_standby_and_another_takes_over() {
         names(&cluster, leader).is_empty()
     });
     assert_eq!(sync_standbys(&cluster), Vec::<String>::new());
-    writer.await_write(clock::now(), TIMEOUT);
-    let acks = writer.finish();
+    recorder.written_after(clock::now(), TIMEOUT);
+    let acks = recorder.finish();
     assert_kept(&acks, &cluster.nodes[leader]);
     cluster.nodes[last].start();
     cluster.await_healthy();
@@ -158,14 +159,14 @@ fn strict_commits_wait_until_a_standby_is_back() {
         2,
     );
     let leader = cluster.await_primary();
-    let mut writer = Writer::start(&cluster);
+    let recorder = Recorder::on(&cluster);
     let others = cluster.others(leader);
     // One standby is enough for the quorum, and the store keeps its majority.
     cluster.nodes[others[0]].kill();
     wait_until("the lost standby is off duty", TIMEOUT, || {
         sync_standbys(&cluster).len() == 1
     });
-    writer.await_write(clock::now(), TIMEOUT);
+    recorder.written_after(clock::now(), TIMEOUT);
     // Stop PostgreSQL on the last standby. The pause keeps it down while its agent keeps running.
     cluster.configure(r#"{"pause": true}"#);
     let alone = others[1];
@@ -185,12 +186,12 @@ fn strict_commits_wait_until_a_standby_is_back() {
     let resumed = clock::now();
     cluster.nodes[others[0]].start();
     cluster.configure(r#"{"pause": false}"#);
-    writer.await_write(resumed, TIMEOUT);
+    recorder.written_after(resumed, TIMEOUT);
     cluster.await_healthy();
-    let acks = writer.finish();
+    let acks = recorder.finish();
     let between: Vec<_> = acks
         .iter()
-        .filter(|ack| ack.at > waiting && ack.at < resumed)
+        .filter(|ack| ack.acknowledged > waiting && ack.acknowledged < resumed)
         .collect();
     assert!(between.is_empty(), "acknowledged alone: {between:?}");
     let log = cluster.nodes[leader].log();
@@ -204,7 +205,7 @@ fn strict_commits_wait_until_a_standby_is_back() {
 #[test]
 fn a_switchover_goes_to_a_synchronous_standby_only() {
     let cluster = synchronous(r#"{"synchronous_mode": true}"#, 1);
-    let writer = Writer::start(&cluster);
+    let recorder = Recorder::on(&cluster);
     let leader = cluster.await_primary();
     let duty = sync_standbys(&cluster);
     let (mut inside, mut outside) = (leader, leader);
@@ -230,7 +231,7 @@ fn a_switchover_goes_to_a_synchronous_standby_only() {
     cluster.await_healthy();
     assert_eq!(cluster.primary(), Some(inside));
     await_synchronous(&cluster, 1);
-    let acks = writer.finish();
+    let acks = recorder.finish();
     assert_one_writer(&acks);
     for node in &cluster.nodes {
         await_kept(&acks, node);
@@ -279,17 +280,17 @@ fn commits_go_on_when_a_nat_has_forgotten_the_connections_of_the_standby() {
     cluster.configure(r#"{"synchronous_mode": "quorum"}"#);
     await_synchronous(&cluster, 1);
     let leader = cluster.await_primary();
-    let mut writer = Writer::start(&cluster);
+    let recorder = Recorder::on(&cluster);
     for _ in 0..2 {
-        writer.await_write(clock::now(), TIMEOUT);
+        recorder.written_after(clock::now(), TIMEOUT);
         wires.iter().for_each(Wire::forget);
         // Skip commits that were in flight, which may still have been acknowledged.
         let later = clock::now() + Duration::from_millis(500);
-        writer.await_write(later, Duration::from_secs(20));
+        recorder.written_after(later, Duration::from_secs(20));
         assert_eq!(cluster.primary(), Some(leader), "it was replaced");
         await_synchronous(&cluster, 1);
     }
-    let acks = writer.finish();
+    let acks = recorder.finish();
     assert_kept(&acks, &cluster.nodes[leader]);
 }
 
@@ -300,7 +301,7 @@ fn a_waiting_commit_completes_as_soon_as_another_standby_is_listed() {
     let leader = &cluster.nodes[cluster.await_primary()];
     let listed = sync_standbys(&cluster);
     // The background writer logs a snapshot every 15 s.
-    leader.freeze("background writer");
+    leader.freeze("background recorder");
     cluster
         .nodes
         .iter()

@@ -4,11 +4,12 @@ use std::time::Duration;
 
 use howdah::clock;
 use rustix::process::Signal;
+use testkit::judge::{assert_one_writer, await_kept};
+use testkit::recorder::Recorder;
 
 use crate::cluster::{Cluster, TIMEOUT};
 use crate::etcd::Etcd;
 use crate::synchronous::await_sync_standbys;
-use crate::writer::{Writer, assert_one_writer, await_kept};
 
 /// The lease is so long that a failover that waited for it would fail the test.
 const SETTINGS: (&str, &str) = (
@@ -36,23 +37,23 @@ fn is_replaced_early(mut cluster: Cluster) {
     };
     let first = cluster.await_primary();
     sync_standbys(&cluster, first);
-    let mut writer = Writer::start(&cluster);
-    let mut outage = |what: &str, cluster: &mut Cluster, harm: &dyn Fn(&mut Cluster)| {
+    let recorder = Recorder::on(&cluster);
+    let outage = |what: &str, cluster: &mut Cluster, harm: &dyn Fn(&mut Cluster)| {
         let began = clock::now();
         harm(cluster);
         // Commits in flight may still be acknowledged just after the fault. Count from when `harm` returns, because it can be slow on a busy machine.
         let harmed = clock::now() + Duration::from_millis(50);
-        let write = writer.await_write(harmed, TIMEOUT);
-        let took = write.at.since(began);
+        let write = recorder.written_after(harmed, TIMEOUT);
+        let took = write.acknowledged.since(began);
         println!("{what}: first write after {} ms", took.as_millis());
         assert!(took < SOON, "{what}: {took:?}");
-        write.port
+        write.node
     };
 
-    let port = outage("standing still", &mut cluster, &|cluster| {
+    let name = outage("standing still", &mut cluster, &|cluster| {
         cluster.nodes[first].signal_all(Signal::STOP);
     });
-    let second = cluster.nodes.iter().position(|node| node.port == port);
+    let second = cluster.nodes.iter().position(|node| node.name == name);
     let second = second.expect("one of them");
     assert_ne!(second, first);
     cluster.nodes[first].signal_all(Signal::CONT);
@@ -60,14 +61,14 @@ fn is_replaced_early(mut cluster: Cluster) {
     assert_eq!(cluster.primary(), Some(second));
     sync_standbys(&cluster, second);
 
-    let port = outage("killed", &mut cluster, &|cluster| {
+    let name = outage("killed", &mut cluster, &|cluster| {
         cluster.nodes[second].kill()
     });
-    assert_ne!(port, cluster.nodes[second].port);
+    assert_ne!(name, cluster.nodes[second].name);
     cluster.nodes[second].start();
     cluster.await_healthy();
 
-    let acks = writer.finish();
+    let acks = recorder.finish();
     assert_one_writer(&acks);
     for node in &cluster.nodes {
         await_kept(&acks, node);

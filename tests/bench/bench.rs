@@ -30,6 +30,7 @@ mod lease;
 mod loaded;
 mod moving;
 mod outage;
+mod patroni;
 mod processes;
 mod production;
 mod report;
@@ -52,7 +53,7 @@ use report::Report;
 /// The name of a part of the benchmark, and the function that measures its rows. The `usize` is the number of repetitions.
 type Part = (&'static str, fn(&mut Report, usize));
 
-const PARTS: [Part; 20] = [
+const PARTS: [Part; 21] = [
     ("images", images::measure),
     ("startup", startup::measure),
     ("failover", failover::measure),
@@ -62,6 +63,7 @@ const PARTS: [Part; 20] = [
     ("commits", commits::measure),
     ("loaded", loaded::measure),
     ("hosts", hosts::measure),
+    ("patroni", patroni::measure),
     ("distance", distance::measure),
     ("cache", cache::measure),
     ("lease", lease::measure),

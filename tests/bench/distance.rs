@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use testkit::containers::production::machines::Machines;
-use testkit::containers::production::writers::Writers;
 use testkit::containers::production::{direct_strings, prepare_client};
+use testkit::recorder::Recorder;
 
 use crate::outage::report_phases;
 use crate::production::{Members, killed, switchover};
@@ -20,7 +20,7 @@ pub(crate) fn measure(report: &mut Report, runs: usize) {
     let machines = Machines::start();
     let leader = Members::whole(machines.members()).leader;
     let printed = prepare_client(leader, &machines.client);
-    let writers = Writers::start(
+    let recorder = Recorder::in_container(
         &machines.client,
         &printed,
         &direct_strings(),
@@ -32,7 +32,7 @@ pub(crate) fn measure(report: &mut Report, runs: usize) {
             let run = |_| {
                 Members::whole(machines.members());
                 pass(SETTLING);
-                let [printed, any] = Members::whole(machines.members()).harm(&writers, &fault);
+                let [printed, any] = Members::whole(machines.members()).harm(&recorder, &fault);
                 (printed, any)
             };
             let (printed, any) = (0..runs).map(run).unzip();

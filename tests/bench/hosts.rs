@@ -13,7 +13,7 @@ use crate::production::{FOLLOWED, PROMOTED};
 use crate::report::Report;
 
 /// A fault of the host with this index.
-type Strike = fn(&Machines, usize);
+pub(crate) type Strike = fn(&Machines, usize);
 
 const PHASES: &[Phase] = &[
     ("the leader says so", "this leader does not serve"),
@@ -22,8 +22,8 @@ const PHASES: &[Phase] = &[
     FOLLOWED,
 ];
 
-const KILL: Strike = |machines, at| machines.all[at].member.kill();
-const CUT_POWER: Strike = |machines, at| {
+pub(crate) const KILL: Strike = |machines, at| machines.all[at].member.kill();
+pub(crate) const CUT_POWER: Strike = |machines, at| {
     machines.weather.lock().unwrap().unplugged.insert(at);
     machines.all[at].cut_power();
 };
@@ -54,7 +54,7 @@ fn outage(image: &str, strikes_leader: bool, strike: Strike) -> Outage {
     } else {
         usize::from(leader == 0)
     };
-    let first = application.writers.acks(true).len() - 1;
+    let first = application.recorder.acks().len() - 1;
     let (begin, began) = (clock::now(), clock::wall());
     strike(&application.machines, at);
     match strikes_leader {
@@ -62,7 +62,7 @@ fn outage(image: &str, strikes_leader: bool, strike: Strike) -> Outage {
         false => assert_eq!(application.await_commit(begin + Duration::from_secs(8)), 1),
     }
     application.assert_kept_by((at + 1) % 3);
-    let commits: Vec<Moment> = application.writers.acks(true)[first..]
+    let commits: Vec<Moment> = application.recorder.acks()[first..]
         .iter()
         .map(|it| it.acknowledged)
         .collect();

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use howdah::clock;
 use howdah::types::Moment;
+use testkit::recorder::Recorder;
 
-use crate::client::Recorder;
 use crate::cluster::{Cluster, Store, TIMEOUT};
 use crate::docker::Container;
 use crate::report::Report;

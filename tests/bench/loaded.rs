@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use howdah::clock;
-use testkit::containers::production::writers::Writers;
 use testkit::containers::production::{MEMBERS, PASSWORD, member_options, prepare_client};
+use testkit::recorder::Recorder;
 
 use crate::cluster::TIMEOUT;
 use crate::docker::{Container, Lab, docker, image, setting, wait_until};
@@ -192,9 +192,9 @@ impl Database {
         });
         // The sessions are idle for minutes in the real case.
         pass(Duration::from_secs(3));
-        let writers = Writers::start(&self.client, &self.printed, &[], FINE);
-        let [outage, _] = members.harm(&writers, fault);
-        drop(writers);
+        let recorder = Recorder::in_container(&self.client, &self.printed, &[], FINE);
+        let [outage, _] = members.harm(&recorder, fault);
+        drop(recorder);
         self.in_client(&[], "kill $(cat idle.pid)");
         if let Some(held) = held {
             psql(

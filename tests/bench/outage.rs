@@ -2,8 +2,8 @@
 
 use howdah::clock;
 use howdah::types::{Moment, WallTime};
+use testkit::recorder::Recorder;
 
-use crate::client::Recorder;
 use crate::cluster::{Cluster, TIMEOUT};
 use crate::docker::Container;
 use crate::report::Report;

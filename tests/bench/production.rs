@@ -5,10 +5,10 @@ use std::time::Duration;
 use howdah::clock;
 use howdah::types::Moment;
 use testkit::containers::production::await_whole;
-use testkit::containers::production::writers::Writers;
+use testkit::recorder::{PRINTED, Recorder};
 
 use crate::cluster::TIMEOUT;
-use crate::docker::{Container, wait_until};
+use crate::docker::Container;
 use crate::outage::{Fault, Outage, Phase, longest_gap, phases_since};
 
 pub(crate) const PROMOTED: Phase = ("the new leader is promoted", "promote: done in");
@@ -69,21 +69,28 @@ impl<'a> Members<'a> {
     }
 
     /// Injects the fault. Returns the outage of the writer on the printed string, and that of all writers together.
-    pub(crate) fn harm(&self, writers: &Writers, fault: &Fault<Self>) -> [Outage; 2] {
+    pub(crate) fn harm(&self, recorder: &Recorder, fault: &Fault<Self>) -> [Outage; 2] {
         let await_commit = |after: Moment| {
-            wait_until("a commit is acknowledged", TIMEOUT, || {
-                writers.acks(true).last().is_some_and(|it| it.sent > after)
+            recorder.written("a commit is acknowledged", TIMEOUT, |it| {
+                it.route == PRINTED && it.sent > after
             });
         };
+        let acks = |printed| {
+            if printed {
+                recorder.acks_of(PRINTED)
+            } else {
+                recorder.acks()
+            }
+        };
         await_commit(clock::now());
-        let earlier = [true, false].map(|printed| (printed, writers.acks(printed).len() - 1));
+        let earlier = [true, false].map(|printed| (printed, acks(printed).len() - 1));
         let (begin, began) = (clock::now(), clock::wall());
         (fault.begin)(self);
         // Sessions briefly outlive their postmaster.
         await_commit(clock::now() + Duration::from_secs(1));
         let phases = phases_since(&self.all, began, fault.phases);
         earlier.map(|(printed, first)| {
-            let acks = writers.acks(printed);
+            let acks = acks(printed);
             let commits: Vec<Moment> = acks[first..].iter().map(|it| it.acknowledged).collect();
             longest_gap(&commits, begin, phases.clone())
         })

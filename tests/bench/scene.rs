@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use howdah::clock;
 use serde_json::json;
+use testkit::judge::longest_gap;
+use testkit::recorder::Recorder;
 
-use crate::client::{Recorder, longest_gap};
 use crate::cluster::{Cluster, Store, TIMEOUT};
 use crate::docker::{setting, wait_until};
 

@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use howdah::clock;
 use howdah::types::Moment;
+use testkit::judge::{Ack, longest_gap, missing};
+use testkit::recorder::Recorder;
 
-use crate::client::{Ack, Recorder, longest_gap, missing};
 use crate::cluster::{
     Cluster, Node, Store, TIMEOUT, await_lifelines, await_members_lease, await_quorum,
 };

@@ -1,8 +1,9 @@
 //! Measures the time without writes during a major upgrade.
 
 use howdah::clock;
+use testkit::judge::longest_gap;
+use testkit::recorder::Recorder;
 
-use crate::client::{Recorder, longest_gap};
 use crate::cluster::{Cluster, Node, Store, TIMEOUT, await_quorum};
 use crate::docker::{Lab, docker, image_of_major, image_with_older};
 use crate::report::Report;

@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use howdah::clock;
 use serde_json::{Value, json};
+use testkit::judge::Rows;
+use testkit::recorder::Addresses;
 
 use crate::client;
 use crate::cluster::{Cluster, Node, Store};
 use crate::docker::{Container, Lab, docker, image};
-use crate::judge::Rows;
 use crate::plan::Mode;
-use crate::recorder::Addresses;
 
 const MEMBERS: usize = 3;
 
@@ -82,9 +82,7 @@ impl Field {
         };
         field.find_addresses();
         let primary = field.leader().expect("a healthy cluster has a leader");
-        primary
-            .sql("create table chaos (id bigint primary key, node text)")
-            .unwrap();
+        primary.sql(testkit::recorder::CREATE_TABLE).unwrap();
         field
     }
 

@@ -34,7 +34,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::time::Duration;
 
 use howdah::clock;
-use testkit::containers::{client, cluster, docker, judge, recorder};
+use testkit::containers::{client, cluster, docker};
 
 use field::Field;
 use rounds::Run;

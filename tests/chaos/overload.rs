@@ -7,9 +7,9 @@ use howdah::clock;
 use testkit::containers::production::PASSWORD;
 use testkit::containers::production::application::{Application, query};
 use testkit::containers::production::machines::{Machines, pid};
+use testkit::judge;
 
 use crate::docker::{docker, image};
-use crate::judge;
 
 type Load<'a> = &'a (dyn Fn() -> Result<String, String> + Sync);
 
@@ -90,7 +90,7 @@ pub(crate) fn run(minutes: f64) {
         let names: Vec<&str> = round.iter().map(|(name, _)| *name).collect();
         let (took, longest) = (
             clock::now().since(began),
-            judge::outage(&application.writers.acks(true), began, clock::now()),
+            judge::outage(&application.recorder.acks(), began, clock::now()),
         );
         println!(
             "chaos: {} for {took:.0?}: at most {longest:.1?} without a commit",

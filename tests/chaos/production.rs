@@ -9,11 +9,11 @@ use std::time::Duration;
 use howdah::clock;
 use howdah::types::Moment;
 use testkit::containers::production::machines::Machines;
-use testkit::containers::production::writers::Writers;
 use testkit::containers::production::{MEMBERS, await_whole, direct_strings, prepare_client};
+use testkit::judge;
+use testkit::recorder::{PRINTED, Recorder};
 
-use crate::docker::{self, wait_for, wait_until};
-use crate::judge::{self, Rows};
+use crate::docker::{self, wait_for};
 use crate::rng::Rng;
 
 /// The longest time without a commit that docs/guarantees.md allows.
@@ -98,12 +98,12 @@ impl Fault {
 
 /// Waits until commits have been steady for a while since the fault `began`, and returns the longest pause.
 fn await_commits(
-    writers: &Writers,
+    recorder: &Recorder,
     began: Moment,
     steady: Duration,
     keep_up: impl Fn(),
 ) -> Duration {
-    let outage = |from| judge::outage(&writers.acks(true), from, clock::now());
+    let outage = |from| judge::outage(&recorder.acks_of(PRINTED), from, clock::now());
     wait_for("commits go on", OUTAGE_LIMIT * 2 + steady, || {
         keep_up();
         let (now, longest) = (clock::now(), outage(began));
@@ -117,20 +117,11 @@ fn await_commits(
     })
 }
 
-fn check_safety(machines: &Machines, writers: &Writers) {
-    let acks = writers.acks(false);
-    let periods = judge::write_periods(acks.iter());
-    let overlap = judge::overlap(&periods);
-    assert!(overlap.is_none(), "two primaries at once: {overlap:?}");
+fn check_safety(machines: &Machines, recorder: &Recorder) {
+    let acks = recorder.acks();
+    judge::assert_one_writer(&acks);
     for machine in &machines.all {
-        let has_all = format!("{} has every acknowledged row", machine.member.name);
-        wait_until(&has_all, Duration::from_secs(60), || {
-            let rows =
-                machine
-                    .member
-                    .exec(&["psql", "-U", "postgres", "-d", "app", "-Atc", Rows::QUERY]);
-            rows.is_ok_and(|rows| judge::missing(acks.iter(), &Rows::read(&rows)).is_empty())
-        });
+        judge::await_kept(&acks, &machine.member);
     }
 }
 
@@ -138,13 +129,13 @@ pub(crate) fn run(minutes: f64, seed: u64) {
     let (machines, mut rng) = (Machines::start(), Rng::new(seed));
     await_whole(&machines.members());
     let printed = prepare_client(&machines.all[0].member, &machines.client);
-    let writers = Writers::start(
+    let recorder = Recorder::in_container(
         &machines.client,
         &printed,
         &direct_strings(),
         WRITE_INTERVAL,
     );
-    await_commits(&writers, clock::now(), Duration::from_secs(6), || {});
+    await_commits(&recorder, clock::now(), Duration::from_secs(6), || {});
     let only = docker::setting("HOWDAH_CHAOS_ONLY")
         .unwrap_or_default()
         .to_lowercase();
@@ -178,7 +169,7 @@ pub(crate) fn run(minutes: f64, seed: u64) {
         fault.strike(&machines, at);
         let lasts = !matches!(fault, Fault::Switchover | Fault::PowerCutEverywhere);
         let longest = await_commits(
-            &writers,
+            &recorder,
             began,
             if lasts { STEADY } else { STEADY / 5 },
             || {
@@ -191,7 +182,7 @@ pub(crate) fn run(minutes: f64, seed: u64) {
         outages.entry(fault).or_default().push(longest);
         fault.repair(&machines, at);
         await_whole(&machines.members());
-        check_safety(&machines, &writers);
+        check_safety(&machines, &recorder);
     }
     println!("\n| fault | longest times without a commit |\n| --- | --- |");
     for (fault, times) in outages {
@@ -199,6 +190,6 @@ pub(crate) fn run(minutes: f64, seed: u64) {
     }
     println!(
         "{} rows were acknowledged, and every member has them",
-        writers.acks(false).len()
+        recorder.acks().len()
     );
 }

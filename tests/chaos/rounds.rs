@@ -8,14 +8,14 @@ use std::time::Duration;
 
 use howdah::clock;
 use howdah::types::Moment;
+use testkit::judge::{Ack, Rows, WritePeriod, outage, overlap, write_periods};
+use testkit::recorder::Recorder;
 
 use crate::cluster::Node;
 use crate::docker::{docker_output, setting, wait_until};
 use crate::field::Field;
 use crate::harm::InjectedFault;
-use crate::judge::{Ack, Rows, WritePeriod, missing, outage, overlap, write_periods};
 use crate::plan::{Harm, Mode, Plan, Round};
-use crate::recorder::Recorder;
 use crate::summary::{Entry, Summary};
 
 /// The timeout for recovery. It allows for a rewind on a busy machine.
@@ -56,7 +56,7 @@ struct RoundTimes {
 impl<'a> Run<'a> {
     pub(crate) fn new(field: &'a Field, seed: u64) -> Run<'a> {
         let plan = Plan::new(seed, &setting("HOWDAH_CHAOS_ONLY").unwrap_or_default());
-        let recorder = Recorder::start(field.addresses.clone(), &field.cluster.nodes[0].password);
+        let recorder = Recorder::roaming(&field.addresses, &field.cluster.nodes[0].password);
         Run {
             field,
             recorder,
@@ -199,7 +199,6 @@ impl<'a> Run<'a> {
 
     fn collect(&mut self) {
         self.acks.extend(self.recorder.take());
-        self.acks.sort_by_key(|ack| ack.acknowledged);
     }
 
     fn is_promised(&self, ack: &Ack) -> bool {
@@ -295,7 +294,7 @@ impl<'a> Run<'a> {
             .iter()
             .filter(|ack| ack.acknowledged < until && !self.written_off.contains(&ack.id))
             .partition(|ack| self.is_promised(ack));
-        let gone = missing(promised.into_iter(), &present);
+        let gone = present.lost(promised);
         if let Some(first) = gone.first() {
             return Err(format!(
                 "{} acknowledged rows are not on {}, the first of them {first:?}, the last {:?}; write periods {:?}",
@@ -305,7 +304,7 @@ impl<'a> Run<'a> {
                 write_periods(self.acks.iter()),
             ));
         }
-        let lost = missing(open.into_iter(), &present);
+        let lost = present.lost(open);
         let last = lost.iter().map(|ack| ack.acknowledged).max();
         if let (Some(isolated), Some(last)) = (isolated, last)
             && last > isolated + HELD_WITHIN

@@ -7,9 +7,11 @@ use std::process::Command;
 use howdah::clock;
 use tempfile::TempDir;
 
+use testkit::judge::{assert_one_steady_writer, longest_gap, missing};
+use testkit::recorder::Recorder;
 use testkit::safety::Rule;
 
-use crate::client::{self, Recorder, SILENCE, assert_one_writer, longest_gap, missing};
+use crate::client::{self, SILENCE};
 use crate::cluster::{Node, TIMEOUT, await_healthy, await_quorum, primary};
 use crate::docker::{Container, docker, setting, wait_until};
 use crate::port::free_port;
@@ -152,7 +154,7 @@ fn fails_over(flavour: &'static str) {
     });
     let acks = recorder.finish();
     println!("{flavour}: no writes for {:?}", longest_gap(&acks));
-    assert_one_writer(&acks);
+    assert_one_steady_writer(&acks);
     let lost = missing(&acks, primary(&members));
     Rule::Kept.check(|| assert_eq!(lost, Vec::<u64>::new(), "acknowledged and lost"));
 }

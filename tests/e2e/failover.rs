@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use howdah::clock;
 
+use testkit::judge::{assert_one_steady_writer, longest_gap, missing};
+use testkit::recorder::Recorder;
 use testkit::safety::Rule;
 
-use crate::client::{Recorder, assert_one_writer, missing};
 use crate::cluster::{Cluster, Store, TIMEOUT, await_quorum};
 
 /// Checks what must hold after any single failure: writes resume, the failed member rejoins, and no acknowledged row is lost.
@@ -29,7 +30,7 @@ fn survives(story: &str, store: Store, harm: impl Fn(&Cluster), mend: impl Fn(&C
     let count = recorder.count();
     crate::docker::wait_until("writes go on", TIMEOUT, || recorder.count() > count + 20);
     let acks = recorder.finish();
-    assert_one_writer(&acks);
+    assert_one_steady_writer(&acks);
     Rule::Kept.check(|| {
         assert_eq!(
             missing(&acks, cluster.primary()),
@@ -62,9 +63,9 @@ fn agent_killed_costs_no_write() {
     assert_eq!(cluster.primary().name(), old);
     let acks = recorder.finish();
     assert!(
-        crate::client::longest_gap(&acks) < Duration::from_secs(1),
+        longest_gap(&acks) < Duration::from_secs(1),
         "writes stopped for {:?}",
-        crate::client::longest_gap(&acks)
+        longest_gap(&acks)
     );
 }
 

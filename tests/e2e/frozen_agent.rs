@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use howdah::clock;
+use testkit::judge::assert_kept;
+use testkit::recorder::Recorder;
 
-use crate::client::{Recorder, assert_kept};
 use crate::cluster::{Cluster, Store, TIMEOUT};
 use crate::docker::wait_until;
 

@@ -46,5 +46,5 @@ mod test_cluster;
 mod upgrade;
 mod wrong_owner;
 
-use testkit::containers::{client, cluster, docker, judge, recorder};
+use testkit::containers::{client, cluster, docker};
 use testkit::port;

@@ -4,9 +4,9 @@ use std::process::Command;
 use std::time::Duration;
 
 use howdah::clock;
-use testkit::containers::judge;
 use testkit::containers::production::application::{Application, query};
 use testkit::containers::production::machines::{Machine, Machines, pid};
+use testkit::judge;
 
 use crate::docker::{docker, image, wait_until};
 
@@ -18,7 +18,7 @@ fn is_replaced(application: &Application, because: &str, fault: fn(&Machine)) {
     let timeline = application.await_commit(began);
     fault(&application.machines.all[leader]);
     application.await_timeline_after(timeline);
-    let outage = judge::outage(&application.writers.acks(true), began, clock::now());
+    let outage = judge::outage(&application.recorder.acks(), began, clock::now());
     assert!(outage < LIMIT, "{outage:?}");
     let said = format!("which does not serve, because {because}");
     assert!(

@@ -5,9 +5,10 @@ use std::time::Duration;
 use howdah::clock;
 use serde_json::Value;
 
+use testkit::judge::{assert_one_steady_writer, longest_gap, missing};
+use testkit::recorder::Recorder;
 use testkit::safety::Rule;
 
-use crate::client::{Recorder, assert_one_writer, longest_gap, missing};
 use crate::cluster::{Cluster, Node, Store, TIMEOUT, await_healthy, await_quorum, primary};
 use crate::docker::{Container, Lab, docker, docker_output, image, wait_until};
 
@@ -514,7 +515,7 @@ fn a_running_cluster_is_updated_member_by_member_and_goes_back() {
     let acks = recorder.finish();
     println!("longest time without a write: {:?}", longest_gap(&acks));
     assert!(longest_gap(&acks) < Duration::from_secs(30));
-    assert_one_writer(&acks);
+    assert_one_steady_writer(&acks);
     let lost = missing(&acks, cluster.primary());
     Rule::Kept.check(|| assert_eq!(lost, Vec::<u64>::new(), "acknowledged and lost"));
 }

@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use howdah::clock;
 
+use testkit::judge::{Ack, assert_kept, assert_one_steady_writer, longest_gap, missing};
+use testkit::recorder::Recorder;
 use testkit::safety::Rule;
 
-use crate::client::{Ack, Recorder, assert_kept, assert_one_writer, longest_gap, missing};
 use crate::cluster::{Cluster, Node, Store, TIMEOUT};
 use crate::docker::wait_until;
 use crate::slow_network::DelayProxy;
@@ -25,7 +26,7 @@ fn is_of_the_last_moment(acks: &[Ack], value: u64) -> bool {
         .windows(2)
         .max_by_key(|pair| pair[1].acknowledged.since(pair[0].acknowledged));
     let last = outage.expect("two writes")[0].acknowledged;
-    let ack = acks.iter().find(|ack| ack.value == value);
+    let ack = acks.iter().find(|ack| ack.id == value);
     let at = ack.expect("an acknowledged row").acknowledged;
     at <= last && last.since(at) < Duration::from_millis(500)
 }
@@ -73,7 +74,7 @@ fn a_slow_store_at_the_start_and_later() {
     cluster.await_healthy();
     recorder.written_after(clock::now(), TIMEOUT);
     let acks = recorder.finish();
-    assert_one_writer(&acks);
+    assert_one_steady_writer(&acks);
     let lost = missing(&acks, cluster.primary());
     let early = lost
         .iter()
@@ -112,6 +113,6 @@ fn a_store_that_is_restarted() {
     recorder.written_after(clock::now(), TIMEOUT);
     let acks = recorder.finish();
     println!("restarted-store: no writes for {:?}", longest_gap(&acks));
-    assert_one_writer(&acks);
+    assert_one_steady_writer(&acks);
     assert_kept(&acks, cluster.primary());
 }

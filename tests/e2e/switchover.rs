@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use howdah::clock;
+use testkit::judge::{assert_kept, assert_one_steady_writer, longest_gap};
+use testkit::recorder::Recorder;
 
-use crate::client::{Recorder, assert_kept, assert_one_writer, longest_gap};
 use crate::cluster::{Cluster, Node, Store, TIMEOUT};
 
 /// Switches over twice under load. `ask` requests a switchover from its first argument to its second.
@@ -25,7 +26,7 @@ fn switchover(story: &str, store: Store, members: usize, ask: impl Fn(&Node, &No
     let gap = longest_gap(&acks);
     println!("{story}: no writes for {} ms", gap.as_millis());
     assert!(gap < Duration::from_secs(10), "a switchover took {gap:?}");
-    assert_one_writer(&acks);
+    assert_one_steady_writer(&acks);
     assert_kept(&acks, cluster.primary());
     cluster
 }

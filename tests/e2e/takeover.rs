@@ -1,6 +1,6 @@
 //! Early failover, for each store and each way of losing a leader. In the synchronous modes, the leader is replaced long before its lease ends, and
 //! no acknowledged row is lost even if something else fails at the same time. In asynchronous mode, the leader is replaced early if its container has
-//! ended, and rows that reached no standby may be lost. The checks use the recording client of the chaos tests.
+//! ended, and rows that reached no standby may be lost.
 
 mod members_lease;
 
@@ -10,12 +10,11 @@ use std::time::Duration;
 use howdah::clock;
 use serde_json::{Value, json};
 
-use testkit::safety::Rule;
+use testkit::judge::{Ack, assert_one_writer, await_kept, outage};
+use testkit::recorder::{Addresses, Recorder};
 
 use crate::cluster::{Cluster, Node, Store, TIMEOUT, await_lifelines, await_quorum};
 use crate::docker::{Container, docker, image, wait_for, wait_until};
-use crate::judge::{Ack, Rows, missing, outage, overlap, write_periods};
-use crate::recorder::{Addresses, Recorder};
 use crate::slow_network::DelayProxy;
 
 const QUORUM: &str = "PATRONI_SYNCHRONOUS_MODE=quorum";
@@ -53,14 +52,12 @@ impl Trial {
         let is_synchronous = more.contains(&QUORUM);
         await_successors(&cluster, is_synchronous);
         let primary = cluster.primary();
-        primary
-            .sql("create table chaos (id bigint primary key, node text)")
-            .unwrap();
+        primary.sql(testkit::recorder::CREATE_TABLE).unwrap();
         let addresses = Arc::new(Mutex::new(cluster.nodes.iter().map(Node::ip).collect()));
         Trial {
             story,
             is_synchronous,
-            recorder: Recorder::start(addresses.clone(), &primary.password),
+            recorder: Recorder::roaming(&addresses, &primary.password),
             addresses,
             acks: Vec::new(),
             cluster,
@@ -90,7 +87,6 @@ impl Trial {
         mend(&self.cluster, &leader);
         self.heals();
         self.acks.extend(self.recorder.take());
-        self.acks.sort_by_key(|ack| ack.acknowledged);
         let outage = outage(&self.acks, begin, end);
         println!(
             "{}, {what}: {} ms without a write, {} rows",
@@ -98,7 +94,7 @@ impl Trial {
             outage.as_millis(),
             self.acks.len()
         );
-        self.judge(what);
+        self.judge();
         outage
     }
 
@@ -119,25 +115,13 @@ impl Trial {
         await_successors(&self.cluster, self.is_synchronous);
     }
 
-    fn judge(&self, what: &str) {
-        let write_periods = write_periods(self.acks.iter());
-        assert!(
-            overlap(&write_periods).is_none(),
-            "{what}: {write_periods:?}"
-        );
-        if !self.is_synchronous {
-            return;
-        }
-        for node in &self.cluster.nodes {
-            let lacks_nothing = || {
-                let rows = Rows::read(&node.sql(Rows::QUERY).ok()?);
-                missing(self.acks.iter(), &rows).is_empty().then_some(())
-            };
-            let everything = format!(
-                "no row is acknowledged and lost on {} after: {what}",
-                node.name()
-            );
-            Rule::Kept.check(|| wait_for(&everything, Duration::from_secs(20), lacks_nothing));
+    fn judge(&self) {
+        assert_one_writer(&self.acks);
+        if self.is_synchronous {
+            self.cluster
+                .nodes
+                .iter()
+                .for_each(|node| await_kept(&self.acks, node));
         }
     }
 }

@@ -8,13 +8,12 @@ use std::time::Duration;
 use howdah::clock;
 use serde_json::Value;
 
-use testkit::safety::Rule;
+use testkit::judge::{assert_kept, assert_one_writer};
+use testkit::recorder::Recorder;
 
 use crate::client;
 use crate::cluster::{Node, TIMEOUT, one_off};
 use crate::docker::{Lab, image, wait_for, wait_until};
-use crate::judge::{Rows, missing, overlap, write_periods};
-use crate::recorder::Recorder;
 
 const PASSWORD: [&str; 2] = ["-e", "POSTGRES_PASSWORD=secret"];
 
@@ -59,9 +58,8 @@ fn every_fault_has_its_effect_and_loses_nothing() {
     let confined = ["--cap-drop", "ALL", "--read-only", "--user", "1234:1234"];
     let db = start(&lab, &[&PASSWORD[..], &confined].concat(), &["cluster"]);
     await_health(&db);
-    db.sql("create table chaos (id bigint primary key, node text)")
-        .unwrap();
-    let recorder = Recorder::start(Arc::new(Mutex::new(vec![db.ip()])), &db.password);
+    db.sql(testkit::recorder::CREATE_TABLE).unwrap();
+    let recorder = Recorder::roaming(&Arc::new(Mutex::new(vec![db.ip()])), &db.password);
     for fault in ["kill", "cut", "pause", "fill", "restart", "switchover"] {
         let length = if fault == "switchover" {
             ""
@@ -102,17 +100,9 @@ fn every_fault_has_its_effect_and_loses_nothing() {
         command(&db, "status").contains("\"healthy\": true")
     });
 
-    let acks = recorder.take();
-    let rows = Rows::read(&db.sql(Rows::QUERY).unwrap());
-    Rule::Kept.check(|| {
-        assert_eq!(
-            missing(acks.iter(), &rows).len(),
-            0,
-            "acknowledged and lost, of {}",
-            acks.len()
-        )
-    });
-    assert!(overlap(&write_periods(acks.iter())).is_none());
+    let acks = recorder.acks();
+    assert_kept(&acks, &db);
+    assert_one_writer(&acks);
 }
 
 #[test]
@@ -178,7 +168,7 @@ fn a_setting_that_cannot_be_used_ends_it_with_the_reason() {
 fn the_first_commands_of_the_page() {
     let lab = Lab::new("cluster-page");
     let db = start(&lab, &PASSWORD, &["cluster"]);
-    let commands = example("docker run");
+    let commands = example("howdah cluster kill");
     let commands = commands
         .lines()
         .filter_map(|line| line.strip_prefix("docker exec db "));

@@ -5,8 +5,9 @@ use std::time::Duration;
 use howdah::clock;
 use howdah::config::defaults::Release;
 use serde_json::Value;
+use testkit::judge::{assert_kept, assert_one_steady_writer, longest_gap};
+use testkit::recorder::Recorder;
 
-use crate::client::{Recorder, assert_kept, assert_one_writer, longest_gap};
 use crate::cluster::{Cluster, Node, Store, TIMEOUT, await_quorum};
 use crate::docker::{Lab, docker, image_of_major, image_with_older, wait_until};
 
@@ -123,7 +124,7 @@ fn clients_miss_a_moment_and_no_data() {
         longest_gap(&acks)
     );
     assert!(longest_gap(&acks) < LIMIT);
-    assert_one_writer(&acks);
+    assert_one_steady_writer(&acks);
     assert_kept(&acks, leader);
     for node in &cluster.nodes {
         assert_eq!(major(node), 17, "{}", node.name());

@@ -9,11 +9,12 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use howdah::clock;
 use serde_json::{Value, json};
+use testkit::judge::{assert_kept, assert_one_writer, await_kept};
+use testkit::recorder::Recorder;
 
 use crate::cluster::{Cluster, Node, TIMEOUT, give, wait_until};
 use crate::kubernetes_server::{Kind, Kubernetes, Options};
 use crate::members::{self, Kind::Howdah, Kind::Patroni};
-use crate::writer::{Writer, assert_kept, assert_one_writer, await_kept};
 
 /// The `ttl` of these clusters plus the time for an election.
 const ELECTION: Duration = Duration::from_secs(35);
@@ -36,7 +37,7 @@ fn mixed(kind: Kind) {
         server.section(at, node)
     });
     server.await_roles(&cluster);
-    let writer = Writer::start(&cluster);
+    let recorder = Recorder::on(&cluster);
 
     for to in [1, 2] {
         let answer = cluster.switchover(to);
@@ -76,7 +77,7 @@ fn mixed(kind: Kind) {
     cluster.await_healthy();
     server.await_roles(&cluster);
 
-    let acks = writer.finish();
+    let acks = recorder.finish();
     assert_one_writer(&acks);
     let leader = cluster.await_primary();
     assert_kept(&acks, &cluster.nodes[leader]);
@@ -254,14 +255,14 @@ fn members_start_while_the_api_server_is_away() {
     let [replica, _] = cluster.others(leader)[..] else {
         panic!("three members");
     };
-    let mut writer = Writer::start(&cluster);
+    let recorder = Recorder::on(&cluster);
     server.kubernetes.kill(0);
     let away = clock::now();
     cluster.nodes[replica].kill();
     cluster.nodes[replica].start();
     while clock::now().since(away) < ttl * 2 {
-        let served = writer.await_write(clock::now(), ttl);
-        assert_eq!(served.port, cluster.nodes[leader].port);
+        let served = recorder.written_after(clock::now(), ttl);
+        assert_eq!(served.node, cluster.nodes[leader].name);
     }
     wait_until("the member follows the leader", TIMEOUT, || {
         cluster.nodes[replica].streams()
@@ -282,8 +283,8 @@ fn members_start_while_the_api_server_is_away() {
     server.kubernetes.run(0).unwrap();
     cluster.await_healthy();
     server.await_roles(&cluster);
-    writer.await_write(clock::now(), TIMEOUT);
-    let acks = writer.finish();
+    recorder.written_after(clock::now(), TIMEOUT);
+    let acks = recorder.finish();
     assert_one_writer(&acks);
     for node in &cluster.nodes {
         await_kept(&acks, node);
@@ -310,7 +311,7 @@ fn a_leader_whose_pod_is_deleted_by_force_makes_way() {
     let mut server = Server::start(Kind::ConfigMaps);
     let mut cluster = in_failsafe_mode(&server);
     assert_eq!(cluster.await_primary(), 0);
-    let mut writer = Writer::start(&cluster);
+    let recorder = Recorder::on(&cluster);
     let deleted = clock::now();
     server.replace_pod(0);
     let mut next = Cluster::prepare(1);
@@ -321,12 +322,12 @@ fn a_leader_whose_pod_is_deleted_by_force_makes_way() {
     pod.start();
     // The API server keeps accepting the revoked token from its cache for a few seconds.
     let leader = cluster.await_other(0, ELECTION);
-    let first = writer.await_write(clock::now(), TIMEOUT);
+    let first = recorder.written_after(clock::now(), TIMEOUT);
     println!(
         "the leader's pod deleted by force: the next primary writes after {} ms",
-        first.at.since(deleted).as_millis()
+        first.acknowledged.since(deleted).as_millis()
     );
-    assert_eq!(first.port, cluster.nodes[leader].port);
+    assert_eq!(first.node, cluster.nodes[leader].name);
     wait_until("the new pod follows", TIMEOUT, || next.nodes[0].streams());
     wait_until("the Service leads to the leader", TIMEOUT, || {
         let role = |name: &str| {
@@ -335,7 +336,7 @@ fn a_leader_whose_pod_is_deleted_by_force_makes_way() {
         };
         role(&cluster.nodes[leader].name) == "primary" && role("n1") == "replica"
     });
-    let acks = writer.finish();
+    let acks = recorder.finish();
     assert_one_writer(&acks);
     cluster.nodes[0].kill();
 }

@@ -20,6 +20,6 @@ mod picture;
 mod proxies;
 mod tools;
 
-use testkit::host::{cluster, etcd, network, writer};
+use testkit::host::{cluster, etcd, network};
 use testkit::port;
 use testkit::servers::kubernetes_server;

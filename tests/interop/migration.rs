@@ -2,13 +2,14 @@
 
 use howdah::clock;
 
+use testkit::judge::{assert_one_writer, longest_gap, missing};
+use testkit::recorder::Recorder;
 use testkit::safety::Rule;
 
 use crate::cluster::{Cluster, TIMEOUT};
 use crate::etcd::Etcd;
 use crate::members::{self, Kind, assign};
 use crate::tools::Tools;
-use crate::writer::{Writer, assert_one_writer, longest_gap, missing};
 
 #[test]
 fn a_running_cluster_moves_to_ours_and_back_and_loses_nothing() {
@@ -20,10 +21,10 @@ fn a_running_cluster_moves_to_ours_and_back_and_loses_nothing() {
     for to in [Kind::Howdah, Kind::Patroni] {
         let leader = &cluster.nodes[cluster.await_primary()];
         leader.query("DROP TABLE IF EXISTS written");
-        let mut writer = Writer::start(&cluster);
+        let recorder = Recorder::on(&cluster);
         roll(&mut cluster, to);
-        writer.await_write(clock::now(), TIMEOUT);
-        let acks = writer.finish();
+        recorder.written_after(clock::now(), TIMEOUT);
+        let acks = recorder.finish();
         assert_one_writer(&acks);
         let leader = cluster.await_primary();
         let lost = missing(&acks, &cluster.nodes[leader]);
@@ -33,7 +34,7 @@ fn a_running_cluster_moves_to_ours_and_back_and_loses_nothing() {
             lost.len(),
             longest_gap(&acks).as_millis()
         );
-        Rule::Kept.check(|| assert_eq!(lost, Vec::<i64>::new(), "acknowledged and lost"));
+        Rule::Kept.check(|| assert_eq!(lost, Vec::<u64>::new(), "acknowledged and lost"));
         for node in &cluster.nodes {
             let now = node.query("SELECT system_identifier FROM pg_control_system()");
             assert_eq!(now, identifier, "{} has its old data", node.name);

@@ -5,12 +5,13 @@ use std::time::Duration;
 
 use howdah::clock;
 use serde_json::Value;
+use testkit::judge::{assert_kept, assert_one_writer, longest_gap};
+use testkit::recorder::Recorder;
 
 use crate::cluster::{Cluster, TIMEOUT, wait_until};
 use crate::etcd::Etcd;
 use crate::members::{self, Kind};
 use crate::tools::Tools;
-use crate::writer::{Writer, assert_kept, assert_one_writer, longest_gap};
 
 use Kind::{Howdah, Patroni};
 
@@ -35,7 +36,7 @@ fn mixed(kinds: [Kind; 3]) {
     let tools = Tools::new(&members::file(&cluster.nodes[0]));
     tools.same_shape(&["list", "demo"]);
     metrics(&cluster, kinds);
-    let mut writer = Writer::start(&cluster);
+    let recorder = Recorder::on(&cluster);
 
     // Switch over in both directions. Under each kind of leader, change the configuration and reinitialize a replica of the other kind.
     for (leader, copied, work_mem) in [(2, 0, "6MB"), (0, 2, "7MB")] {
@@ -74,7 +75,7 @@ fn mixed(kinds: [Kind; 3]) {
     }
     let cut = clock::now();
     while clock::now().since(cut) < Duration::from_secs(26) {
-        writer.await_write(clock::now(), Duration::from_secs(5));
+        recorder.written_after(clock::now(), Duration::from_secs(5));
         assert_eq!(cluster.primary(), Some(0), "the leader stays");
     }
     for wire in &wires {
@@ -119,8 +120,8 @@ fn mixed(kinds: [Kind; 3]) {
     tools.same_shape(&["list", "demo"]);
     tools.same(&["history", "demo"]);
 
-    writer.await_write(clock::now(), TIMEOUT);
-    let acks = writer.finish();
+    recorder.written_after(clock::now(), TIMEOUT);
+    let acks = recorder.finish();
     assert_one_writer(&acks);
     println!(
         "{kinds:?}: {} rows, longest time without one {} ms",

@@ -3,9 +3,9 @@
 use howdah::clock;
 use howdah::config::cluster_secret::ClusterSecret;
 
+use crate::clients::Clients;
 use crate::docker::wait_until;
 use crate::machines::{Kubernetes, TIMEOUT};
-use crate::writer::Writer;
 use crate::{EARLY, commands_of_page};
 
 const VALUES: &str = "--set 'clusterSecret=demo,variablesFrom={demo-app}'";
@@ -29,7 +29,7 @@ fn the_chart_loses_no_row_through_an_update_scaling_a_drain_and_a_reinstall() {
         ClusterSecret::generate()
     ));
     cluster.await_health();
-    let writer = Writer::start(cluster.expose("demo", 5432), "app");
+    let writer = Clients::start(cluster.expose("demo", 5432), "app");
     let step = |name: &str, work: &dyn Fn()| {
         writer.await_steady();
         let begin = clock::now();

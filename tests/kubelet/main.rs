@@ -8,17 +8,17 @@
 )]
 
 mod chart;
+mod clients;
 mod machines;
-mod writer;
 
 use std::time::Duration;
 
 use howdah::clock;
 use testkit::containers::docker;
 
+use clients::Clients;
 use docker::{setting, wait_until};
 use machines::{Kubernetes, Leader, TIMEOUT};
-use writer::Writer;
 
 /// The longest outage that counts as an early failover. It is far below the 30 s lease, and allows for a busy machine.
 const EARLY: Duration = Duration::from_secs(15);
@@ -124,9 +124,9 @@ fn commands_of_page(words: &str) -> String {
 }
 
 /// Runs one event. Returns the longest time without a write for each writer.
-fn run_event(cluster: &Kubernetes, writers: &[Writer; 2], event: &Event) -> [Duration; 2] {
+fn run_event(cluster: &Kubernetes, writers: &[Clients; 2], event: &Event) -> [Duration; 2] {
     let leader = cluster.await_health();
-    writers.iter().for_each(Writer::await_steady);
+    writers.iter().for_each(Clients::await_steady);
     let begin = clock::now();
     (event.begin)(cluster, &leader);
     if event.failover.is_some() {
@@ -143,8 +143,8 @@ fn run_event(cluster: &Kubernetes, writers: &[Writer; 2], event: &Event) -> [Dur
         Some(limit) => assert!(outages[0] < limit, "{}: {outages:?}", event.name),
         None => {
             assert_eq!(
-                writers[0].failures_since(begin),
-                Vec::<String>::new(),
+                writers[0].recorder.failures_since(begin),
+                [],
                 "{}",
                 event.name
             );
@@ -177,7 +177,7 @@ fn clients_reach_the_leader_whatever_happens_to_its_pod_and_node() {
     cluster.run(&commands_of_page("compose/kubernetes/routers"));
     cluster.await_health();
     let writers = [("demo", 5432), ("demo-router", 5000)]
-        .map(|(service, port)| Writer::start(cluster.expose(service, port), "postgres"));
+        .map(|(service, port)| Clients::start(cluster.expose(service, port), "postgres"));
     let harmless = run_event(&cluster, &writers, &HARMLESS);
     let runs = setting("RUNS").map_or(1, |runs| runs.parse().unwrap());
     let round = |_| {

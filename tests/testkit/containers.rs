@@ -3,8 +3,6 @@
 pub mod client;
 pub mod cluster;
 pub mod docker;
-pub mod judge;
 pub mod kubernetes;
 pub mod moving;
 pub mod production;
-pub mod recorder;

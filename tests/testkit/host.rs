@@ -5,4 +5,3 @@ pub mod cluster;
 pub mod etcd;
 pub mod network;
 pub mod small;
-pub mod writer;

@@ -11,8 +11,9 @@
 mod clock;
 pub mod containers;
 pub mod host;
-mod overlap;
+pub mod judge;
 pub mod port;
+pub mod recorder;
 pub mod safety;
 pub mod servers;
 

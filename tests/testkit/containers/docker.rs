@@ -195,13 +195,7 @@ impl Lab {
         )
     }
 
-    pub(super) fn launch(
-        &self,
-        name: &str,
-        image: &str,
-        options: &[&str],
-        command: &[&str],
-    ) -> Container {
+    pub fn launch(&self, name: &str, image: &str, options: &[&str], command: &[&str]) -> Container {
         let full = format!("{}-{name}", self.id);
         let mut args = vec!["run", "-d", "--name", &full, "--label", &self.label];
         args.extend(options);

@@ -3,7 +3,6 @@
 pub mod application;
 pub mod machines;
 pub mod wires;
-pub mod writers;
 
 use std::time::Duration;
 
@@ -53,9 +52,17 @@ pub fn prepare_client(member: &Container, client: &Container) -> String {
         .split_whitespace()
         .find(|it| it.starts_with("postgresql://"))
         .unwrap();
-    let script = r#"cd /tmp; echo "$0" >root.crt; PGPASSWORD=$2 psql -w "$1" -c 'CREATE TABLE chaos (id bigint PRIMARY KEY, padding text)'"#;
+    let script = r#"cd /tmp; echo "$0" >root.crt; PGPASSWORD=$2 psql -w "$1" -c "$3""#;
     client
-        .exec(&["sh", "-c", script, &authority, url, PASSWORD])
+        .exec(&[
+            "sh",
+            "-c",
+            script,
+            &authority,
+            url,
+            PASSWORD,
+            crate::recorder::CREATE_TABLE,
+        ])
         .unwrap();
     url.to_owned()
 }

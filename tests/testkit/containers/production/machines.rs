@@ -30,6 +30,7 @@ pub fn pid(container: &Container) -> String {
 }
 
 pub struct Machine {
+    pub host: Container,
     pub member: Container,
     /// Where its file system is mounted. The image is beside it.
     disk: PathBuf,
@@ -98,7 +99,7 @@ pub struct Machines {
     /// It is near every member, and trusts the cluster's authority.
     pub client: Container,
     pub weather: Arc<Mutex<Weather>>,
-    lab: Lab,
+    pub lab: Lab,
     _folder: tempfile::TempDir,
 }
 
@@ -145,6 +146,14 @@ impl Machines {
 
     /// Like [`Machines::start`]. `limits` gives more of Docker's options for the member on a loop device.
     pub fn start_with(image: &str, limits: impl Fn(&str) -> Vec<String>) -> Machines {
+        let common = member_options();
+        Machines::running(image, |_, device| {
+            [common.to_vec(), limits(device)].concat()
+        })
+    }
+
+    /// Runs an image on each host. `options` gives Docker's options for a member's name and loop device.
+    pub fn running(image: &str, options: impl Fn(&str, &str) -> Vec<String>) -> Machines {
         let (lab, image) = (Lab::new("machines"), image.to_owned());
         // The images are too large for memory.
         let folder = tempfile::tempdir_in("/var/tmp").unwrap();
@@ -172,7 +181,6 @@ impl Machines {
         let weather = wires::connect(&hosts.iter().map(pid).collect::<Vec<_>>());
         weather.lock().unwrap().distant = MEMBERS.len();
         let client = hosts.pop().unwrap();
-        let common = member_options();
         let machine = |host: &Container| {
             let disk = folder.path().join(&host.name);
             shell(&format!(
@@ -187,11 +195,15 @@ impl Machines {
                 .output()
                 .unwrap()
                 .stdout;
-            let limits = limits(String::from_utf8_lossy(&device).trim());
-            let mut options: Vec<&str> = common.iter().chain(&limits).map(String::as_str).collect();
+            let options = options(&host.name, String::from_utf8_lossy(&device).trim());
+            let mut options: Vec<&str> = options.iter().map(String::as_str).collect();
             options.extend([&volume, "--memory=1g"]);
             let member = lab.run_beside(host, &host.name, &image, &options);
-            Machine { member, disk }
+            Machine {
+                host: host.clone(),
+                member,
+                disk,
+            }
         };
         let all = hosts.iter().map(machine).collect();
         Machines {

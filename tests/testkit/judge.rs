@@ -1,17 +1,22 @@
 //! Checks for safety violations: lost acknowledged rows, rows that only a standby has, and two nodes that accept writes at the same time.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 
 use howdah_core::types::Moment;
+
+use crate::containers::docker::{Container, wait_until};
+use crate::safety::Rule;
+use crate::{containers, host};
 
 /// One acknowledged row.
 #[derive(Debug, Clone)]
 pub struct Ack {
     pub id: u64,
-    /// The host name that the server itself reported.
-    pub node: Arc<str>,
+    /// The position of the client's route among those of its recorder.
+    pub route: usize,
+    /// The server, as that route names it.
+    pub node: String,
     pub timeline: u32,
     pub sent: Moment,
     /// The time at which the server had inserted the row but not yet committed it. All containers share one clock.
@@ -26,7 +31,7 @@ pub struct Rows(Vec<(u64, u64)>);
 impl Rows {
     /// The query that returns a server's ranges.
     pub const QUERY: &'static str = "select min(id) || ' ' || max(id) from \
-        (select id, id - row_number() over (order by id) as gap from chaos) as s group by gap order by min(id)";
+        (select id, id - row_number() over (order by id) as gap from written) as s group by gap order by min(id)";
 
     pub fn read(answer: &str) -> Rows {
         let range = |line: &str| {
@@ -49,24 +54,82 @@ impl Rows {
             .filter(|id| !other.has(*id))
             .collect()
     }
+
+    /// The lost commits: rows that were acknowledged, and that the server does not have.
+    pub fn lost<'a>(&self, acks: impl IntoIterator<Item = &'a Ack>) -> Vec<&'a Ack> {
+        acks.into_iter().filter(|ack| !self.has(ack.id)).collect()
+    }
 }
 
-/// Acknowledged rows that a server does not have.
-pub fn missing<'a>(acks: impl Iterator<Item = &'a Ack>, rows: &Rows) -> Vec<&'a Ack> {
-    acks.filter(|ack| !rows.has(ack.id)).collect()
+/// A server with the recorder's table.
+pub trait Server {
+    /// Returns one line for each row of the result.
+    fn select(&self, sql: &str) -> Result<String, String>;
+
+    fn rows(&self) -> Result<Rows, String> {
+        self.select(Rows::QUERY).map(|answer| Rows::read(&answer))
+    }
+}
+
+impl Server for host::cluster::Node {
+    fn select(&self, sql: &str) -> Result<String, String> {
+        self.sql(sql)
+    }
+}
+
+impl Server for containers::cluster::Node {
+    fn select(&self, sql: &str) -> Result<String, String> {
+        self.sql(sql)
+    }
+}
+
+/// A member in the production mode.
+impl Server for Container {
+    fn select(&self, sql: &str) -> Result<String, String> {
+        containers::production::application::query(self, sql)
+    }
+}
+
+/// The ids of the commits that this server has lost.
+pub fn missing(acks: &[Ack], server: &impl Server) -> Vec<u64> {
+    server
+        .rows()
+        .unwrap()
+        .lost(acks)
+        .iter()
+        .map(|ack| ack.id)
+        .collect()
+}
+
+#[track_caller]
+pub fn assert_kept(acks: &[Ack], server: &impl Server) {
+    let lost = missing(acks, server);
+    Rule::Kept.check(|| assert!(lost.is_empty(), "acknowledged and lost: {lost:?}"));
+}
+
+/// Like `assert_kept`, for a server that may still be starting or replaying.
+pub fn await_kept(acks: &[Ack], server: &impl Server) {
+    let has_all = || server.rows().is_ok_and(|rows| rows.lost(acks).is_empty());
+    Rule::Kept.check(|| {
+        wait_until(
+            "no row is acknowledged and lost",
+            Duration::from_secs(60),
+            has_all,
+        )
+    });
 }
 
 /// The period in which one node accepted writes on one timeline.
 #[derive(Debug, Clone)]
 pub struct WritePeriod {
-    pub node: Arc<str>,
+    pub node: String,
     pub timeline: u32,
     pub first: Moment,
     pub last: Moment,
 }
 
 pub fn write_periods<'a>(acks: impl Iterator<Item = &'a Ack>) -> Vec<WritePeriod> {
-    let mut found: BTreeMap<(Arc<str>, u32), WritePeriod> = BTreeMap::new();
+    let mut found: BTreeMap<(String, u32), WritePeriod> = BTreeMap::new();
     for ack in acks {
         let period = found
             .entry((ack.node.clone(), ack.timeline))
@@ -95,6 +158,37 @@ pub fn overlap(write_periods: &[WritePeriod]) -> Option<(&WritePeriod, &WritePer
     })
 }
 
+#[track_caller]
+pub fn assert_one_writer(acks: &[Ack]) {
+    let periods = write_periods(acks.iter());
+    Rule::OneWriter.check(|| {
+        assert!(
+            overlap(&periods).is_none(),
+            "two primaries at once: {periods:?}"
+        )
+    });
+}
+
+/// Like `assert_one_writer`, and the leader does not flap.
+#[track_caller]
+pub fn assert_one_steady_writer(acks: &[Ack]) {
+    assert_one_writer(acks);
+    let changes = acks.windows(2).filter(|pair| pair[0].node != pair[1].node);
+    let replaced: Vec<&str> = changes.map(|pair| pair[0].node.as_str()).collect();
+    assert!(
+        replaced.len() <= 6,
+        "the writer changed too often: {replaced:?}"
+    );
+}
+
+/// The longest gap between two acknowledgements.
+pub fn longest_gap(acks: &[Ack]) -> Duration {
+    let gaps = acks
+        .windows(2)
+        .map(|pair| pair[1].acknowledged.since(pair[0].acknowledged));
+    gaps.max().unwrap_or_default()
+}
+
 /// The longest gap between acknowledgements, from the last one before `from` until `to`. `acks` must be sorted by that time.
 pub fn outage(acks: &[Ack], from: Moment, to: Moment) -> Duration {
     let begin = acks
@@ -118,6 +212,7 @@ mod tests {
         let moment = |ms| Moment(Duration::from_millis(ms));
         Ack {
             id,
+            route: 0,
             node: node.into(),
             timeline,
             sent: moment(at - 1),
@@ -131,10 +226,7 @@ mod tests {
         let acks = [ack(1, "a", 1, 10), ack(2, "a", 1, 20), ack(5, "b", 2, 30)];
         let lost = |answer: &str| -> Vec<u64> {
             let rows = Rows::read(answer);
-            missing(acks.iter(), &rows)
-                .iter()
-                .map(|ack| ack.id)
-                .collect()
+            rows.lost(&acks).iter().map(|ack| ack.id).collect()
         };
         assert_eq!(lost("1 2\n4 9"), Vec::<u64>::new());
         assert_eq!(lost("1 1\n3 5"), vec![2]);

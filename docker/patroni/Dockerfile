@@ -1,0 +1,13 @@
+# What `make bench` needs to run Patroni beside Howdah: the same PostgreSQL, Patroni's dependencies, etcd and HAProxy. Patroni itself is mounted from
+# the copy that tests/interop/fetch.sh installs, because Debian's is older than the one whose contract Howdah follows.
+ARG BASE=howdah-postgresql:17
+FROM ${BASE}
+USER 0
+RUN set -eu; \
+    apt-get update -qq; \
+    DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends patroni python3-etcd etcd-server haproxy tini >/dev/null; \
+    apt-get clean; rm -rf /var/lib/apt/lists/*
+USER 999:999
+ENV PYTHONPATH=/opt
+ENTRYPOINT ["tini", "--"]
+CMD ["python3", "-m", "patroni"]

@@ -5,7 +5,7 @@ PG_MAJOR ?= 17
 DEMO ?= production
 export PG_MAJOR
 
-.PHONY: help deb image images stores demo demo-down test features bench chaos kubelet sim planted archive fmt lint readme binary
+.PHONY: help deb image images stores demo demo-down test features bench chaos kubelet sim planted archive fmt lint readme book binary
 
 help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-10s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -65,15 +65,20 @@ kubelet: binary ## Test the manifests on real Kubernetes nodes, with faults in t
 	@BINARY=target/release/howdah TIERS=kubelet FOLLOW=1 tests/run.sh
 
 # The images that take longest to build are built only if a selected part needs them.
-bench: images ## Measure failover, size and speed; ONLY=takeover,router selects parts, IMAGE=NAME selects another image
+bench: $(if $(IMAGE),,image) ## Measure failover, size and speed; ONLY=patroni,router selects parts, IMAGE=NAME another image, CLIENT=dev a debug build of the client
+	@docker/image.sh etcd && docker/image.sh haproxy
 	@case ",$(ONLY)," in ,,|*,lease,*|*,requests,*) $(MAKE) --no-print-directory stores ;; esac
-	@case ",$(ONLY)," in ,,|*,images,*) for major in 13 15 18; do PG_MAJOR=$$major docker/image.sh howdah || exit 1; done ;; esac
-	@case ",$(ONLY)," in *,move,*) PG_MAJOR=15 docker/image.sh howdah ;; esac
-	@case ",$(ONLY)," in ,,|*,upgrade,*) PG_MAJOR=15 docker/image.sh howdah && PG_OLDER=15 docker/image.sh howdah howdah:pg17-upgrade ;; esac
-	@HOWDAH_IMAGE=$(IMAGE) ONLY=$(ONLY) cargo bench --profile fast --bench cluster
+	@case ",$(ONLY)," in ,,|*,images,*) $(MAKE) --no-print-directory binary && for major in 13 15 18; do PG_MAJOR=$$major docker/image.sh howdah || exit 1; done ;; esac
+	@case ",$(ONLY)," in ,,|*,patroni,*) tests/interop/fetch.sh patroni && docker/image.sh patroni ;; esac
+	@case ",$(ONLY)," in *,move,*) $(MAKE) --no-print-directory binary && PG_MAJOR=15 docker/image.sh howdah ;; esac
+	@case ",$(ONLY)," in ,,|*,upgrade,*) $(MAKE) --no-print-directory binary && PG_MAJOR=15 docker/image.sh howdah && PG_OLDER=15 docker/image.sh howdah howdah:pg17-upgrade ;; esac
+	@HOWDAH_IMAGE=$(IMAGE) ONLY=$(ONLY) cargo bench --profile $(or $(CLIENT),fast) --bench cluster
 
 readme: ## Regenerate the table of variables in docs/settings.md
 	@HOWDAH_UPDATE=1 cargo test --quiet --test tidy the_settings_page_has
+
+book: ## Build the manual in target/book, and check its links
+	@docs/book.sh
 
 fmt: ## Format the code
 	@cargo fmt --all

@@ -1,4 +1,4 @@
-# `docker compose up` starts three members in the production mode, with backups and a router on localhost (docs/compose.md).
+# `docker compose up` starts three members in the production mode, with backups and a router on localhost (docs/try-it.md).
 # Change a variable and run it again to change the cluster.
 x-variables: &variables
   PATRONI_MEMBERS: howdah1,howdah2,howdah3

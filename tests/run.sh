@@ -3,6 +3,7 @@
 #
 # By default it runs what a change is most likely to break. ALL=1 runs every test except the tier `kubelet`. CI=true, which CI servers set, runs the
 # same tiers with fewer histories and, of the slow tiers, the tests in tests/gate.txt, because a full run takes over 90 minutes on two slow CPUs.
+# It adds one of 16 slices of those tiers. The commit chooses it, unless SLICE is set to a number from 0 to 15.
 # Both shorter runs repeat a failed test once, and report it. RETRIES sets that number.
 #
 # As root on Debian, it installs missing packages. It removes its containers, networks and volumes, even after a failure.
@@ -22,6 +23,10 @@ elif [ -n "${ALL:-}" ]; then
 elif [ -n "${CI:-}" ]; then
     export HOWDAH_SIM_SEEDS=${HOWDAH_SIM_SEEDS:-500} HOWDAH_ARCHIVE_SEEDS=${HOWDAH_ARCHIVE_SEEDS:-2} GATE=tests/gate.txt
     export HOWDAH_CHAOS_MINUTES=${HOWDAH_CHAOS_MINUTES:-0.5} RETRIES=${RETRIES:-1}
+    export SLICES=16
+    export SLICE=${SLICE:-$((0x$(git rev-parse HEAD | cut -c 1-7) % SLICES))}
+    seq 0 $((SLICES - 1)) | grep -qxF -e "$SLICE" || { echo "SLICE=$SLICE: give a number from 0 to $((SLICES - 1))" >&2; exit 64; }
+    echo "the tests of $GATE, and SLICE=$SLICE of the others"
 fi
 
 # An unedited checkout is usually compiled only once, so do not write incremental compilation data for it. Cargo creates that directory either way.
@@ -64,19 +69,18 @@ wanted() {
     return 1
 }
 
-# with_drivers: succeeds if the tests with clients in other languages are selected.
+# with_drivers: succeeds if the tests with clients in other languages may be selected.
 with_drivers() {
-    wanted agent e2e && [ -z "${GATE:-}" ]
-}
-
-# with_matrix: succeeds if the container tests run with every store, PostgreSQL version and client library.
-with_matrix() {
-    wanted e2e && [ -z "${GATE:-}" ]
+    wanted agent e2e && [[ -z ${GATE:-} || -n ${SLICES:-} ]]
 }
 
 # selected TIER: prints parts of the names of the tests to run, or nothing for all of them.
 selected() {
-    [ -z "${GATE:-}" ] || awk -v tier="$1" '$1 == tier { print $2 }' "$GATE"
+    [ -n "${GATE:-}" ] && grep -q "^$1 " "$GATE" || return 0
+    awk -v tier="$1" '$1 == tier { print $2 }' "$GATE"
+    # The runner of `dcs` takes its own slice, because it knows its cases only once the stores have started.
+    [ -n "${SLICES:-}" ] && [ "$1" != dcs ] || return 0
+    "$(program_of "$1")" --list | awk -F ': ' '$2 == "test" && NR % ENVIRON["SLICES"] == ENVIRON["SLICE"] { print $1 }'
 }
 
 # Jobs that run in the background, beside the tiers.
@@ -146,7 +150,7 @@ packages() {
 bases() {
     ended packages || return 1
     local suites="trixie bookworm bullseye forky experimental"
-    with_matrix || suites="trixie bookworm"
+    wanted e2e || suites="trixie bookworm"
     for suite in $suites; do docker/base.sh "$suite" || return 1; done
 }
 
@@ -154,15 +158,14 @@ bases() {
 fetch() {
     local places=
     ! wanted interop e2e || places=patroni
-    ! with_matrix || places="$places testcontainers"
-    ! { wanted e2e || with_drivers; } || places="$places drivers"
-    ! with_drivers || places="$places s3 other-drivers"
+    ! wanted e2e || places="$places testcontainers"
+    ! with_drivers || places="$places drivers s3 other-drivers"
     # shellcheck disable=SC2086  # a list
     [ -z "$places" ] || { ended packages && tests/interop/fetch.sh $places; }
 }
 
 form() {
-    cargo fmt --all --check && tests/scripts.sh || return 1
+    cargo fmt --all --check && tests/scripts.sh && tests/dependencies.sh && docs/book.sh || return 1
     # Clippy ran during compilation, so its warnings are in the build log.
     if grep -A 12 '^warning' "$logs/build.log"; then return 1; fi
     tests/features.sh
@@ -170,14 +173,14 @@ form() {
 
 # Prints the PostgreSQL major versions whose images the tests run.
 majors() {
-    if with_matrix; then echo 13 15 17 18 19; elif wanted e2e; then echo 15 17; else echo 17; fi
+    if wanted e2e; then echo 13 15 17 18 19; else echo 17; fi
 }
 
 # Builds the images of the other servers, and the PostgreSQL stage of the Howdah images, which needs no binary.
 servers() {
     ended packages || return 1
     ! wanted e2e chaos || docker/image.sh etcd || return 1
-    ! with_matrix || for server in consul haproxy zookeeper; do docker/image.sh $server || return 1; done
+    ! wanted e2e || for server in consul haproxy zookeeper; do docker/image.sh $server || return 1; done
     for major in $(majors); do PG_MAJOR=$major docker/image.sh postgresql || return 1; done
 }
 
@@ -188,7 +191,7 @@ image() {
     done
     wanted e2e archive || return 0
     PG_MAJOR=17 PG_OLDER=15 QUIET=1 docker/image.sh howdah howdah-test:pg17-upgrade || return 1
-    with_matrix || return 0
+    wanted e2e || return 0
     PG_MAJOR=18 PG_OLDER="13 17" QUIET=1 docker/image.sh howdah howdah-test:pg18-upgrade || return 1
 }
 
@@ -293,7 +296,7 @@ interop() {
 }
 
 e2e() {
-    ! with_matrix || { ended kubernetes && docker/image.sh control-plane; } || return 1
+    ended kubernetes && docker/image.sh control-plane || return 1
     ended image && ended fetch && tests_of e2e "${E2E_THREADS:-3}"
 }
 
@@ -315,7 +318,7 @@ export HOWDAH_IMAGE=${HOWDAH_IMAGE:-howdah-test:pg17}
 export TIERS=${TIERS:-} E2E_THREADS=${E2E_THREADS:-}
 [ -n "$TIERS" ] || unset TIERS
 [ -n "$E2E_THREADS" ] || unset E2E_THREADS
-export -f wanted with_drivers with_matrix selected missing packages bases fetch majors servers form image kubernetes simulator sim ended program_of tests_of dcs agent archive interop e2e demo chaos kubelet
+export -f wanted with_drivers selected missing packages bases fetch majors servers form image kubernetes simulator sim ended program_of tests_of dcs agent archive interop e2e demo chaos kubelet
 
 NICE=0 do_beside packages
 if wanted archive e2e chaos demo kubelet; then
@@ -326,11 +329,11 @@ fi
 ! wanted dcs interop e2e chaos || do_beside kubernetes
 export BINARY=${BINARY:-target/debug/howdah}
 # The oldest image needs a binary that is linked against its C library. Once that is here it is always used, because a change compiles everything.
-if with_matrix || [ -d target/glibc ] || { wanted archive e2e chaos demo kubelet && ! grep -qsx VERSION_CODENAME=bookworm /etc/os-release; }; then
+if wanted e2e || [ -d target/glibc ] || { wanted archive e2e chaos demo kubelet && ! grep -qsx VERSION_CODENAME=bookworm /etc/os-release; }; then
     ended packages >/dev/null && HOWDAH_GLIBC=$(docker/glibc.sh) || exit 1
     export HOWDAH_GLIBC
 fi
-PATH=$PATH:$(tests/nextest.sh) || exit 1
+PATH=$PATH:$(tests/tool.sh cargo-nextest) || exit 1
 if ! compile >"$logs/build.log" 2>&1; then
     grep -E -A 12 '^error' "$logs/build.log" | head -60
     echo "0 passed, 1 failed: the tests do not compile; $logs/build.log"

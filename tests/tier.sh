@@ -75,6 +75,7 @@ tier() {
     passed_in "$log" | sort -rn -o "$logs/times.txt" - "$logs/times.txt"
     left_out=${left_out#0}
     echo "tier $name: $passed passed, $failed failed${left_out:+, $left_out left to ALL=1} ($took s)"
+    sed -n 's/^not checked: /    &/p' "$log"
     # Show the write outages that the `interop` tests measured in clusters that mix or swap Howdah and Patroni under load.
     sed -n 's/.*longest time without one \([0-9]* ms\).*/\1/p' "$log" | paste -sd, - | sed -n 's/./    longest times without a write: &/p'
     if [ "$failed" != 0 ]; then

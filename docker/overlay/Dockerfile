@@ -1,4 +1,4 @@
-# Puts Howdah on the official `postgres` image, or on any image derived from it (docs/overlay.md). Run this in the repository's root:
+# Puts Howdah on the official `postgres` image, or on any image derived from it (docs/postgres-image.md). Run this in the repository's root:
 #   docker build -f docker/overlay/Dockerfile --build-arg BASE=postgres:16 -t howdah:pg16 .
 ARG BASE=postgres:17
 ARG RUST=rust:1-bookworm

@@ -1,4 +1,4 @@
-//! Compares a member's cluster-wide variables with the dynamic configuration, and with those of its previous start (docs/change-settings.md).
+//! Compares a member's cluster-wide variables with the dynamic configuration, and with those of its previous start (docs/operations.md).
 
 use serde_json::{Map, Value};
 

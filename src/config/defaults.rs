@@ -1,4 +1,4 @@
-//! Which release's defaults a cluster has (docs/reference/defaults.md).
+//! Which release's defaults a cluster has (docs/reference/production.md).
 //!
 //! The mark is a file in the data directory, so every clone, rewind, backup and upgrade carries it, also under a release that does not know it. An
 //! operator raises it through the dynamic configuration. A default that could break an existing cluster compares the mark with its own release.

@@ -349,18 +349,18 @@ fn build() -> Vec<Variable> {
     rows.add("router.listen", Text)
         .about("Address and port on which the router accepts connections for the primary.");
     rows.add("router.replica_listen", Text)
-        .about("Address and port on which the router accepts connections for replicas.");
+        .about("Address and port on which the router accepts connections for standbys.");
     rows.add("router.wait", Real)
         .default("10")
         .about("Seconds that a new connection waits for a server to become available.");
     rows.add("router.maximum_lag", Amount("B"))
-        .about("Maximum lag of a replica that receives connections. If unset, there is no limit.");
+        .about("Maximum lag of a standby that receives connections. If unset, there is no limit.");
     rows.add("router.read_from_primary", Boolean)
         .default("true")
-        .about("Send replica connections to the primary when no replica is available.");
+        .about("Send standby connections to the primary when no standby is available.");
     rows.add("router.replica_affinity", Boolean)
         .computed("on in the production mode")
-        .about("Send all encrypted connections of one client host to the same replica, so that encrypted cancel requests arrive.");
+        .about("Send all encrypted connections of one client host to the same standby, so that encrypted cancel requests arrive.");
     rows.add("router.max_connections", Integer)
         .default("1000")
         .about("Maximum number of clients.");
@@ -473,7 +473,7 @@ fn build() -> Vec<Variable> {
         .about("Clone the member again if its timeline has diverged and is not rewound, or if the WAL that the member needs is gone.");
     rows.add("postgresql.keep_diverged", Boolean)
         .default("true")
-        .about("Rename the old data directory, if possible, before a member is cloned again. With this on, a member that cannot be repaired is cloned again even if both `remove_data_directory_on_*` settings are off. See [Old data directories](reference/data-directories.md).");
+        .about("Rename the old data directory, if possible, before a member is cloned again. With this on, a member that cannot be repaired is cloned again even if both `remove_data_directory_on_*` settings are off. See [Old data directories](reference/data-directories.md#old-data-directories).");
     rows.add("postgresql.keep_diverged_limit", Amount("B"))
         .default("0")
         .about("Largest diverged data directory to keep; 0: no limit.");
@@ -574,7 +574,7 @@ fn build() -> Vec<Variable> {
         .about("Higher is preferred as synchronous standby; 0: never.");
     rows.add("tags.noloadbalance", Boolean)
         .default("false")
-        .about("Health checks for replicas answer 503.");
+        .about("Health checks for standbys answer 503.");
     rows.add("tags.clonefrom", Boolean)
         .default("false")
         .about("Preferred source of clones.");

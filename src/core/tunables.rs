@@ -74,7 +74,7 @@ declare! {
     shutdown_checkpoint_timeout: Duration = Seconds(6);
     /// Disk reads per second, of up to 128 kB, that keep a standby's cache warm; 0: no warming, also before a switchover.
     prewarm_rate: u32 = Number(100);
-    /// Have a new primary [analyze its tables](busy-databases.md#keep-autovacuum-informed), so that autovacuum knows of their dead rows.
+    /// Have a new primary [analyze its tables](how-it-works.md#keep-autovacuum-informed), so that autovacuum knows of their dead rows.
     analyze_after_promotion: bool = Switch(true);
     /// Seconds that a running server may fail its clients before it is replaced or restarted; 0: no limit.
     primary_answer_timeout: Duration = Seconds(120);
@@ -100,7 +100,7 @@ declare! {
     /// How long a leader may be silent in the asynchronous mode, in milliseconds (minimum 5000). With 0, a silent leader is replaced only when its
     /// lease expires.
     silence_failover_timeout: Option<Duration> = Millis(0);
-    /// How long a leader's commits may [stand still](fast-failover.md#replace-a-leader-that-does-not-serve) in the synchronous modes, in
+    /// How long a leader's commits may [stand still](how-it-works.md#replace-a-leader-that-does-not-serve) in the synchronous modes, in
     /// milliseconds (minimum 700); 0: no such limit. 1200 in the production mode.
     stall_failover_timeout: Option<Duration> = Millis(0);
     /// Start in maintenance mode.

@@ -1,5 +1,5 @@
 //! Runs each released binary and this one through the same configurations, on a new cluster and on one that the release made. Whatever a user could
-//! notice must be the same, or be listed in docs/upgrade-notes.md.
+//! notice must be the same, or be listed in tests/released/README.md.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -308,7 +308,7 @@ fn over_the_socket(node: &Node, statement: &str) -> String {
 
 /// The items that the table in the notes lists for a release.
 fn listed(release: &str) -> BTreeSet<String> {
-    let notes = fs::read_to_string(format!("{ROOT}/docs/upgrade-notes.md")).unwrap();
+    let notes = fs::read_to_string(format!("{ROOT}/tests/released/README.md")).unwrap();
     let rows = notes.lines().filter_map(|line| line.strip_prefix("| "));
     let rows = rows.filter_map(|row| row.split_once('|'));
     let rows = rows.filter(|(_, rest)| {

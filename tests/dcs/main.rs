@@ -157,6 +157,18 @@ fn may_mean(filter: &str, store: &str, stores: &[&str]) -> bool {
     }
 }
 
+/// Whether the case at this position is in the slice that `tests/run.sh` adds to the gate.
+fn is_in_slice(position: usize) -> bool {
+    let number = |name| {
+        testkit::containers::docker::setting(name)?
+            .parse::<usize>()
+            .ok()
+    };
+    number("SLICE")
+        .zip(number("SLICES"))
+        .is_some_and(|(slice, slices)| position % slices == slice)
+}
+
 async fn run(filter: &str, parts: &[String]) -> Vec<Line> {
     tokio::task::spawn_local(watch::heartbeat());
     let mut running = Vec::new();
@@ -205,7 +217,9 @@ async fn run(filter: &str, parts: &[String]) -> Vec<Line> {
             .filter(|(_, case)| wanted(store, case.name))
         {
             let name = format!("{store}::{}", case.name);
-            let is_left_out = !parts.is_empty() && !parts.iter().any(|part| name.contains(part));
+            let is_left_out = !parts.is_empty()
+                && !is_in_slice(running.len())
+                && !parts.iter().any(|part| name.contains(part));
             let shared = Rc::clone(&backend);
             let (turns, all_turns) = (Rc::clone(&turns), Rc::clone(&all_turns));
             let task = tokio::task::spawn_local(async move {

@@ -7,6 +7,7 @@ use tempfile::TempDir;
 
 use crate::docker::{image, setting, try_docker, wait_until};
 use crate::hosts::shell;
+use crate::manual::commands;
 use crate::port::free_port;
 use crate::production::PATIENCE;
 
@@ -41,13 +42,20 @@ impl Checkout {
         Checkout { folder, port }
     }
 
-    /// Returns both output streams.
     fn compose(&self, arguments: &str) -> Result<String, String> {
+        self.run(&format!("docker compose {arguments}"))
+    }
+
+    /// Returns both output streams.
+    fn run(&self, script: &str) -> Result<String, String> {
         let tool =
             try_docker(&["compose", "version"]).map_or("docker-compose", |_| "docker compose");
         let mut command = Command::new("sh");
         command
-            .args(["-c", &format!("{tool} {arguments} 2>&1")])
+            .args([
+                "-ec",
+                &format!("exec 2>&1\n{}", script.replace("docker compose", tool)),
+            ])
             .current_dir(self.folder.path());
         let output = command.env_remove("HOWDAH_IMAGE").output().unwrap();
         let said = String::from_utf8_lossy(&output.stdout).into_owned();
@@ -114,6 +122,29 @@ impl Drop for Checkout {
             println!("{said}");
         }
     }
+}
+
+#[test]
+fn the_page_leads_through_a_failover() {
+    let demo = Checkout::new("page", &format!("HOWDAH_IMAGE={}", image()));
+    let [up, look, fail] = commands("try-it", "Run the Compose demo")
+        .try_into()
+        .unwrap();
+    assert_eq!(up, "docker compose up\n");
+    demo.up("demo");
+    // A test has no terminal.
+    let run = |script: &str| {
+        demo.run(
+            &script
+                .replace(":5000", &format!(":{}", demo.port))
+                .replace("exec howdah", "exec -T howdah"),
+        )
+        .unwrap()
+    };
+    assert!(run(&look).contains("passes every check"));
+    assert!(run(&fail).contains("CREATE TABLE"));
+    demo.await_check(|said| said.is_ok());
+    demo.sql("demo", "TABLE survived").unwrap();
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Runs the compose files from the manual with the image under test.
+//! Reads the commands of the manual, and runs its compose files with the image under test.
 
 use std::fs;
 use std::process::{Command, Output};
@@ -6,6 +6,21 @@ use std::process::{Command, Output};
 use tempfile::TempDir;
 
 use crate::docker::{Container, Lab, docker, image};
+
+/// The blocks of commands between this heading of a page and the next.
+pub(crate) fn commands(page: &str, heading: &str) -> Vec<String> {
+    let page = fs::read_to_string(format!("docs/{page}.md")).unwrap();
+    let (_, rest) = page
+        .split_once(&format!("# {heading}\n"))
+        .expect("the page has the heading");
+    let section = rest.split("\n#").next().unwrap();
+    section
+        .split("```\n")
+        .skip(1)
+        .step_by(2)
+        .map(str::to_owned)
+        .collect()
+}
 
 /// One compose file from the manual.
 pub(crate) struct Example {

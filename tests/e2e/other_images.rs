@@ -43,7 +43,7 @@ END
         "services: {{db: {{network_mode: bridge, labels: {{{key}: {value}}}}}}}
 volumes: {{data: {{external: true, name: {volume}}}}}\n"
     );
-    let page = "docs/reference/other-images.md";
+    let page = "docs/postgres-image.md";
     let example = Example::with(page, &format!("data:{mount}"), &lab, &change);
     let output = example.up(&["-d"]);
     let said = String::from_utf8_lossy(&output.stderr);

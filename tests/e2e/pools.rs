@@ -1,4 +1,4 @@
-//! The recipes of docs/pools.md see no error in planned changes, through a router beside the application.
+//! The recipes of docs/connecting.md see no error in planned changes, through a router beside the application.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -107,11 +107,11 @@ fn the_clients_have_the_recipes_of_the_manual() {
         include_str!("pools/Pooled.java"),
     ]
     .concat();
-    for block in include_str!("../../docs/pools.md")
-        .split("```")
-        .skip(1)
-        .step_by(2)
-    {
+    let page = std::fs::read_to_string("docs/connecting.md").unwrap();
+    let recipes = page
+        .split("\n## ")
+        .find(|it| it.starts_with("Set up your application's connection pool"));
+    for block in recipes.unwrap().split("```").skip(1).step_by(2) {
         assert!(
             words(&clients).contains(&words(block.split_once('\n').unwrap().1)),
             "{block}"

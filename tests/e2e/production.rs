@@ -1,4 +1,4 @@
-//! Follows docs/production.md with its own commands, on hosts in separate networks, while a client writes.
+//! Follows docs/production.md and docs/operations.md with their own commands, on hosts in separate networks, while a client writes.
 
 use std::time::Duration;
 
@@ -6,6 +6,7 @@ use serde_json::Value;
 
 use crate::docker::{Lab, docker, wait_until};
 use crate::hosts::{Host, Switch, shell};
+use crate::manual::commands;
 
 pub(crate) const PATIENCE: Duration = Duration::from_secs(120);
 pub(crate) const PASSWORD: &str = "choose-a-password";
@@ -14,10 +15,7 @@ const ROW: &str = "a-row-that-nobody-may-read-on-the-wire";
 
 /// The blocks of commands below a heading of the page.
 fn step(heading: &str) -> Vec<String> {
-    let page = std::fs::read_to_string("docs/production.md").unwrap();
-    let section = page.split("\n## ").find(|it| it.starts_with(heading));
-    let blocks = section.unwrap().split("```\n").skip(1).step_by(2);
-    blocks.map(str::to_owned).collect()
+    commands("production", heading)
 }
 
 fn copy_secret(from: &Host, to: &Host) {
@@ -270,7 +268,7 @@ fn the_page_rotates_the_secret_and_replaces_a_dead_member() {
 
     let old = secret(&hosts[0]);
     assert!(opens_the_store(&switch, &old));
-    for round in step("Rotate the secret") {
+    for round in commands("operations", "Rotate the secret") {
         hosts[0].run(&round);
         hosts.iter().for_each(|host| copy_secret(&hosts[0], host));
         restart(&hosts, &client);
@@ -289,7 +287,7 @@ fn the_page_rotates_the_secret_and_replaces_a_dead_member() {
     let dead = hosts.remove(2);
     docker(&["rm", "-f", &dead.member.full, &dead.machine.full]);
     client.goes_on("db3 died");
-    let replacement = step("Replace a dead member");
+    let replacement = commands("operations", "Replace a member");
     let fourth = switch.host(&lab, 4);
     copy_secret(&hosts[0], &fourth);
     fourth.run(&step("Start the members")[0].replace("db3.", "db4."));

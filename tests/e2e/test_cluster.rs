@@ -1,4 +1,4 @@
-//! Tests `howdah cluster` in the image: every fault with a recording client, and the examples in docs/test-cluster.md.
+//! Tests `howdah cluster` in the image: every fault with a recording client, and the examples in docs/try-it.md.
 
 use std::fs;
 use std::process::Command;
@@ -42,9 +42,9 @@ fn leader(db: &Node) -> String {
     })
 }
 
-/// The first code block in docs/test-cluster.md that contains `words`.
+/// The first code block in docs/try-it.md that contains `words`.
 fn example(words: &str) -> String {
-    let page = fs::read_to_string("docs/test-cluster.md").unwrap();
+    let page = fs::read_to_string("docs/try-it.md").unwrap();
     let mut blocks = page.split("```").skip(1).step_by(2);
     let block = blocks
         .find(|block| block.contains(words))

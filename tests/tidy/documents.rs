@@ -207,7 +207,10 @@ fn anchor(heading: &str) -> String {
 fn links_lead_somewhere() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let (mut seen, mut broken) = (0, Vec::new());
-    for (document, text) in documents() {
+    for (document, text) in documents()
+        .into_iter()
+        .chain(texts("tests/released/README.md"))
+    {
         let folder = root
             .join(&document)
             .parent()
@@ -269,7 +272,7 @@ fn the_headline_figures_are_those_of_their_page() {
     let readme = texts("README.md").remove(0).1;
     let page = texts("docs/figures.md").remove(0).1;
     let rows: Vec<&str> = readme
-        .split_once("\n## Figures\n")
+        .split_once("\n## Beside Patroni\n")
         .expect("README.md has the section")
         .1
         .split("\n## ")
@@ -313,5 +316,35 @@ fn files_that_are_named_exist() {
                 "{document}:{line}: {part} does not exist"
             );
         }
+    }
+}
+
+#[test]
+fn every_page_is_in_the_book_and_names_no_commit() {
+    let summary = texts("docs/SUMMARY.md").remove(0).1;
+    let outside = ["spec/", "development/", "SUMMARY.md", "busy-databases.md"];
+    let releases = std::fs::read_dir("tests/released")
+        .unwrap()
+        .flatten()
+        .filter(|it| it.path().is_dir());
+    let releases: Vec<String> = releases
+        .map(|it| it.file_name().into_string().unwrap())
+        .collect();
+    for (path, text) in documents() {
+        let Some(page) = path
+            .strip_prefix("docs/")
+            .filter(|page| !outside.iter().any(|it| page.starts_with(it)))
+        else {
+            continue;
+        };
+        assert!(
+            summary.contains(&format!("]({page})")),
+            "docs/SUMMARY.md lacks {page}"
+        );
+        assert_eq!(
+            releases.iter().find(|it| text.contains(*it)),
+            None,
+            "{path} names a commit instead of a version"
+        );
     }
 }

@@ -375,3 +375,50 @@ fn the_tests_of_the_gate_exist() {
         assert!(exists, "no test of the tier {tier} has {part} in its name");
     }
 }
+
+/// `make planted` is too slow for the gate, so a patch could otherwise rot unnoticed.
+#[test]
+fn the_planted_faults_apply() {
+    let patches = texts("tests/planted");
+    assert!(patches.len() > 20, "the patches were not found");
+    for (path, _) in patches {
+        let applied = std::process::Command::new("git")
+            .args(["apply", "--check", &path])
+            .output()
+            .unwrap();
+        assert!(
+            applied.status.success(),
+            "{path}: {}",
+            String::from_utf8_lossy(&applied.stderr)
+        );
+    }
+}
+
+#[test]
+fn the_chart_has_the_version_of_the_program() {
+    let (chart, version) = (
+        texts("compose/kubernetes/chart/Chart.yaml").remove(0).1,
+        env!("CARGO_PKG_VERSION"),
+    );
+    assert!(
+        chart.contains(&format!(
+            "\nversion: {version}\nappVersion: \"{version}\"\n"
+        )),
+        "{chart}"
+    );
+}
+
+#[test]
+fn a_release_needs_the_tag_of_its_version() {
+    let accepts = |tag: &str| {
+        std::process::Command::new(".ci/publish")
+            .args(["check", tag])
+            .output()
+            .unwrap()
+            .status
+            .success()
+    };
+    let tag = concat!("v", env!("CARGO_PKG_VERSION"));
+    assert!(accepts(tag));
+    assert!(!accepts("v0.1.0") && !accepts(&format!("{tag}-rc1")));
+}

@@ -23,7 +23,7 @@ pub(super) fn add(rows: &mut Rows) {
         .about("Point-in-time recovery window, in days.");
     rows.add("backup.replica_wal", Amount("MB"))
         .default("10240")
-        .about("A new replica starts from the latest backup only if the WAL to replay is no larger than this, and no larger than the database. Otherwise it clones the leader. With 0, or in the synchronous modes, a new replica always clones the leader.");
+        .about("A new standby starts from the latest backup only if the WAL to replay is no larger than this, and no larger than the database. Otherwise it clones the leader. With 0, or in the synchronous modes, a new standby always clones the leader.");
     rows.add("backup.restore_if_lost", Boolean)
         .default("false")
         .about("Restores the newest state from the repository if no member has data and the store has no cluster. Meant to stay set.");
@@ -38,10 +38,10 @@ pub(super) fn add(rows: &mut Rows) {
         .about("Run a trial restore without waiting for the schedule whenever no backup has had one, as in a new cluster.");
     rows.add("backup.from", Choice(&["leader", "replica"]))
         .default("leader")
-        .about("Which member reads, compresses and uploads a backup. `replica` uses a streaming replica and falls back to the leader.");
+        .about("Which member reads, compresses and uploads a backup. `replica` uses a streaming standby and falls back to the leader.");
     rows.add("backup.port", Integer)
         .default("8432")
-        .about("Port that the leader opens for a replica while that replica takes a backup.");
+        .about("Port that the leader opens for a standby while that standby takes a backup.");
     rows.add("backup.passphrase", Text)
         .secret()
         .about("Passphrase that encrypts the repository. Nothing can be restored without it.");

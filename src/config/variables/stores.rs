@@ -162,7 +162,7 @@ pub(super) fn add(rows: &mut Rows) {
         .about("Role label of the leader.");
     rows.add("kubernetes.follower_label_value", Text)
         .default("replica")
-        .about("Role label of a replica.");
+        .about("Role label of a standby.");
     rows.add("kubernetes.standby_leader_label_value", Text)
         .default("primary")
         .about("Role label of a standby leader.");

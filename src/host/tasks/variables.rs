@@ -1,5 +1,5 @@
 //! Applies the cluster-wide variables that differ from this member's previous start, and names those that the cluster does not follow
-//! (docs/change-settings.md). A change is recorded only once the cluster has it, so a member that is stopped earlier tries again.
+//! (docs/operations.md). A change is recorded only once the cluster has it, so a member that is stopped earlier tries again.
 
 mod record;
 

@@ -1,7 +1,7 @@
 import com.zaxxer.hikari.HikariDataSource;
 import java.sql.Connection;
 
-/** Pooled URL: commits through the pool of docs/pools.md. It prints a line for each commit, and ends at its first error. */
+/** Pooled URL: commits through the pool of docs/connecting.md. It prints a line for each commit, and ends at its first error. */
 class Pooled {
     public static void main(String[] arguments) throws Exception {
         String url = arguments[0];

@@ -1,4 +1,4 @@
-// client.js URL: commits through the pool of docs/pools.md. It prints a line for each commit, and ends at its first error.
+// client.js URL: commits through the pool of docs/connecting.md. It prints a line for each commit, and ends at its first error.
 
 const { Pool } = require("pg");
 const { setTimeout: sleep } = require("timers/promises");

@@ -1,4 +1,4 @@
-"""client.py POOL URL: commits through a pool of docs/pools.md. It prints a line for each commit, and ends at its first error."""
+"""client.py POOL URL: commits through a pool of docs/connecting.md. It prints a line for each commit, and ends at its first error."""
 
 import sys
 import time

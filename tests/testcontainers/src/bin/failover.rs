@@ -1,4 +1,4 @@
-//! Kills the leader of a test cluster (docs/test-cluster.md), and checks that a new connection finds the committed row.
+//! Kills the leader of a test cluster (docs/try-it.md), and checks that a new connection finds the committed row.
 //!
 //! `failover IMAGE:TAG NAME=VALUE`; the second argument is the container's label.
 

@@ -141,44 +141,55 @@ fn a_store_that_was_used_before_does_not_elect_its_last_leader() {
     }
 }
 
-/// Two members on this etcd, which have recorded that they are.
+fn await_records(cluster: &Cluster, etcd: &Wire) {
+    cluster.await_healthy();
+    for node in &cluster.nodes {
+        wait_until(
+            "the member has recorded its store and its peer",
+            TIMEOUT,
+            || {
+                let bytes = std::fs::read(node.data().join("pg_replslot/howdah.membership"));
+                let record: serde_json::Value =
+                    serde_json::from_slice(&bytes.unwrap_or_default()).unwrap_or_default();
+                record["members"][1].is_string()
+                    && record["servers"][0] == format!("127.0.0.1:{}", etcd.port)
+            },
+        );
+    }
+}
+
 fn pair_on(etcd: &Wire) -> Cluster {
     let mut cluster = Cluster::prepare(2);
     cluster
         .nodes
         .iter_mut()
         .for_each(|node| start_on(node, etcd));
-    cluster.await_healthy();
-    for node in &cluster.nodes {
-        let record = node.data().join("pg_replslot/howdah.membership");
-        wait_until("the member has recorded its peer", TIMEOUT, || {
-            std::fs::read_to_string(&record)
-                .is_ok_and(|text| cluster.nodes.iter().all(|it| text.contains(&it.name)))
-        });
-    }
+    await_records(&cluster, etcd);
     cluster
 }
 
 #[test]
-fn a_second_etcd_gets_no_leader_of_its_own() {
+fn a_second_etcd_gets_no_leader_of_its_own_nor_does_the_first_afterwards() {
     let stores = [Etcd::start(), Etcd::start()];
     let [first, second] = stores.each_ref().map(Etcd::wire);
     let mut cluster = pair_on(&first);
-    let leader = cluster.await_primary();
-    let standby = &mut cluster.nodes[1 - leader];
-    assert!(standby.stop().success());
-    start_on(standby, &second);
-    wait_until("the member says what it waits for", TIMEOUT, || {
-        Rule::OneWriter.check(|| assert!(standby.sql("CREATE TABLE forked ()").is_err()));
-        standby
-            .log()
-            .contains(&format!("store was etcd3 at 127.0.0.1:{}", first.port))
-    });
-    cluster.nodes[leader].query("CREATE TABLE t ()");
-    assert!(cluster.nodes[leader].stop().success());
-    start_on(&mut cluster.nodes[leader], &second);
-    cluster.await_healthy();
-    cluster.nodes[cluster.await_primary()].query("TABLE t");
+    for (from, to) in [(&first, &second), (&second, &first)] {
+        let leader = cluster.await_primary();
+        let standby = &mut cluster.nodes[1 - leader];
+        assert!(standby.stop().success());
+        start_on(standby, to);
+        wait_until("the member says what it waits for", TIMEOUT, || {
+            Rule::OneWriter.check(|| assert!(standby.sql("CREATE TABLE forked ()").is_err()));
+            standby
+                .log()
+                .contains(&format!("store was etcd3 at 127.0.0.1:{}", from.port))
+        });
+        cluster.nodes[leader].query("CREATE TABLE t ()");
+        assert!(cluster.nodes[leader].stop().success());
+        start_on(&mut cluster.nodes[leader], to);
+        await_records(&cluster, to);
+        cluster.nodes[cluster.await_primary()].query("DROP TABLE t");
+    }
 }
 
 #[test]

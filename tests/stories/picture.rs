@@ -437,7 +437,7 @@ impl Picture {
                 };
                 self.obs.former_store = Some(howdah_core::ha::observation::FormerStore {
                     name: (*kind).to_owned(),
-                    is_of_same_kind: false,
+                    may_have_moved: false,
                     peers: peers.iter().map(|it| name(it)).collect(),
                 });
             }

@@ -76,8 +76,8 @@ pub struct Observation {
 pub struct FormerStore {
     /// Its kind, and its addresses if only they differ.
     pub name: String,
-    /// Only the addresses differ, so the store may merely have moved.
-    pub is_of_same_kind: bool,
+    /// Only the addresses differ, and they are new to this member, so they may lead to the same store.
+    pub may_have_moved: bool,
     /// The other members there.
     pub peers: std::collections::BTreeSet<MemberName>,
 }

@@ -26,6 +26,9 @@ struct Record {
     /// The addresses of an external store. The embedded one has an identity instead.
     #[serde(default)]
     servers: BTreeSet<String>,
+    /// The addresses that the member has used before those. A store there may still have its outdated record of the cluster.
+    #[serde(default)]
+    left_servers: BTreeSet<String>,
     members: BTreeSet<String>,
     /// Any copy of the embedded store on this disk was made after the member had been in `store`.
     #[serde(default)]
@@ -51,6 +54,7 @@ impl Record {
                 DcsSection::Raft(_) => BTreeSet::new(),
                 external => external.servers().into_iter().collect(),
             },
+            left_servers: BTreeSet::new(),
             members,
             has_no_stale_copy: false,
         }
@@ -115,14 +119,20 @@ pub(in crate::host) async fn start(config: &Config, context: Context) -> Option<
         .await
         .ok()
         .flatten();
-    let own = Record::of(
+    let mut own = Record::of(
         config,
         found.iter().flat_map(|it| it.members.clone()).collect(),
     );
+    if let Some(found) = &found {
+        own.left_servers = &(&found.left_servers | &found.servers) - &own.servers;
+    }
     let former = found.filter(|it| {
         it.store != own.store || (!it.servers.is_empty() && it.servers.is_disjoint(&own.servers))
     });
     let is_of_same_kind = former.as_ref().is_some_and(|it| it.store == own.store);
+    let is_return = former
+        .as_ref()
+        .is_some_and(|it| !it.left_servers.is_disjoint(&own.servers));
     tokio::task::spawn_local(keep(own, context));
     former.map(|it| FormerStore {
         peers: it
@@ -135,7 +145,7 @@ pub(in crate::host) async fn start(config: &Config, context: Context) -> Option<
             true => format!("{} at {}", it.store, Vec::from_iter(it.servers).join(",")),
             false => it.store,
         },
-        is_of_same_kind,
+        may_have_moved: is_of_same_kind && !is_return,
     })
 }
 

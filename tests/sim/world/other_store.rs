@@ -32,7 +32,7 @@ impl World {
         let others = self.nodes.iter().enumerate().filter(|it| it.0 != node);
         Some(FormerStore {
             name: "another".to_owned(),
-            is_of_same_kind: false,
+            may_have_moved: false,
             peers: others.map(|it| it.1.name.clone()).collect(),
         })
     }

@@ -21,7 +21,7 @@ impl FormerStore {
     #[must_use]
     pub fn is_continued_by(&self, cluster: &Cluster) -> bool {
         is_in_use(cluster)
-            || (self.is_of_same_kind && matches!(cluster.initialize, Initialize::Done(_)))
+            || (self.may_have_moved && matches!(cluster.initialize, Initialize::Done(_)))
     }
 }
 

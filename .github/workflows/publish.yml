@@ -23,6 +23,7 @@ jobs:
     runs-on: ubuntu-24.04
     outputs:
       tag: ${{ steps.find.outputs.tag }}
+      newest: ${{ steps.find.outputs.newest }}
     permissions:
       actions: read
     steps:
@@ -31,14 +32,16 @@ jobs:
         env:
           GH_TOKEN: ${{ github.token }}
         run: |
-          tag=$GITHUB_REF_NAME
-          if [ "$GITHUB_EVENT_NAME" != push ]; then
-            tags=$(gh api --paginate "repos/$GITHUB_REPOSITORY/actions/workflows/ci.yml/runs?per_page=100" --jq '.workflow_runs[]
-              | select(.event == "push" and .conclusion == "success") | .head_branch | select(startswith("v"))')
-            tag=$(echo "$tags" | sort -V | tail -n 1)
-          fi
-          [ -n "$tag" ] || { echo "no release tag has passed ci.yml; push one" >&2; exit 1; }
-          echo "tag=$tag" >>"$GITHUB_OUTPUT"
+          runs=$(gh api --paginate "repos/$GITHUB_REPOSITORY/actions/workflows/ci.yml/runs?per_page=100" --jq '.workflow_runs[]
+            | select(.event == "push" and (.head_branch | test("^v[0-9.]+$"))) | "\(.head_branch) \(.jobs_url)"')
+          newest=
+          while [ -z "$newest" ] && read -r candidate jobs && [ -n "$jobs" ]; do
+            result=$(gh api "$jobs" --jq '.jobs[] | select(.name == "test") | .conclusion')
+            [ "$result" != success ] || newest=$candidate
+          done < <(sort -rV <<<"$runs")
+          if [ "$GITHUB_EVENT_NAME" = push ]; then tag=$GITHUB_REF_NAME; else tag=$newest; fi
+          [ -n "$tag" ] || { echo "no release tag has passed the tests of ci.yml; push one" >&2; exit 1; }
+          printf 'tag=%s\nnewest=%s\n' "$tag" "$newest" >>"$GITHUB_OUTPUT"
 
   build:
     needs: release
@@ -69,3 +72,5 @@ jobs:
           ref: refs/tags/${{ needs.release.outputs.tag }}
       - run: echo "$REGISTRY_TOKEN" | docker login --username "$REGISTRY_USER" --password-stdin "${IMAGE%%/*}"
       - run: .ci/publish join "$IMAGE"
+        env:
+          NEWEST: ${{ needs.release.outputs.tag == needs.release.outputs.newest }}

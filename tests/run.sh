@@ -24,7 +24,7 @@ elif [ -n "${CI:-}" ]; then
     export HOWDAH_SIM_SEEDS=${HOWDAH_SIM_SEEDS:-500} HOWDAH_ARCHIVE_SEEDS=${HOWDAH_ARCHIVE_SEEDS:-2} GATE=tests/gate.txt
     export HOWDAH_CHAOS_MINUTES=${HOWDAH_CHAOS_MINUTES:-0.5} RETRIES=${RETRIES:-1}
     export SLICES=16
-    export SLICE=${SLICE:-$((0x$(git rev-parse HEAD | cut -c 1-7) % SLICES))}
+    export SLICE=${SLICE:-$((0x0$(git rev-parse HEAD | cut -c 1-7) % SLICES))}
     seq 0 $((SLICES - 1)) | grep -qxF -e "$SLICE" || { echo "SLICE=$SLICE: give a number from 0 to $((SLICES - 1))" >&2; exit 64; }
     echo "the tests of $GATE, and SLICE=$SLICE of the others"
 fi

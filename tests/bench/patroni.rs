@@ -1,7 +1,7 @@
 //! Measures the same faults under Howdah and under Patroni, in turns. Both have three hosts, quorum commits, and a proxy beside the application.
 //!
 //! Howdah has the defaults of its production mode. Patroni is set up for speed: it has its shortest lease and gives a crashed primary up at once,
-//! HAProxy checks five times a second, and etcd's data is in memory, where no fault of a disk reaches it.
+//! HAProxy checks five times a second, and etcd's data is in memory. As with an etcd on disks of its own, a hung data disk does not reach it.
 
 use std::time::Duration;
 

@@ -128,3 +128,42 @@ fn the_image_says_what_it_is() {
         assert_eq!(path.unwrap(), "/usr/local/bin/howdah", "{program}");
     }
 }
+
+#[test]
+fn the_pid_of_a_killed_postmaster_may_be_taken_while_the_next_one_starts() {
+    // The wrapper makes way for the real program, after it has used up all PIDs to the one in the lock file.
+    const WRAPPER: &str = r#"#!/bin/sh
+        case " $* " in *" -C "*) ;; *" -D "*)
+            old=$(head -n 1 "$PGDATA/postmaster.pid")
+            while sleep 600 & [ $! -lt "$old" ]; do :; done
+            [ $! != "$old" ] || echo "the old PID is taken" >&2
+            mv "$0.real" "$0"; exec "$0" "$@" ;;
+        esac
+        exec "$0.real" "$@""#;
+    let lab = Lab::new("old-pid");
+    // The first postmaster gets a higher PID than any process of the second start.
+    let start = "[ -e data/PG_VERSION ] || seq 300 | xargs -n 1 true; exec howdah";
+    let db = lab.run(
+        "db",
+        &image(),
+        &["-e", "PATRONI_SCOPE=demo"],
+        &["sh", "-c", start],
+    );
+    let await_write = || {
+        wait_until("the member takes writes", TIMEOUT, || {
+            db.exec(&["psql", "-U", "postgres", "-c", "CREATE TEMP TABLE t ()"])
+                .is_ok()
+        })
+    };
+    await_write();
+    let install = r#"cd /usr/lib/postgresql/*/bin; mv postgres postgres.real; echo "$0" >postgres; chmod 777 . postgres"#;
+    docker(&["exec", "--user=0", &db.full, "sh", "-ec", install, WRAPPER]);
+    db.kill();
+    db.start();
+    await_write();
+    let log = db.logs();
+    assert!(
+        log.contains("the old PID is taken") && !log.contains("already exists"),
+        "{log}"
+    );
+}

@@ -397,7 +397,7 @@ async fn backends_that_outlive_their_postmaster_are_found_and_ended() {
     postmaster.exited().await;
     assert!(matches!(
         pidfile::find(&cluster.settings),
-        Found::Stale { alive: false, .. }
+        Found::Stale { .. }
     ));
     assert!(
         matches!(start::start(&cluster.settings, &cluster.arguments, Output::StandardError), Err(StartError::Survivors(left)) if left.len() == children.len())
@@ -464,8 +464,7 @@ async fn a_lock_file_that_names_a_stranger() {
     assert_eq!(
         pidfile::find(&cluster.settings),
         Found::Stale {
-            pid: i32::try_from(pid).unwrap(),
-            alive: true
+            pid: i32::try_from(pid).unwrap()
         }
     );
     cluster.start().await;

@@ -8,8 +8,6 @@ use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use rustix::process::{Pid, test_kill_process};
-
 use crate::postgres::Settings;
 use crate::postgres::process::{DirectoryId, Postmaster, Process, Stat, executable, is_server};
 
@@ -126,8 +124,6 @@ pub enum Found {
     Stale {
         /// The pid in it.
         pid: i32,
-        /// Whether another process, or a thread of one, has that PID.
-        alive: bool,
     },
     /// A single-user server.
     SingleUser(i32),
@@ -141,22 +137,19 @@ pub fn find(settings: &Settings) -> Found {
     let Some(file) = PidFile::read(&settings.data_dir) else {
         return Found::None;
     };
-    let stale = |alive| Found::Stale {
-        pid: file.pid,
-        alive,
-    };
+    let stale = Found::Stale { pid: file.pid };
     let process = match Process::open(file.pid) {
         Ok(Some(process)) => process,
-        Ok(None) => return stale(is_taken(file.pid)),
+        Ok(None) => return stale,
         // Newer kernels return this error for the ID of a thread.
-        Err(error) if error.kind() == ErrorKind::NotFound => return stale(is_taken(file.pid)),
+        Err(error) if error.kind() == ErrorKind::NotFound => return stale,
         Err(error) => {
             tracing::warn!(pid = file.pid, %error, "cannot open the process named by postmaster.pid");
-            return stale(true);
+            return stale;
         }
     };
     if !is_ours(settings, &file, &process) {
-        stale(true)
+        stale
     } else if file.single_user {
         Found::SingleUser(file.pid)
     } else {
@@ -164,17 +157,11 @@ pub fn find(settings: &Settings) -> Found {
     }
 }
 
-/// Whether the server would take this PID for a live process. Thread IDs share the PID space, and after a container was killed, the agent's own
-/// threads soon reuse the last postmaster's PID.
-fn is_taken(pid: i32) -> bool {
-    Pid::from_raw(pid).is_some_and(|pid| test_kill_process(pid).is_ok())
-}
-
 /// The environment variable that lets a server start although the lock file names an unrelated live process. The server ignores a lock that its
-/// "grandparent" holds (spec §3.3).
+/// "grandparent" holds (spec §3.3). A free PID needs it too: in a restarted container, a thread or the pooler can get it before the server looks.
 pub(in crate::postgres) fn stale_lock_override(found: &Found) -> Option<(&'static str, String)> {
     match found {
-        Found::Stale { alive: true, pid } => Some(("PG_GRANDPARENT_PID", pid.to_string())),
+        Found::Stale { pid } => Some(("PG_GRANDPARENT_PID", pid.to_string())),
         _ => None,
     }
 }
@@ -265,7 +252,7 @@ mod tests {
             (pid, find(&settings))
         };
         let (pid, found) = std::thread::spawn(look).join().unwrap();
-        assert_eq!(found, Found::Stale { pid, alive: true });
+        assert_eq!(found, Found::Stale { pid });
         assert!(stale_lock_override(&found).is_some());
     }
 
@@ -295,18 +282,9 @@ mod tests {
         child.wait().unwrap();
         assert_eq!(
             found,
-            Found::Stale {
-                pid: pid as i32,
-                alive: true
-            },
+            Found::Stale { pid: pid as i32 },
             "same start time, other directory"
         );
-        assert_eq!(
-            myself,
-            Found::Stale {
-                pid: me as i32,
-                alive: true
-            }
-        );
+        assert_eq!(myself, Found::Stale { pid: me as i32 });
     }
 }

@@ -301,7 +301,7 @@ fn a_waiting_commit_completes_as_soon_as_another_standby_is_listed() {
     let leader = &cluster.nodes[cluster.await_primary()];
     let listed = sync_standbys(&cluster);
     // The background writer logs a snapshot every 15 s.
-    leader.freeze("background recorder");
+    leader.freeze("background writer");
     cluster
         .nodes
         .iter()

@@ -80,7 +80,9 @@ selected() {
     awk -v tier="$1" '$1 == tier { print $2 }' "$GATE"
     # The runner of `dcs` takes its own slice, because it knows its cases only once the stores have started.
     [ -n "${SLICES:-}" ] && [ "$1" != dcs ] || return 0
-    "$(program_of "$1")" --list | awk -F ': ' '$2 == "test" && NR % ENVIRON["SLICES"] == ENVIRON["SLICE"] { print $1 }'
+    # One test compiles a release, which can take as long as the whole gate.
+    "$(program_of "$1")" --list --skip compose::the_image_is_built |
+        awk -F ': ' '$2 == "test" && NR % ENVIRON["SLICES"] == ENVIRON["SLICE"] { print $1 }'
 }
 
 # Jobs that run in the background, beside the tiers.

@@ -67,14 +67,12 @@ async fn built(kubernetes: &Kubernetes, kind: Kind) -> anyhow::Result<NamedTempF
 /// Adapts manifests to the test server, which is older than 1.21.
 /// The disruption budget gets the previous API version and loses the field that was added in 1.26.
 pub(crate) fn older(text: &str) -> anyhow::Result<NamedTempFile> {
-    let newer = [
-        "apiVersion: policy/v1\n",
-        "  unhealthyPodEvictionPolicy: AlwaysAllow\n",
-    ];
-    ensure!(newer.iter().all(|it| text.contains(it)), "{text}");
-    let text = text.replace(newer[0], "apiVersion: policy/v1beta1\n");
+    let text = text.replace("apiVersion: policy/v1\n", "apiVersion: policy/v1beta1\n");
+    let known = text
+        .split_inclusive('\n')
+        .filter(|line| !line.starts_with("  unhealthyPodEvictionPolicy:"));
     let file = tempfile::Builder::new().suffix(".yaml").tempfile()?;
-    std::fs::write(&file, text.replace(newer[1], ""))?;
+    std::fs::write(&file, known.collect::<String>())?;
     Ok(file)
 }
 

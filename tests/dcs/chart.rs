@@ -629,7 +629,10 @@ async fn pods_and_services_fit_their_platform() -> Outcome {
     let values = [
         "resourceName=demo,assignedUser=true,priorityClassName=high,podLabels.tier=1,podAnnotations.scrape=true",
         "serviceAccountName=own,serviceType=NodePort,affinity.nodeAffinity.preferredDuringSchedulingIgnoredDuringExecution[0].weight=7",
-        "topologySpreadConstraints[0].topologyKey=rack",
+        "affinity.nodeAffinity.preferredDuringSchedulingIgnoredDuringExecution[0].preference.matchExpressions[0].key=fast",
+        "affinity.nodeAffinity.preferredDuringSchedulingIgnoredDuringExecution[0].preference.matchExpressions[0].operator=Exists",
+        "topologySpreadConstraints[0].topologyKey=rack,topologySpreadConstraints[0].maxSkew=1",
+        "topologySpreadConstraints[0].whenUnsatisfiable=ScheduleAnyway",
     ];
     let objects = objects(
         &*Kubernetes::shared().await?,

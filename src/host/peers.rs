@@ -1,5 +1,6 @@
 //! Carries the loop's requests to other members over their REST APIs.
 
+use std::collections::BTreeSet;
 use std::io::ErrorKind;
 use std::time::Duration;
 
@@ -15,7 +16,7 @@ use crate::ha::observation::{Outcome, Peer};
 use crate::peers::lifeline::End;
 use crate::peers::persistent::MonitoredPeer;
 use crate::peers::{self, Client, Duplicate, FailsafeError, Identity, Members};
-use crate::types::Lsn;
+use crate::types::{Lsn, MemberName};
 
 /// Returns a client that talks only to this member.
 pub(super) fn only(client: &Client, to: &Address) -> Client {
@@ -29,6 +30,18 @@ impl Peers for Client {
         let mut replies = members.poll([(of.name.clone(), of.api_url.clone())], limit);
         let reply = replies.recv().await;
         reply.unwrap_or_else(|| Peer::silent(of.name.clone()))
+    }
+
+    async fn members(&self, of: &Address, limit: Duration) -> Option<BTreeSet<MemberName>> {
+        let answer = only(self, of)
+            .call(Method::GET, &of.api_url, "cluster", None, limit)
+            .await
+            .ok()?;
+        let document: serde_json::Value = serde_json::from_str(&answer.body).ok()?;
+        let members = document["members"].as_array()?.iter();
+        members
+            .map(|it| MemberName::new(it["name"].as_str()?).ok())
+            .collect()
     }
 
     async fn ping(&self, to: &Address, limit: Duration) -> bool {

@@ -277,7 +277,7 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
         commands: sender,
         client: client.clone(),
     };
-    let former_store = tokio::select! {
+    let (former_store, peers) = tokio::select! {
         former = tasks::membership::start(&config, context.clone()) => former,
         () = signals.stop() => return Ok(End::Clean),
     };
@@ -343,7 +343,7 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
         .map(|citus| tasks::citus::Citus::start(citus, &config.name, &store, context));
     let (tags, addresses) = (config.tags.clone(), super::addresses(&config));
     let mut agent = Agent::new(startup, &predecessor, settings, tags, addresses, watchdog);
-    (agent.roll, agent.former_store) = (roll, former_store);
+    (agent.roll, agent.former_store, agent.unchecked_peers) = (roll, former_store, peers);
     let mut host = Host {
         systemd: crate::support::systemd::Notifier::new(
             config::ProcessEnvironment

@@ -1,6 +1,6 @@
 //! What the loop and its monitors need from the other members. A call never retries, and returns within its `limit`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -14,6 +14,8 @@ use crate::verdict::Ailment;
 pub trait Peers {
     /// `GET /patroni`.
     async fn status(&self, of: &Address, limit: Duration) -> Peer;
+    /// `GET /cluster`: the members that this member's store lists, if both answer.
+    async fn members(&self, of: &Address, limit: Duration) -> Option<BTreeSet<MemberName>>;
     /// `HEAD /liveness` on the connection that is kept for requests to this member. Returns whether there was any answer.
     async fn ping(&self, to: &Address, limit: Duration) -> bool;
 

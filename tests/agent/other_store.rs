@@ -206,3 +206,35 @@ fn the_same_etcd_at_another_address_waits_for_nobody() {
         cluster.nodes[leader].sql("CREATE TABLE t ()").is_ok()
     });
 }
+
+/// Moves a pair to a copy of its etcd, the standby first. The copy shows the leader for `ttl` seconds.
+fn move_to_a_copy(ttl: Option<u32>) {
+    let stores = [Etcd::start(), Etcd::start()];
+    let [first, second] = stores.each_ref().map(Etcd::wire);
+    let mut cluster = pair_on(&first);
+    let leader = cluster.await_primary();
+    let waits = format!("store was the store of {}", cluster.nodes[leader].name);
+    let standby = &mut cluster.nodes[1 - leader];
+    assert!(standby.stop().success());
+    stores[0].copy_to(&stores[1], ttl);
+    start_on(standby, &second);
+    wait_until("the member says what it waits for", TIMEOUT, || {
+        Rule::OneWriter.check(|| assert!(standby.sql("CREATE TABLE forked ()").is_err()));
+        standby.log().contains(&waits)
+    });
+    cluster.nodes[leader].query("CREATE TABLE t ()");
+    assert!(cluster.nodes[leader].stop().success());
+    start_on(&mut cluster.nodes[leader], &second);
+    cluster.await_healthy();
+    cluster.nodes[cluster.await_primary()].query("DROP TABLE t");
+}
+
+#[test]
+fn a_copy_of_the_store_gets_no_leader_of_its_own() {
+    move_to_a_copy(None);
+}
+
+#[test]
+fn a_copy_that_still_shows_the_leader_gets_none_of_its_own() {
+    move_to_a_copy(Some(10));
+}

@@ -10,7 +10,7 @@ use crate::store::Dynamic;
 use crate::world::{Core, World};
 
 /// Runs one history. Returns what went wrong, with the trace.
-fn rollout(seed: u64, core: Core) -> Result<(), String> {
+fn rollout(seed: u64, core: Core, has_same_address: bool) -> Result<(), String> {
     let mut rng = Rng::new(seed);
     let synchronous = rng.one_of(&[
         Synchronous::Off,
@@ -40,7 +40,7 @@ fn rollout(seed: u64, core: Core) -> Result<(), String> {
             node: Pick::Number(node),
             back: rng.between(100, 3000),
         });
-        world.change_store(node);
+        world.change_store(node, has_same_address);
         world.after_regardless(rng.between(2 * ttl(), 4 * ttl()));
     }
     world.after_regardless(3 * ttl());
@@ -61,7 +61,9 @@ fn rollout(seed: u64, core: Core) -> Result<(), String> {
 #[test]
 fn nobody_leads_in_another_store_before_all_have_arrived() {
     for seed in 0..crate::seeds() / 10 {
-        rollout(seed, decide).unwrap_or_else(|fault| panic!("{fault}"));
+        for has_same_address in [false, true] {
+            rollout(seed, decide, has_same_address).unwrap_or_else(|fault| panic!("{fault}"));
+        }
     }
 }
 
@@ -73,7 +75,15 @@ fn planted_leader_in_an_empty_store_is_found() {
         decide(&obs, memory)
     };
     let faults: Vec<String> = (0..10)
-        .filter_map(|seed| Some(rollout(seed, forgets).err()?.lines().next()?.to_owned()))
+        .filter_map(|seed| {
+            Some(
+                rollout(seed, forgets, true)
+                    .err()?
+                    .lines()
+                    .next()?
+                    .to_owned(),
+            )
+        })
         .collect();
     assert!(faults.iter().any(|it| it.starts_with("S1")), "{faults:?}");
 }

@@ -71,10 +71,11 @@ pub struct Observation {
     pub grant: Option<Grant>,
 }
 
-/// The store in which this member last saw its cluster led, if the configured one is of another kind or at other addresses.
+/// The store in which this member last saw its cluster led, if the configured one is of another kind or at other addresses, or lacks a peer
+/// that its own store lists.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FormerStore {
-    /// Its kind, and its addresses if only they differ.
+    /// What tells it from the configured one: its kind, its addresses or a peer that uses it.
     pub name: String,
     /// Only the addresses differ, and they are new to this member, so they may lead to the same store.
     pub may_have_moved: bool,

@@ -30,6 +30,8 @@ struct Record {
     #[serde(default)]
     left_servers: BTreeSet<String>,
     members: BTreeSet<String>,
+    #[serde(default)]
+    api_urls: BTreeMap<String, String>,
     /// Any copy of the embedded store on this disk was made after the member had been in `store`.
     #[serde(default)]
     has_no_stale_copy: bool,
@@ -56,6 +58,7 @@ impl Record {
             },
             left_servers: BTreeSet::new(),
             members,
+            api_urls: BTreeMap::new(),
             has_no_stale_copy: false,
         }
     }
@@ -113,8 +116,11 @@ pub(in crate::host) async fn set_stale_copy_aside(config: &Config) -> anyhow::Re
     .await?
 }
 
-/// Starts the task, and returns what the record says about another store.
-pub(in crate::host) async fn start(config: &Config, context: Context) -> Option<FormerStore> {
+/// Starts the task, and returns what the record says about another store, and the `api_url` of the peers that may use one.
+pub(in crate::host) async fn start(
+    config: &Config,
+    context: Context,
+) -> (Option<FormerStore>, BTreeMap<MemberName, String>) {
     let found = beside(config, |config| Ok(Record::read(config)))
         .await
         .ok()
@@ -125,7 +131,16 @@ pub(in crate::host) async fn start(config: &Config, context: Context) -> Option<
     );
     if let Some(found) = &found {
         own.left_servers = &(&found.left_servers | &found.servers) - &own.servers;
+        own.api_urls.clone_from(&found.api_urls);
     }
+    // The embedded store has an identity, and its own rules for copies.
+    let is_external = !matches!(config.dcs, DcsSection::Raft(_));
+    let peers = own
+        .api_urls
+        .iter()
+        .filter(|(name, _)| is_external && **name != own.member)
+        .filter_map(|(name, url)| Some((MemberName::new(name.as_str()).ok()?, url.clone())))
+        .collect();
     let former = found.filter(|it| {
         it.store != own.store || (!it.servers.is_empty() && it.servers.is_disjoint(&own.servers))
     });
@@ -134,7 +149,7 @@ pub(in crate::host) async fn start(config: &Config, context: Context) -> Option<
         .as_ref()
         .is_some_and(|it| !it.left_servers.is_disjoint(&own.servers));
     tokio::task::spawn_local(keep(own, context));
-    former.map(|it| FormerStore {
+    let former = former.map(|it| FormerStore {
         peers: it
             .members
             .into_iter()
@@ -146,7 +161,8 @@ pub(in crate::host) async fn start(config: &Config, context: Context) -> Option<
             false => it.store,
         },
         may_have_moved: is_of_same_kind && !is_return,
-    })
+    });
+    (former, peers)
 }
 
 async fn keep(mut record: Record, context: Context) {
@@ -169,8 +185,15 @@ async fn keep(mut record: Record, context: Context) {
         seen.extend(cluster.members.keys().map(|name| (name.to_string(), now)));
         seen.retain(|_, at| now.since(*at) < memory);
         record.members = seen.keys().cloned().collect();
+        record.api_urls.retain(|name, _| seen.contains_key(name));
+        record.api_urls.extend(
+            cluster
+                .members
+                .values()
+                .filter_map(|it| Some((it.name.to_string(), it.api_url.clone()?))),
+        );
         // A rewind, a clone, a restore and an upgrade each lose the file, and each ends with a start.
-        let wanted = Some((record.members.clone(), server.postmaster_start_time));
+        let wanted = Some((record.clone(), server.postmaster_start_time));
         if written == wanted {
             continue;
         }

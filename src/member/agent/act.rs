@@ -36,7 +36,11 @@ impl Agent {
     ) -> Next {
         match step {
             Step::Rest => {}
-            Step::AskPeers { targets } => obs.peers = Some(self.ask_peers(&targets).await),
+            Step::AskPeers { targets } => {
+                let answers = self.ask_peers(&targets).await;
+                self.note_primaries(&targets, &answers);
+                obs.peers = Some(answers);
+            }
             Step::CallRoll => {
                 if let Some(roll) = &self.roll {
                     let answers = roll.call(self.budget(ANSWER_TIMEOUT), |_| false).await;

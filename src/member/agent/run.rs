@@ -341,6 +341,7 @@ impl Agent {
         };
         let before = self.last_cluster.clone();
         let store = self.load(server, freshness).await;
+        let store = self.compare_stores(server, store).await;
         if let StoreView::Fresh(cluster) = &store {
             self.logged.unreadable.log_unreadable(cluster);
             server.take_dynamic_configuration(self, cluster);

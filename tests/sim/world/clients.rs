@@ -46,7 +46,7 @@ fn address_of(conn_url: &str) -> Option<(String, u16)> {
     Some((format!("n{}", node_at(conn_url)), 5432))
 }
 
-fn api_url(node: usize) -> String {
+pub(super) fn api_url(node: usize) -> String {
     format!("http://n{node}:8008/patroni")
 }
 

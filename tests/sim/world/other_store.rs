@@ -1,8 +1,9 @@
 //! A second store, which members get through their configuration.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use howdah::ha::observation::FormerStore;
+use howdah::types::MemberName;
 
 use super::World;
 use crate::store::Store;
@@ -10,6 +11,8 @@ use crate::store::Store;
 #[derive(Default)]
 pub(super) struct OtherStore {
     store: Store,
+    /// Nothing in the configuration tells it from the first.
+    has_same_address: bool,
     /// The nodes whose next agent uses it.
     configured: BTreeSet<usize>,
     /// The nodes whose agent does. Once that is all of them, it becomes the world's store.
@@ -17,7 +20,8 @@ pub(super) struct OtherStore {
 }
 
 impl World {
-    pub(crate) fn change_store(&mut self, node: usize) {
+    pub(crate) fn change_store(&mut self, node: usize, has_same_address: bool) {
+        self.other_store.has_same_address = has_same_address;
         self.other_store.store.dynamic = self.store.dynamic;
         self.other_store.configured.insert(node);
     }
@@ -26,14 +30,29 @@ impl World {
     pub(super) fn choose_store(&mut self, node: usize) -> Option<FormerStore> {
         self.other_store.configured.get(&node)?;
         self.other_store.users.insert(node);
+        let is_known = !self.other_store.has_same_address;
         if self.other_store.users.len() == self.nodes.len() {
             self.store = std::mem::take(&mut self.other_store).store;
         }
         let others = self.nodes.iter().enumerate().filter(|it| it.0 != node);
-        Some(FormerStore {
+        is_known.then(|| FormerStore {
             name: "another".to_owned(),
             may_have_moved: false,
             peers: others.map(|it| it.1.name.clone()).collect(),
+        })
+    }
+
+    /// The peers in the record of a member whose store has changed.
+    pub(super) fn recorded_peers(&self, node: usize) -> BTreeMap<MemberName, String> {
+        (0..self.nodes.len())
+            .filter(|it| *it != node && self.other_store.configured.contains(&node))
+            .map(|it| (self.nodes[it].name.clone(), super::clients::api_url(it)))
+            .collect()
+    }
+
+    pub(super) fn members_in_store_of(&mut self, node: usize) -> BTreeSet<MemberName> {
+        self.in_store_of(node, |world| {
+            world.store.cluster.members.keys().cloned().collect()
         })
     }
 

@@ -1,5 +1,6 @@
 //! Requests between agents, and the part of the REST API that answers them.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -238,6 +239,20 @@ impl Peers for Host {
         let answer = connected.and_then(|_| with(|world| world.status(to)));
         pause(1, 4).await;
         answer.unwrap_or_else(|| Peer::silent(of.name.clone()))
+    }
+
+    async fn members(&self, of: &Address, limit: Duration) -> Option<BTreeSet<MemberName>> {
+        let to = node_at(&of.api_url);
+        let asking = async {
+            self.request_to(to).await?;
+            with(|world| {
+                world.nodes[to]
+                    .agent
+                    .is_some()
+                    .then(|| world.members_in_store_of(to))
+            })
+        };
+        timeout(limit, asking).await.ok().flatten()
     }
 
     async fn ping(&self, to: &Address, limit: Duration) -> bool {

@@ -67,6 +67,23 @@ impl Etcd {
         self.post("/v3/kv/put", &body);
     }
 
+    /// Copies every key to `other`, as a restored snapshot does. Keys with a lease get `ttl` seconds, or are left out as expired.
+    pub fn copy_to(&self, other: &Etcd, ttl: Option<u32>) {
+        let said = self.post("/v3/kv/range", r#"{"key": "AA==", "range_end": "AA=="}"#);
+        let (_, body) = said.split_once("\r\n\r\n").expect("a body");
+        let body: serde_json::Value = serde_json::from_str(body).unwrap();
+        if let Some(ttl) = ttl {
+            other.post("/v3/lease/grant", &format!(r#"{{"ID": 1, "TTL": {ttl}}}"#));
+        }
+        for pair in body["kvs"].as_array().expect("keys") {
+            let has_lease = !pair["lease"].is_null();
+            if !has_lease || ttl.is_some() {
+                let put = serde_json::json!({"key": pair["key"], "value": pair["value"], "lease": u8::from(has_lease)});
+                other.post("/v3/kv/put", &put.to_string());
+            }
+        }
+    }
+
     /// Deletes a key directly, bypassing the members.
     pub fn delete(&self, key: &str) {
         self.post(

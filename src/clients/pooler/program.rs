@@ -144,8 +144,11 @@ pub(super) fn forward_log_line(line: &str) {
     let (printed, level, text) = parts(line);
     match level {
         "FATAL" | "ERROR" => tracing::error!("PgBouncer: {text}"),
-        // Any client that exits without closing its connection causes this.
-        "WARNING" if text.ends_with("unexpected eof while reading") => {
+        // Any client that exits without closing its connection causes one of these: the second if it leaves an answer unread.
+        "WARNING"
+            if text.ends_with("unexpected eof while reading")
+                || text.ends_with("read failed: Connection reset by peer") =>
+        {
             tracing::info!("PgBouncer: {text}")
         }
         "WARNING" => tracing::warn!("PgBouncer: {text}"),

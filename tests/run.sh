@@ -332,7 +332,8 @@ fi
 export BINARY=${BINARY:-target/debug/howdah}
 # The oldest image needs a binary that is linked against its C library. Once that is here it is always used, because a change compiles everything.
 if wanted e2e || [ -d target/glibc ] || { wanted archive e2e chaos demo kubelet && ! grep -qsx VERSION_CODENAME=bookworm /etc/os-release; }; then
-    ended packages >/dev/null && HOWDAH_GLIBC=$(docker/glibc.sh) || exit 1
+    ended packages >/dev/null || { cat "$logs/beside-packages.log"; exit 1; }
+    HOWDAH_GLIBC=$(docker/glibc.sh) || exit 1
     export HOWDAH_GLIBC
 fi
 PATH=$PATH:$(tests/tool.sh cargo-nextest) || exit 1

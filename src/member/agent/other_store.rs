@@ -1,7 +1,7 @@
 //! Finds peers that use another store although the configuration does not show it: a copy of the store, or another one behind the same address.
 //!
 //! A peer's store is another if it lists that peer between two reads of this member's store that do not. A peer that does not answer proves
-//! nothing, so a dead one never holds up an election.
+//! nothing, so a dead one delays an election only by the timeout.
 
 use std::time::Duration;
 

@@ -249,7 +249,9 @@ fn full_disks_are_named_without_the_store() {
 #[test]
 fn the_image_is_built_if_there_is_none() {
     let [base, rust] = ["trixie", "rust"]
-        .map(|it| shell(&format!("'{ROOT}/docker/base.sh' {it} 2>/dev/null")).unwrap());
+        .map(|it| shell(&format!("'{ROOT}/docker/base.sh' {it}")).unwrap())
+        // The name comes first, because the error output is appended.
+        .map(|said| said.lines().next().unwrap().to_owned());
     let name = format!("howdah-composed:{}", std::process::id());
     let demo = Checkout::new(
         "build",

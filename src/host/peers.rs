@@ -1,11 +1,10 @@
 //! Carries the loop's requests to other members over their REST APIs.
 
-use std::collections::BTreeSet;
 use std::io::ErrorKind;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use howdah_member::peers::{Address, Connection, FailsafePing, FailsafeRelease, Peers};
+use howdah_member::peers::{Address, Connection, FailsafePing, FailsafeRelease, Listing, Peers};
 use hyper::Method;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
@@ -32,16 +31,21 @@ impl Peers for Client {
         reply.unwrap_or_else(|| Peer::silent(of.name.clone()))
     }
 
-    async fn members(&self, of: &Address, limit: Duration) -> Option<BTreeSet<MemberName>> {
+    async fn listing(&self, of: &Address, limit: Duration) -> Option<Listing> {
         let answer = only(self, of)
             .call(Method::GET, &of.api_url, "cluster", None, limit)
             .await
             .ok()?;
         let document: serde_json::Value = serde_json::from_str(&answer.body).ok()?;
-        let members = document["members"].as_array()?.iter();
-        members
-            .map(|it| MemberName::new(it["name"].as_str()?).ok())
-            .collect()
+        let mut listing = Listing::default();
+        for member in document["members"].as_array()? {
+            let name = MemberName::new(member["name"].as_str()?).ok()?;
+            if member["role"] == "leader" {
+                listing.leader = Some(name.clone());
+            }
+            listing.members.insert(name);
+        }
+        Some(listing)
     }
 
     async fn ping(&self, to: &Address, limit: Duration) -> bool {

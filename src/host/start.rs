@@ -343,7 +343,8 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
         .map(|citus| tasks::citus::Citus::start(citus, &config.name, &store, context));
     let (tags, addresses) = (config.tags.clone(), super::addresses(&config));
     let mut agent = Agent::new(startup, &predecessor, settings, tags, addresses, watchdog);
-    (agent.roll, agent.former_store, agent.unchecked_peers) = (roll, former_store, peers);
+    (agent.roll, agent.former_store) = (roll, former_store);
+    agent.store_check = howdah_member::agent::other_store::StoreCheck::of(peers);
     let mut host = Host {
         systemd: crate::support::systemd::Notifier::new(
             config::ProcessEnvironment

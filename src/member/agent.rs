@@ -12,14 +12,14 @@ pub mod leadership;
 pub mod log_dedup;
 mod measure;
 mod observe;
-mod other_store;
+pub mod other_store;
 mod peers;
 mod publish;
 mod run;
 pub mod server;
 mod unreadable;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::rc::Rc;
 use std::sync::{Arc, Mutex};
 
@@ -101,8 +101,7 @@ pub struct Agent {
     pub roll: Option<Rc<Roll>>,
     /// It is forgotten once the cluster is seen to live in the configured store.
     pub former_store: Option<crate::ha::observation::FormerStore>,
-    /// The `api_url` of the peers that may use another store. At first, those are the ones from before this start.
-    pub unchecked_peers: BTreeMap<MemberName, String>,
+    pub store_check: other_store::StoreCheck,
     duplicates: Duplicates,
     pub failsafe: Failsafe,
     pub monitors: Monitors,
@@ -257,7 +256,7 @@ impl Agent {
             peers,
             roll: None,
             former_store: None,
-            unchecked_peers: BTreeMap::new(),
+            store_check: other_store::StoreCheck::default(),
             started: startup.began,
             lead: Leadership::new(init, watchdog),
             memory: Memory::default(),

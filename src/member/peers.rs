@@ -10,12 +10,19 @@ use crate::ha::observation::{Outcome, Peer};
 use crate::types::{Lsn, MemberName, SystemId};
 use crate::verdict::Ailment;
 
+/// What a peer's store says about the cluster.
+#[derive(Default)]
+pub struct Listing {
+    pub members: BTreeSet<MemberName>,
+    pub leader: Option<MemberName>,
+}
+
 #[async_trait(?Send)]
 pub trait Peers {
     /// `GET /patroni`.
     async fn status(&self, of: &Address, limit: Duration) -> Peer;
-    /// `GET /cluster`: the members that this member's store lists, if both answer.
-    async fn members(&self, of: &Address, limit: Duration) -> Option<BTreeSet<MemberName>>;
+    /// `GET /cluster`. It takes an answer from both the member and its store.
+    async fn listing(&self, of: &Address, limit: Duration) -> Option<Listing>;
     /// `HEAD /liveness` on the connection that is kept for requests to this member. Returns whether there was any answer.
     async fn ping(&self, to: &Address, limit: Duration) -> bool;
 

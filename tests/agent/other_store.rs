@@ -1,5 +1,6 @@
 //! Members whose configuration names another store than they last used.
 
+use rustix::process::Signal;
 use testkit::safety::Rule;
 
 use crate::cluster::{Cluster, Node, TIMEOUT, wait_until};
@@ -207,34 +208,83 @@ fn the_same_etcd_at_another_address_waits_for_nobody() {
     });
 }
 
-/// Moves a pair to a copy of its etcd, the standby first. The copy shows the leader for `ttl` seconds.
-fn move_to_a_copy(ttl: Option<u32>) {
+#[derive(PartialEq)]
+enum First {
+    Standby,
+    /// The leader's agent does not answer until the standby has started its server.
+    StandbyOfStalledLeader,
+    Leader,
+}
+
+/// Moves a pair to a copy of its etcd. The copy shows the leader for `ttl` seconds.
+fn move_to_a_copy(first: &First, ttl: Option<u32>) {
     let stores = [Etcd::start(), Etcd::start()];
-    let [first, second] = stores.each_ref().map(Etcd::wire);
-    let mut cluster = pair_on(&first);
+    let [original, copy] = stores.each_ref().map(Etcd::wire);
+    let mut cluster = pair_on(&original);
     let leader = cluster.await_primary();
-    let waits = format!("store was the store of {}", cluster.nodes[leader].name);
-    let standby = &mut cluster.nodes[1 - leader];
-    assert!(standby.stop().success());
+    let moves = if *first == First::Leader {
+        leader
+    } else {
+        1 - leader
+    };
+    let [moved, peer] = cluster.nodes.get_disjoint_mut([moves, 1 - moves]).unwrap();
     stores[0].copy_to(&stores[1], ttl);
-    start_on(standby, &second);
-    wait_until("the member says what it waits for", TIMEOUT, || {
-        Rule::OneWriter.check(|| assert!(standby.sql("CREATE TABLE forked ()").is_err()));
-        standby.log().contains(&waits)
+    assert!(moved.stop().success());
+    wait_until("the peer takes writes", TIMEOUT, || {
+        peer.sql("CREATE TABLE early ()").is_ok()
     });
-    cluster.nodes[leader].query("CREATE TABLE t ()");
-    assert!(cluster.nodes[leader].stop().success());
-    start_on(&mut cluster.nodes[leader], &second);
+    if *first == First::StandbyOfStalledLeader {
+        peer.signal(Signal::STOP);
+    }
+    start_on(moved, &copy);
+    wait_until("the server starts", TIMEOUT, || {
+        moved.postmaster().is_some()
+    });
+    peer.signal(Signal::CONT);
+    wait_until("the member says what it waits for", TIMEOUT, || {
+        Rule::OneWriter.check(|| assert!(moved.sql("CREATE TABLE forked ()").is_err()));
+        moved
+            .log()
+            .contains(&format!("store was the store of {}", peer.name))
+    });
+    peer.query("CREATE TABLE late ()");
+    assert!(peer.stop().success());
+    start_on(peer, &copy);
     cluster.await_healthy();
-    cluster.nodes[cluster.await_primary()].query("DROP TABLE t");
+    cluster.nodes[cluster.await_primary()].query("DROP TABLE early, late");
 }
 
 #[test]
 fn a_copy_of_the_store_gets_no_leader_of_its_own() {
-    move_to_a_copy(None);
+    move_to_a_copy(&First::Standby, None);
 }
 
 #[test]
 fn a_copy_that_still_shows_the_leader_gets_none_of_its_own() {
-    move_to_a_copy(Some(10));
+    move_to_a_copy(&First::Standby, Some(10));
+}
+
+#[test]
+fn a_copy_is_noticed_although_the_leader_answers_late() {
+    move_to_a_copy(&First::StandbyOfStalledLeader, None);
+}
+
+#[test]
+fn a_replaced_leader_does_not_resume_its_key_in_a_copy() {
+    move_to_a_copy(&First::Leader, Some(20));
+}
+
+#[test]
+fn a_killed_leader_resumes_its_key_in_its_own_store() {
+    let etcd = Etcd::start();
+    let wire = etcd.wire();
+    let mut cluster = pair_on(&wire);
+    let leader = cluster.await_primary();
+    let node = &mut cluster.nodes[leader];
+    node.kill();
+    node.start();
+    wait_until("the member takes writes", TIMEOUT, || {
+        node.sql("CREATE TABLE t ()").is_ok()
+    });
+    assert!(!node.log().contains("ignoring the store"));
 }

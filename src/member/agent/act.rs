@@ -38,7 +38,7 @@ impl Agent {
             Step::Rest => {}
             Step::AskPeers { targets } => {
                 let answers = self.ask_peers(&targets).await;
-                self.note_primaries(&targets, &answers);
+                self.store_check.note_primaries(&answers);
                 obs.peers = Some(answers);
             }
             Step::CallRoll => {

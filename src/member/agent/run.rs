@@ -295,6 +295,9 @@ impl Agent {
 
     /// Records a snapshot that has just been read from the store.
     pub(crate) fn remember(&mut self, server: &mut impl Server, cluster: Cluster) -> StoreView {
+        if let Some(silent) = self.hide_outdated_key(&cluster) {
+            return silent;
+        }
         let other = |cluster: &Cluster| {
             let leader = cluster.leader.as_ref().map(|leader| leader.name.clone());
             leader.filter(|name| *name != self.me)

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use howdah::ha::observation::FormerStore;
 use howdah::types::MemberName;
+use member::peers::Listing;
 
 use super::World;
 use crate::store::Store;
@@ -50,9 +51,14 @@ impl World {
             .collect()
     }
 
-    pub(super) fn members_in_store_of(&mut self, node: usize) -> BTreeSet<MemberName> {
-        self.in_store_of(node, |world| {
-            world.store.cluster.members.keys().cloned().collect()
+    pub(super) fn listing_of(&mut self, node: usize) -> Listing {
+        self.in_store_of(node, |world| Listing {
+            members: world.store.cluster.members.keys().cloned().collect(),
+            leader: world
+                .store
+                .cluster
+                .leader_member()
+                .map(|it| it.name.clone()),
         })
     }
 

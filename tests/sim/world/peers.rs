@@ -1,6 +1,5 @@
 //! Requests between agents, and the part of the REST API that answers them.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -11,7 +10,7 @@ use howdah::verdict::Ailment;
 use member::agent::Responder;
 use member::peers::{
     Address, Connection, Duplicate, FailsafeError, FailsafeOutcome, FailsafePing, FailsafeRelease,
-    Peers,
+    Listing, Peers,
 };
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::spawn_local;
@@ -241,7 +240,7 @@ impl Peers for Host {
         answer.unwrap_or_else(|| Peer::silent(of.name.clone()))
     }
 
-    async fn members(&self, of: &Address, limit: Duration) -> Option<BTreeSet<MemberName>> {
+    async fn listing(&self, of: &Address, limit: Duration) -> Option<Listing> {
         let to = node_at(&of.api_url);
         let asking = async {
             self.request_to(to).await?;
@@ -249,7 +248,7 @@ impl Peers for Host {
                 world.nodes[to]
                     .agent
                     .is_some()
-                    .then(|| world.members_in_store_of(to))
+                    .then(|| world.listing_of(to))
             })
         };
         timeout(limit, asking).await.ok().flatten()

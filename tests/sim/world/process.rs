@@ -183,7 +183,8 @@ async fn start(
     let mut agent = Agent::new(startup, &predecessor, settings, tags, addresses, watchdog);
     (agent.decide, agent.roll) = (decisions::decide, roll);
     agent.former_store = former_store;
-    agent.unchecked_peers = with(|world| world.recorded_peers(host.0));
+    agent.store_check =
+        member::agent::other_store::StoreCheck::of(with(|world| world.recorded_peers(host.0)));
     Ok((agent, instance))
 }
 

@@ -2,6 +2,7 @@
 //!
 //! The model never learns of their rows, so the usual rules say that no restore may give one, or lack one of the cluster's.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -180,8 +181,9 @@ impl Site {
         self.take(Step::Switch)?;
         self.repositories.iter_mut().for_each(|it| it.mend());
         self.may_have_fork |= is_blind;
-        // A list that was read before the new timeline has arrived cannot show the gap.
-        let mut outdated = None;
+        // A list that was read before the new timeline has arrived cannot show the gap. `read_at` is the end of a reading, so only the third
+        // one that is seen is sure to have begun later.
+        let mut readings = BTreeSet::new();
         within(
             self.time_limit,
             "archiving and backups go on after the return to snapshots",
@@ -190,8 +192,10 @@ impl Site {
                 let is_archived = look(self.node(), &[]).ok()?.timeline > then.timeline
                     && run(self.node(), &[WAITING]).ok()? == "0";
                 let told = backups(self.node());
-                let is_fresh = is_archived
-                    && *outdated.get_or_insert(told["read_at"].clone()) != told["read_at"];
+                if is_archived {
+                    readings.insert(told["read_at"].as_str()?.to_owned());
+                }
+                let is_fresh = is_archived && readings.len() >= 3;
                 let is_whole = told["gaps"]
                     .as_array()?
                     .iter()
@@ -200,6 +204,18 @@ impl Site {
                     .then_some(())
             },
         )?;
+        // A standby that starts after the repositories are back replays the abandoned history, and keeps that data aside. It keeps only one such
+        // directory, so an operator has to delete it before the next.
+        self.await_standby()?;
+        for kept in self
+            .members()
+            .iter()
+            .map(|it| it.dir.join("data.unrewindable"))
+        {
+            if is_blind && kept.exists() {
+                fs::remove_dir_all(kept).unwrap();
+            }
+        }
         self.has_its_backups(New::Any)?;
         self.is_all_restored()
     }

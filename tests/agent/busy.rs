@@ -81,7 +81,10 @@ fn a_leader_that_is_shut_down_serves_during_its_checkpoint_for_a_limited_time() 
 
 #[test]
 fn a_shutdown_cuts_the_preparation_of_a_switchover_short() {
-    let (mut cluster, leader, _) = Cluster::pair(r#"{"shutdown_checkpoint_timeout": 1}"#);
+    // The store must keep its majority when the leader has ended.
+    let mut cluster = Cluster::start(3);
+    cluster.configure(r#"{"shutdown_checkpoint_timeout": 1}"#);
+    let leader = cluster.await_primary();
     let node = &cluster.nodes[leader];
     let checkpointer = node.freeze("checkpointer");
     let request = format!(r#"{{"leader": "{}"}}"#, node.name);

@@ -664,9 +664,10 @@ impl Dcs for Zookeeper {
             Ok(found) => found,
             Err(failure) => return failed(failure),
         };
-        // While the leader key is on a previous session, keep the member node there too. Moving the key depends on that; see `removal`.
+        // While the leader key is on a previous session, of this process or the last, keep the member node there too. Moving the key depends on
+        // that; see `removal`.
         if let Some((_, stat)) = &found
-            && owner.previous.contains(&stat.owner)
+            && ![0, session].contains(&stat.owner)
         {
             match self.get(deadline, &mut owner, &self.keys.leader()).await {
                 Ok(Some((_, leader))) if leader.owner == stat.owner => session = leader.owner,

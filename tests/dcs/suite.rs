@@ -211,6 +211,7 @@ async fn adopt_after_restart(h: &dyn Harness) -> Outcome {
     done(before.put_member(&document(1)).await)?;
     acquired(&before).await?;
     let after = h.open("a").await;
+    done(after.put_member(&document(2)).await)?;
     let leader = latest(&after).await?.leader.context("no leader")?;
     let lease = done(after.adopt(&leader).await)?;
     for _ in 0..3 {

@@ -394,6 +394,9 @@ async fn adopting_does_not_hit_another_leader() -> Outcome {
     let (before, other): (Store, Store) = (open("a", &direct), open("b", &direct));
     done(before.put_member(&document(1)).await)?;
     acquired(&before).await?;
+    // A restarted member publishes its document before it adopts the key.
+    let restarted: Store = open("a", &direct);
+    done(restarted.put_member(&document(2)).await)?;
     let gate = Gate::before_transactions(&zookeeper.address(0)).await?;
     let settings = Settings {
         hosts: vec![gate.address.clone()],

@@ -48,7 +48,7 @@ pub use writing::death::lacks_sessions;
 pub use writing::failsafe::ATTEMPTS;
 pub use writing::members_lease::{grantors, track_tenure};
 
-use election::{best_copy, lone, race, takeover};
+use election::{best_copy, former_store, lone, race, takeover};
 use health::{availability, crash, disk, serving};
 use history::{causes, fork, histories, rejoin, timelines, waypoint};
 use lifecycle::{bootstrap, recovery};
@@ -122,6 +122,7 @@ fn with_store(turn: &mut Turn<'_>, cluster: &crate::cluster::Cluster) -> (Step, 
     None.or_else(|| leader::hold(turn, cluster))
         .or_else(|| members_lease::kill_if_frozen(turn, cluster))
         .or_else(|| lost_key::with_store(turn, cluster))
+        .or_else(|| former_store::drop_copied_key(turn, cluster))
         .or_else(|| unleased::keep(turn, cluster))
         .or_else(|| members_lease::publish(turn, cluster))
         .or_else(|| members_lease::watch(turn, cluster))

@@ -4,7 +4,10 @@ use std::io::ErrorKind;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use howdah_member::peers::{Address, Connection, FailsafePing, FailsafeRelease, Listing, Peers};
+use howdah_member::agent::other_store;
+use howdah_member::peers::{
+    Address, Connection, FailsafePing, FailsafeRelease, ListedMember, Listing, Peers,
+};
 use hyper::Method;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
@@ -37,15 +40,24 @@ impl Peers for Client {
             .await
             .ok()?;
         let document: serde_json::Value = serde_json::from_str(&answer.body).ok()?;
-        let mut listing = Listing::default();
-        for member in document["members"].as_array()? {
-            let name = MemberName::new(member["name"].as_str()?).ok()?;
-            if member["role"] == "leader" {
-                listing.leader = Some(name.clone());
-            }
-            listing.members.insert(name);
+        // Patroni answers whichever cluster the request is meant for.
+        if document["scope"].as_str().is_some_and(|it| it != of.scope) {
+            return None;
         }
-        Some(listing)
+        let parse = |member: &serde_json::Value| {
+            let listed = ListedMember {
+                api_url: member["api_url"].as_str().map(str::to_owned),
+                store_check: member["tags"][other_store::TAG].as_str().map(str::to_owned),
+            };
+            Some((MemberName::new(member["name"].as_str()?).ok()?, listed))
+        };
+        Some(
+            document["members"]
+                .as_array()?
+                .iter()
+                .filter_map(parse)
+                .collect(),
+        )
     }
 
     async fn ping(&self, to: &Address, limit: Duration) -> bool {

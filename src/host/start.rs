@@ -277,7 +277,7 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
         commands: sender,
         client: client.clone(),
     };
-    let (former_store, peers) = tokio::select! {
+    let (former_store, store_check) = tokio::select! {
         former = tasks::membership::start(&config, context.clone()) => former,
         () = signals.stop() => return Ok(End::Clean),
     };
@@ -344,7 +344,7 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
     let (tags, addresses) = (config.tags.clone(), super::addresses(&config));
     let mut agent = Agent::new(startup, &predecessor, settings, tags, addresses, watchdog);
     (agent.roll, agent.former_store) = (roll, former_store);
-    agent.store_check = howdah_member::agent::other_store::StoreCheck::of(peers);
+    agent.store_check = store_check;
     let mut host = Host {
         systemd: crate::support::systemd::Notifier::new(
             config::ProcessEnvironment

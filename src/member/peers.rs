@@ -1,6 +1,6 @@
 //! What the loop and its monitors need from the other members. A call never retries, and returns within its `limit`.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -10,11 +10,13 @@ use crate::ha::observation::{Outcome, Peer};
 use crate::types::{Lsn, MemberName, SystemId};
 use crate::verdict::Ailment;
 
-/// What a peer's store says about the cluster.
-#[derive(Default)]
-pub struct Listing {
-    pub members: BTreeSet<MemberName>,
-    pub leader: Option<MemberName>,
+/// The members that a peer's store lists.
+pub type Listing = BTreeMap<MemberName, ListedMember>;
+
+pub struct ListedMember {
+    pub api_url: Option<String>,
+    /// The value of [`crate::agent::other_store::TAG`].
+    pub store_check: Option<String>,
 }
 
 #[async_trait(?Send)]

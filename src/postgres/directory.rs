@@ -407,7 +407,7 @@ fn behind_link(data_dir: &Path) -> PathBuf {
     }
 }
 
-pub(in crate::postgres) fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
+pub(crate) fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
     // Strip a trailing slash, or the suffix would name a file inside the directory.
     let mut name = path.components().as_path().as_os_str().to_owned();
     name.push(suffix);

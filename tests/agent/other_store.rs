@@ -214,6 +214,19 @@ enum First {
     /// The leader's agent does not answer until the standby has started its server.
     StandbyOfStalledLeader,
     Leader,
+    /// Both stores still name it when it starts.
+    KilledLeader,
+    /// It is killed in the copy, and starts again while its peer does not answer.
+    LeaderTwice,
+}
+
+/// Waits until `moved` runs as a standby and says, after the first `logged` bytes of its log, that it waits for `peer`.
+fn await_refusal(moved: &Node, peer: &Node, logged: usize) {
+    wait_until("the member says what it waits for", TIMEOUT, || {
+        let runs = moved.sql("SELECT").is_ok();
+        Rule::OneWriter.check(|| assert!(moved.sql("CREATE TABLE forked ()").is_err()));
+        runs && moved.log()[logged..].contains(&format!("store was the store of {}", peer.name))
+    });
 }
 
 /// Moves a pair to a copy of its etcd. The copy shows the leader for `ttl` seconds.
@@ -222,17 +235,24 @@ fn move_to_a_copy(first: &First, ttl: Option<u32>) {
     let [original, copy] = stores.each_ref().map(Etcd::wire);
     let mut cluster = pair_on(&original);
     let leader = cluster.await_primary();
-    let moves = if *first == First::Leader {
-        leader
-    } else {
-        1 - leader
+    let moves = match first {
+        First::Standby | First::StandbyOfStalledLeader => 1 - leader,
+        First::Leader | First::KilledLeader | First::LeaderTwice => leader,
     };
     let [moved, peer] = cluster.nodes.get_disjoint_mut([moves, 1 - moves]).unwrap();
     stores[0].copy_to(&stores[1], ttl);
-    assert!(moved.stop().success());
-    wait_until("the peer takes writes", TIMEOUT, || {
-        peer.sql("CREATE TABLE early ()").is_ok()
-    });
+    if *first == First::KilledLeader {
+        moved.query("CREATE TABLE early ()");
+        wait_until("the peer has the table", TIMEOUT, || {
+            peer.sql("TABLE early").is_ok()
+        });
+        moved.kill();
+    } else {
+        assert!(moved.stop().success());
+        wait_until("the peer takes writes", TIMEOUT, || {
+            peer.sql("CREATE TABLE early ()").is_ok()
+        });
+    }
     if *first == First::StandbyOfStalledLeader {
         peer.signal(Signal::STOP);
     }
@@ -241,13 +261,18 @@ fn move_to_a_copy(first: &First, ttl: Option<u32>) {
         moved.postmaster().is_some()
     });
     peer.signal(Signal::CONT);
-    wait_until("the member says what it waits for", TIMEOUT, || {
-        Rule::OneWriter.check(|| assert!(moved.sql("CREATE TABLE forked ()").is_err()));
-        moved
-            .log()
-            .contains(&format!("store was the store of {}", peer.name))
+    await_refusal(moved, peer, 0);
+    if *first == First::LeaderTwice {
+        moved.kill();
+        peer.signal(Signal::STOP);
+        let logged = moved.log().len();
+        moved.start();
+        await_refusal(moved, peer, logged);
+        peer.signal(Signal::CONT);
+    }
+    wait_until("the peer takes writes", TIMEOUT, || {
+        peer.sql("CREATE TABLE IF NOT EXISTS late ()").is_ok()
     });
-    peer.query("CREATE TABLE late ()");
     assert!(peer.stop().success());
     start_on(peer, &copy);
     cluster.await_healthy();
@@ -271,7 +296,43 @@ fn a_copy_is_noticed_although_the_leader_answers_late() {
 
 #[test]
 fn a_replaced_leader_does_not_resume_its_key_in_a_copy() {
-    move_to_a_copy(&First::Leader, Some(20));
+    move_to_a_copy(&First::Leader, Some(3600));
+}
+
+#[test]
+fn a_killed_leader_does_not_resume_its_key_in_a_copy() {
+    move_to_a_copy(&First::KilledLeader, Some(3600));
+}
+
+#[test]
+fn a_copy_is_remembered_while_the_peer_does_not_answer() {
+    move_to_a_copy(&First::LeaderTwice, None);
+}
+
+#[test]
+fn a_member_that_was_killed_after_its_clone_knows_its_peers() {
+    let stores = [Etcd::start(), Etcd::start()];
+    let [original, copy] = stores.each_ref().map(Etcd::wire);
+    let mut cluster = pair_on(&original);
+    let leader = cluster.await_primary();
+    let [moved, peer] = cluster
+        .nodes
+        .get_disjoint_mut([1 - leader, leader])
+        .unwrap();
+    assert!(moved.stop().success());
+    std::fs::remove_dir_all(moved.data()).unwrap();
+    // The server cannot start while its port is taken.
+    let port = std::net::TcpListener::bind(("127.0.0.1", moved.port)).unwrap();
+    moved.start();
+    wait_until("the clone is complete", TIMEOUT, || {
+        moved.data().join("standby.signal").exists()
+    });
+    moved.kill();
+    drop(port);
+    stores[0].copy_to(&stores[1], None);
+    start_on(moved, &copy);
+    await_refusal(moved, peer, 0);
+    assert!(!moved.dir.join("data.membership").exists());
 }
 
 #[test]
@@ -286,5 +347,11 @@ fn a_killed_leader_resumes_its_key_in_its_own_store() {
     wait_until("the member takes writes", TIMEOUT, || {
         node.sql("CREATE TABLE t ()").is_ok()
     });
-    assert!(!node.log().contains("ignoring the store"));
+    assert!(cluster.nodes[1 - leader].stop().success());
+    cluster.nodes[1 - leader].start();
+    cluster.await_healthy();
+    for node in &cluster.nodes {
+        assert!(!node.log().contains("another store"));
+        assert!(!ctl(node, &["list"]).unwrap().contains("store_check"));
+    }
 }

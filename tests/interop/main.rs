@@ -16,6 +16,7 @@ mod kubernetes;
 mod members;
 mod migration;
 mod mixed;
+mod other_store;
 mod picture;
 mod proxies;
 mod tools;

@@ -1,4 +1,4 @@
-//! Gives the members another, empty store one after the other, as a rollout with a forgotten setting does.
+//! Gives the members another store one after the other, as a rollout with a forgotten setting does.
 
 use howdah::ha::decide;
 use howdah::ha::observation::Synchronous;
@@ -9,11 +9,22 @@ use crate::rng::Rng;
 use crate::store::Dynamic;
 use crate::world::{Core, World};
 
+#[derive(Clone, Copy, PartialEq)]
+enum Target {
+    OtherAddress,
+    SameAddress,
+    Copy,
+}
+
 /// Runs one history. Returns what went wrong, with the trace.
-fn rollout(seed: u64, core: Core, has_same_address: bool) -> Result<(), String> {
+fn rollout(seed: u64, core: Core, target: Target) -> Result<(), String> {
     let mut rng = Rng::new(seed);
     let synchronous = rng.one_of(&[
         Synchronous::Off,
+        Synchronous::Priority {
+            strict: false,
+            count: 1,
+        },
         Synchronous::Quorum {
             strict: false,
             count: 1,
@@ -31,16 +42,20 @@ fn rollout(seed: u64, core: Core, has_same_address: bool) -> Result<(), String> 
     world.after(20_000);
     let first = usize::try_from(rng.below(3)).unwrap();
     let mut newest = None;
+    if target == Target::Copy {
+        world.copy_store();
+    }
     for node in (0..3).map(|it| (first + it) % 3) {
         newest = world
             .writer()
             .map(|it| world.nodes[it].pg.clone())
             .or(newest);
-        world.inject(Fault::Stop {
-            node: Pick::Number(node),
-            back: rng.between(100, 3000),
+        let (pick, back) = (Pick::Number(node), rng.between(100, 3000));
+        world.inject(match node == first && rng.below(2) == 0 {
+            true => Fault::KillContainer { node: pick, back },
+            false => Fault::Stop { node: pick, back },
         });
-        world.change_store(node, has_same_address);
+        world.change_store(node, target != Target::OtherAddress);
         world.after_regardless(rng.between(2 * ttl(), 4 * ttl()));
     }
     world.after_regardless(3 * ttl());
@@ -61,8 +76,8 @@ fn rollout(seed: u64, core: Core, has_same_address: bool) -> Result<(), String> 
 #[test]
 fn nobody_leads_in_another_store_before_all_have_arrived() {
     for seed in 0..crate::seeds() / 10 {
-        for has_same_address in [false, true] {
-            rollout(seed, decide, has_same_address).unwrap_or_else(|fault| panic!("{fault}"));
+        for target in [Target::OtherAddress, Target::SameAddress, Target::Copy] {
+            rollout(seed, decide, target).unwrap_or_else(|fault| panic!("{fault}"));
         }
     }
 }
@@ -77,7 +92,7 @@ fn planted_leader_in_an_empty_store_is_found() {
     let faults: Vec<String> = (0..10)
         .filter_map(|seed| {
             Some(
-                rollout(seed, forgets, true)
+                rollout(seed, forgets, Target::SameAddress)
                     .err()?
                     .lines()
                     .next()?

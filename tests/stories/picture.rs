@@ -438,8 +438,17 @@ impl Picture {
                 self.obs.former_store = Some(howdah_core::ha::observation::FormerStore {
                     name: (*kind).to_owned(),
                     may_have_moved: false,
+                    unconfirmed: Default::default(),
                     peers: peers.iter().map(|it| name(it)).collect(),
                 });
+            }
+            "unconfirmed" => {
+                let former = self
+                    .obs
+                    .former_store
+                    .as_mut()
+                    .ok_or("expected after: formerly")?;
+                former.unconfirmed = rest.iter().map(|it| name(it)).collect();
             }
             "failsafe" => self.failsafe(rest)?,
             "heard" => self.heard(rest)?,

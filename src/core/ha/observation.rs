@@ -71,8 +71,8 @@ pub struct Observation {
     pub grant: Option<Grant>,
 }
 
-/// The store in which this member last saw its cluster led, if the configured one is of another kind or at other addresses, or lacks a peer
-/// that its own store lists.
+/// The store in which this member last saw its cluster led, if the configured one is of another kind or at other addresses, or if a peer
+/// does not see what this member writes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FormerStore {
     /// What tells it from the configured one: its kind, its addresses or a peer that uses it.
@@ -81,6 +81,8 @@ pub struct FormerStore {
     pub may_have_moved: bool,
     /// The other members there.
     pub peers: std::collections::BTreeSet<MemberName>,
+    /// Those whose document in the configured store proves nothing, because it may have come with a copy.
+    pub unconfirmed: std::collections::BTreeSet<MemberName>,
 }
 
 /// What the members hold that the configuration lists.

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
+use howdah_member::agent::other_store::StoreCheck;
 use serde::{Deserialize, Serialize};
 
 use super::Context;
@@ -13,6 +14,7 @@ use crate::config::{Config, DcsSection, parent_of};
 use crate::ha::is_store_in_use;
 use crate::ha::observation::FormerStore;
 use crate::host::log_dedup::LogDedup;
+use crate::postgres::directory::{major_version, with_suffix};
 use crate::postgres::wal::beside;
 use crate::stores::StoreDisk;
 use crate::tunables::Tunables;
@@ -32,6 +34,9 @@ struct Record {
     members: BTreeSet<String>,
     #[serde(default)]
     api_urls: BTreeMap<String, String>,
+    /// A peer that was found in another store. It may not answer after a restart.
+    #[serde(default)]
+    peer_in_other_store: Option<String>,
     /// Any copy of the embedded store on this disk was made after the member had been in `store`.
     #[serde(default)]
     has_no_stale_copy: bool,
@@ -39,6 +44,11 @@ struct Record {
 
 fn path(data_dir: &Path) -> PathBuf {
     data_dir.join(COPY_DIR).join("howdah.membership")
+}
+
+/// Where the record is from the start of a clone or a rewind, which empty its directory, until the server runs.
+fn interim_path(data_dir: &Path) -> PathBuf {
+    with_suffix(data_dir, ".membership")
 }
 
 impl Record {
@@ -59,13 +69,19 @@ impl Record {
             left_servers: BTreeSet::new(),
             members,
             api_urls: BTreeMap::new(),
+            peer_in_other_store: None,
             has_no_stale_copy: false,
         }
     }
 
     /// Returns `None` for a disk that was copied to another member or another cluster. Blocking.
     fn read(config: &Config) -> Option<Record> {
-        let record = match std::fs::read(path(&config.postgresql.data_dir)) {
+        let data_dir = &config.postgresql.data_dir;
+        let read = std::fs::read(path(data_dir)).or_else(|error| match major_version(data_dir) {
+            Some(_) => std::fs::read(interim_path(data_dir)),
+            None => Err(error),
+        });
+        let record = match read {
             Ok(bytes) => serde_json::from_slice(&bytes).ok()?,
             Err(_) => Record::of_embedded_store(config)?,
         };
@@ -89,9 +105,15 @@ impl Record {
 
     /// Blocking.
     fn write(&self, data_dir: &Path) -> std::io::Result<()> {
-        let path = path(data_dir);
+        self.write_to(&path(data_dir))?;
+        // One that stays behind is not read while this record exists.
+        let _ = std::fs::remove_file(interim_path(data_dir));
+        Ok(())
+    }
+
+    fn write_to(&self, path: &Path) -> std::io::Result<()> {
         crate::support::durable::replace(
-            &path,
+            path,
             &path.with_extension("membership-new"),
             0o600,
             &serde_json::to_vec(self)?,
@@ -116,11 +138,11 @@ pub(in crate::host) async fn set_stale_copy_aside(config: &Config) -> anyhow::Re
     .await?
 }
 
-/// Starts the task, and returns what the record says about another store, and the `api_url` of the peers that may use one.
+/// Starts the task, and returns what the record says about another store, and the check of the peers that may use one.
 pub(in crate::host) async fn start(
     config: &Config,
     context: Context,
-) -> (Option<FormerStore>, BTreeMap<MemberName, String>) {
+) -> (Option<FormerStore>, StoreCheck) {
     let found = beside(config, |config| Ok(Record::read(config)))
         .await
         .ok()
@@ -141,6 +163,10 @@ pub(in crate::host) async fn start(
         .filter(|(name, _)| is_external && **name != own.member)
         .filter_map(|(name, url)| Some((MemberName::new(name.as_str()).ok()?, url.clone())))
         .collect();
+    let elsewhere = found
+        .as_ref()
+        .filter(|_| is_external)
+        .and_then(|it| MemberName::new(it.peer_in_other_store.as_deref()?).ok());
     let former = found.filter(|it| {
         it.store != own.store || (!it.servers.is_empty() && it.servers.is_disjoint(&own.servers))
     });
@@ -148,7 +174,7 @@ pub(in crate::host) async fn start(
     let is_return = former
         .as_ref()
         .is_some_and(|it| !it.left_servers.is_disjoint(&own.servers));
-    tokio::task::spawn_local(keep(own, context));
+    tokio::task::spawn_local(keep(own, context, is_external));
     let former = former.map(|it| FormerStore {
         peers: it
             .members
@@ -161,11 +187,12 @@ pub(in crate::host) async fn start(
             false => it.store,
         },
         may_have_moved: is_of_same_kind && !is_return,
+        unconfirmed: BTreeSet::new(),
     });
-    (former, peers)
+    (former, StoreCheck::of(peers, elsewhere))
 }
 
-async fn keep(mut record: Record, context: Context) {
+async fn keep(mut record: Record, context: Context, is_external: bool) {
     // A peer that is stopped may return to the old store, so it counts for as long as a cluster keeps a lost member's slot by default.
     let memory = Tunables::default().member_slots_ttl;
     let mut seen: BTreeMap<_, _> = record
@@ -176,36 +203,46 @@ async fn keep(mut record: Record, context: Context) {
     let (mut view, mut written, mut logged) = (context.view.clone(), None, LogDedup::default());
     while view.changed().await.is_ok() {
         let (view, now) = (view.borrow().clone(), clock::now());
-        let (Some(cluster), Some(server)) = (
-            view.current_cluster(now).filter(|it| is_store_in_use(it)),
-            &view.postgres,
-        ) else {
-            continue;
-        };
-        seen.extend(cluster.members.keys().map(|name| (name.to_string(), now)));
-        seen.retain(|_, at| now.since(*at) < memory);
-        record.members = seen.keys().cloned().collect();
-        record.api_urls.retain(|name, _| seen.contains_key(name));
-        record.api_urls.extend(
-            cluster
-                .members
-                .values()
-                .filter_map(|it| Some((it.name.to_string(), it.api_url.clone()?))),
-        );
+        let is_interim = view.is_copying_data && is_external;
+        record.peer_in_other_store = view.peer_in_other_store.as_ref().map(ToString::to_string);
+        if record.peer_in_other_store.is_none() {
+            let has_data = view.postgres.is_some() || is_interim;
+            let Some(cluster) = view
+                .current_cluster(now)
+                .filter(|it| has_data && is_store_in_use(it))
+            else {
+                continue;
+            };
+            seen.extend(cluster.members.keys().map(|name| (name.to_string(), now)));
+            seen.retain(|_, at| now.since(*at) < memory);
+            record.members = seen.keys().cloned().collect();
+            record.api_urls.retain(|name, _| seen.contains_key(name));
+            record.api_urls.extend(
+                cluster
+                    .members
+                    .values()
+                    .filter_map(|it| Some((it.name.to_string(), it.api_url.clone()?))),
+            );
+        }
         // A rewind, a clone, a restore and an upgrade each lose the file, and each ends with a start.
-        let wanted = Some((record.clone(), server.postmaster_start_time));
+        let started = view.postgres.as_ref().map(|it| it.postmaster_start_time);
+        let wanted = Some((record.clone(), started, is_interim));
         if written == wanted {
             continue;
         }
         let data_dir = context.settings().data_dir;
-        match beside(&record, move |it| it.write(&data_dir)).await {
+        let write = move |it: &Record| match is_interim {
+            true => it.write_to(&interim_path(&data_dir)),
+            false => it.write(&data_dir),
+        };
+        match beside(&record, write).await {
             Ok(()) => written = wanted,
             Err(error)
                 if error.kind() != std::io::ErrorKind::NotFound
                     && logged.is_new_line(&error.to_string()) =>
             {
                 tracing::warn!(
-                    "cannot record this member's store and peers in its data directory: {error}"
+                    "cannot record this member's store and peers in or beside its data directory: {error}"
                 );
             }
             Err(_) => {}

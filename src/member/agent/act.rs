@@ -38,7 +38,9 @@ impl Agent {
             Step::Rest => {}
             Step::AskPeers { targets } => {
                 let answers = self.ask_peers(&targets).await;
-                self.store_check.note_primaries(&answers);
+                if let Some(cluster) = obs.cluster() {
+                    self.store_check.note_primaries(&answers, cluster);
+                }
                 obs.peers = Some(answers);
             }
             Step::CallRoll => {

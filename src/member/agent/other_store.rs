@@ -1,137 +1,271 @@
 //! Finds peers that use another store although the configuration does not show it: a copy of the store, or another one behind the same address.
 //!
-//! A peer's store is another if what it lists contradicts a read of this member's store before, and one after. A peer that does not answer proves
-//! nothing, so a dead one delays each turn only by the timeout.
+//! Two stores may have the same content, so the check is a trial: the member adds a tag to its document, and asks its peers whether they see it.
+//! A tag is the only free text that Patroni's `/cluster` passes on. A peer that does not answer proves nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
 
 use super::Agent;
 use super::server::Server;
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, Member, Tags};
 use crate::dcs::Freshness;
-use crate::ha::observation::{FormerStore, Peer, StoreView};
+use crate::ha::is_store_in_use;
+use crate::ha::observation::{
+    Directory, FormerStore, Observation, Outcome, Peer, Position, StoreView,
+};
 use crate::peers::Listing;
-use crate::types::MemberName;
+use crate::types::{MemberName, Role};
 
+/// Its value identifies the process.
+pub const TAG: &str = "store_check";
+/// Names the peer that was found in another store. The last member to arrive finds nobody there, and would trust the copy's outdated voters.
+const FOUND_TAG: &str = "other_store";
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+/// How often a peer is asked again within that time. Patroni answers from a cache, which a watch updates.
+const REPEAT_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Default)]
 pub struct StoreCheck {
     /// The `api_url` of this member's peers from before its start. A disk that was copied to make another cluster has none, and waits for nobody.
-    recorded: BTreeMap<MemberName, String>,
-    /// Those that are asked until the store has a leader.
-    doubted: BTreeSet<MemberName>,
-    /// The key in this member's name came with a copy of the store, and another member has led since.
-    is_key_outdated: bool,
+    peers: BTreeMap<MemberName, String>,
+    /// Those that have not seen the tag.
+    unconfirmed: BTreeSet<MemberName>,
+    /// The peer that was found in another store.
+    found: Option<MemberName>,
+    /// The leader of the last trial, and whether it seemed to serve.
+    tried_under: Option<(MemberName, bool)>,
+    is_tagged: bool,
+}
+
+enum Reply {
+    /// The peer leads in this store, so the cluster lives here.
+    Leads,
+    /// The peer sees the tag, and an election can compare its WAL, if it has any.
+    Arrived,
+    /// The peer sees the tag. Its API opens before it replaces its document, which may have come with a copy and say that its server runs.
+    Starting,
+    OtherStore(Listing),
 }
 
 impl StoreCheck {
     #[must_use]
-    pub fn of(recorded: BTreeMap<MemberName, String>) -> StoreCheck {
+    pub fn of(peers: BTreeMap<MemberName, String>, found: Option<MemberName>) -> StoreCheck {
         StoreCheck {
-            doubted: recorded.keys().cloned().collect(),
-            recorded,
-            is_key_outdated: false,
+            unconfirmed: peers.keys().cloned().collect(),
+            peers,
+            found,
+            ..StoreCheck::default()
         }
     }
 
-    /// Doubts the peers that run as primaries. An election waits for them, but would go ahead while they hand over elsewhere.
-    pub(super) fn note_primaries(&mut self, answers: &[Peer]) {
+    #[must_use]
+    pub fn found(&self) -> Option<&MemberName> {
+        self.found.as_ref()
+    }
+
+    pub(super) fn add_tags(&self, tags: &mut Tags, instance: &str) {
+        if self.is_tagged {
+            tags.written.insert(TAG.to_owned(), instance.into());
+            tags.written.extend(
+                self.found()
+                    .map(|it| (FOUND_TAG.to_owned(), it.as_str().into())),
+            );
+        }
+    }
+
+    pub(super) fn former_store(&self) -> Option<FormerStore> {
+        self.found.as_ref().map(|peer| FormerStore {
+            name: format!("the store of {peer}"),
+            may_have_moved: false,
+            peers: self.peers.keys().cloned().collect(),
+            unconfirmed: self.unconfirmed.clone(),
+        })
+    }
+
+    /// Doubts the primaries that the store does not list. An election waits for them, but would go ahead while they hand over elsewhere.
+    pub(super) fn note_primaries(&mut self, answers: &[Peer], cluster: &Cluster) {
         let primaries = answers
             .iter()
-            .filter(|peer| peer.answer.as_ref().is_some_and(|it| !it.in_recovery));
-        self.doubted.extend(primaries.map(|it| it.name.clone()));
+            .filter(|peer| peer.answer.as_ref().is_some_and(|it| !it.in_recovery))
+            .map(|it| it.name.clone())
+            .filter(|it| self.peers.contains_key(it) && !cluster.members.contains_key(it));
+        self.unconfirmed.extend(primaries);
+    }
+
+    fn settle(&mut self) {
+        *self = StoreCheck {
+            peers: std::mem::take(&mut self.peers),
+            ..StoreCheck::default()
+        };
+    }
+
+    fn note(&mut self, me: &MemberName, cluster: &Cluster, replies: &BTreeMap<MemberName, Reply>) {
+        if replies.values().any(|it| matches!(it, Reply::Leads)) {
+            return self.settle();
+        }
+        let was_found = self.found.is_some();
+        for (peer, reply) in replies {
+            if let (None, Reply::OtherStore(listing)) = (&self.found, reply) {
+                tracing::warn!(
+                    "{peer} does not see what this member writes, so it uses another store; give all members the same store"
+                );
+                self.found = Some(peer.clone());
+                let others = listing.iter().filter(|(name, _)| *name != me);
+                self.peers.extend(
+                    others.filter_map(|(name, it)| Some((name.clone(), it.api_url.clone()?))),
+                );
+            }
+        }
+        let found_by = |peer: &Member| {
+            tag_of(peer)?;
+            MemberName::new(peer.tags.written.get(FOUND_TAG)?.as_str()?).ok()
+        };
+        self.found = self
+            .found
+            .take()
+            .or_else(|| cluster.members.values().find_map(found_by));
+        // Nobody is confirmed before this member has given up a key with its name, because it would resume that key without an election.
+        let has_copied_key = self.found.is_some() && cluster.is_led_by(me);
+        if has_copied_key || self.found.is_some() != was_found {
+            self.unconfirmed = self.peers.keys().cloned().collect();
+        }
+        self.unconfirmed.retain(|it| match replies.get(it) {
+            Some(Reply::Leads | Reply::Arrived) => has_copied_key,
+            Some(Reply::Starting) => self.found.is_some(),
+            Some(Reply::OtherStore(_)) | None => true,
+        });
     }
 }
 
+fn tag_of(member: &Member) -> Option<&str> {
+    member.tags.written.get(TAG)?.as_str()
+}
+
+/// The leader, if its document says that it serves and has passed its own check. That document may have come with a copy.
+fn serving_leader(cluster: &Cluster) -> Option<&MemberName> {
+    let leader = cluster.leader_member()?;
+    (is_store_in_use(cluster) && tag_of(leader).is_none()).then_some(&leader.name)
+}
+
 impl Agent {
-    fn has_unclaimed_key(&self, cluster: &Cluster) -> bool {
-        !self.lead.is_held() && cluster.leader.as_ref().is_some_and(|it| it.name == self.me)
-    }
-
-    fn could_lead_without(&self, peer: &MemberName, cluster: &Cluster) -> bool {
-        self.has_unclaimed_key(cluster)
-            || (cluster.is_unlocked() && !cluster.members.contains_key(peer))
-    }
-
-    fn contradicts(&self, peer: &MemberName, listing: &Listing, cluster: &Cluster) -> bool {
-        if self.has_unclaimed_key(cluster) {
-            listing.leader.as_ref().is_some_and(|it| *it != self.me)
-        } else {
-            self.could_lead_without(peer, cluster) && listing.members.contains(peer)
+    /// Makes the trial if it is due, and then renews `obs`. It is due once per leader, and in each turn in which this member could take the key.
+    pub(super) async fn compare_stores(&mut self, server: &mut impl Server, obs: &mut Observation) {
+        let check = &mut self.store_check;
+        let is_primary = matches!(obs.postgres.position, Some(Position::Primary { .. }));
+        // A standby cluster has no writer.
+        if obs.settings.standby_cluster.is_some()
+            || (self.lead.is_held() && (check.found.is_none() || is_primary))
+        {
+            return check.settle();
         }
+        let Some(cluster) = obs.cluster() else { return };
+        let leader = cluster.leader.as_ref().filter(|it| it.name != self.me);
+        let leader = leader.map(|it| (it.name.clone(), serving_leader(cluster).is_some()));
+        let is_due = check.found.is_some()
+            || (!check.unconfirmed.is_empty() && (leader.is_none() || leader != check.tried_under));
+        let could_lead = !obs.stopping
+            && !self.lead.is_held()
+            && obs.postgres.directory != Directory::Empty
+            && self.former_store.is_none();
+        if is_due && could_lead {
+            let is_made = self.make_trial(server, obs).await;
+            let store = self.load(server, Freshness::Latest).await;
+            if let StoreView::Fresh(cluster) = &store {
+                server.take_dynamic_configuration(self, cluster);
+            }
+            *obs = self.observation(server, store).await;
+            if !is_made {
+                // The store has failed the first step of a claim.
+                obs.tried.acquire = Some(Outcome::Unknown);
+                return;
+            }
+            self.store_check.tried_under = leader;
+        }
+        // The tag stays between trials, because each change of it wakes the peers.
+        self.store_check.is_tagged &=
+            self.store_check.found.is_some() || obs.cluster().is_some_and(Cluster::is_unlocked);
     }
 
-    /// Returns a silent store in place of `cluster` until an outdated key has expired, because a member resumes its own key without an election.
-    pub(super) fn hide_outdated_key(&mut self, cluster: &Cluster) -> Option<StoreView> {
-        self.store_check.is_key_outdated &= self.has_unclaimed_key(cluster);
-        self.store_check
-            .is_key_outdated
-            .then_some(StoreView::Silent {
-                since: None,
-                last: None,
-                refuses: false,
-            })
-    }
-
-    /// Asks the doubted peers that this member could lead without. Returns `view`, or a later one if that has taken time.
-    pub(super) async fn compare_stores(
-        &mut self,
-        server: &mut impl Server,
-        view: StoreView,
-    ) -> StoreView {
-        let StoreView::Fresh(before) = &view else {
-            return view;
+    /// Returns `false` if the store has not taken the tag, or has not kept it.
+    async fn make_trial(&mut self, server: &mut impl Server, obs: &mut Observation) -> bool {
+        self.store_check.is_tagged = true;
+        self.announce_and_wait(server, obs).await;
+        obs.store = self.load(server, Freshness::Latest).await;
+        let Some(cluster) = obs.cluster().filter(|it| self.has_own_tag(it)) else {
+            return false;
         };
-        if !before.is_unlocked() && !self.has_unclaimed_key(before) {
-            self.store_check.doubted.clear();
+        let replies = self.ask_all_for_tag(cluster).await;
+        if replies
+            .values()
+            .any(|it| matches!(it, Reply::OtherStore(_)))
+        {
+            let later = self.load(server, Freshness::Latest).await;
+            if !matches!(later, StoreView::Fresh(it) if self.has_own_tag(&it)) {
+                return false;
+            }
         }
-        let StoreCheck {
-            recorded, doubted, ..
-        } = &self.store_check;
-        let asked: Vec<_> = recorded
-            .iter()
-            .filter(|(name, _)| doubted.contains(*name) && self.could_lead_without(name, before))
-            .map(|(name, api_url)| self.address(name, api_url))
-            .collect();
-        if asked.is_empty() || self.former_store.is_some() {
-            return view;
+        self.store_check.note(&self.me, cluster, &replies);
+        true
+    }
+
+    fn has_own_tag(&self, cluster: &Cluster) -> bool {
+        cluster.members.get(&self.me).and_then(tag_of) == Some(self.duplicates.me())
+    }
+
+    async fn ask_all_for_tag(&self, cluster: &Cluster) -> BTreeMap<MemberName, Reply> {
+        let unconfirmed = self.store_check.unconfirmed.iter();
+        let asked: BTreeSet<_> = unconfirmed.chain(serving_leader(cluster)).collect();
+        let ask =
+            async |peer: &MemberName| Some((peer.clone(), self.ask_for_tag(peer, cluster).await?));
+        let mut pending: FuturesUnordered<_> = asked.into_iter().map(ask).collect();
+        let mut replies = BTreeMap::new();
+        while !replies.values().any(|it| matches!(it, Reply::Leads))
+            && let Some(reply) = pending.next().await
+        {
+            replies.extend(reply);
         }
+        replies
+    }
+
+    async fn ask_for_tag(&self, peer: &MemberName, cluster: &Cluster) -> Option<Reply> {
+        let document = cluster.members.get(peer);
+        let published = document.and_then(|it| it.api_url.as_ref());
+        let address = self.address(peer, published.or(self.store_check.peers.get(peer))?);
         let limit = self.budget(self.monitors.round_trips.longest_timeout(ANSWER_TIMEOUT));
-        let listings = join_all(asked.iter().map(|it| self.peers.listing(it, limit))).await;
-        let later = self.load(server, Freshness::Latest).await;
-        let StoreView::Fresh(after) = &later else {
-            return later;
-        };
-        let found = asked
-            .iter()
-            .zip(listings)
-            .filter_map(|(peer, it)| Some((&peer.name, it?)))
-            .find(|(peer, listing)| {
-                before.is_unlocked() == after.is_unlocked()
-                    && [before, after]
-                        .iter()
-                        .all(|it| self.contradicts(peer, listing, it))
+        let mut reply = None;
+        let asking = async {
+            loop {
+                let listing = self.peers.listing(&address, limit).await?;
+                let tag = listing
+                    .get(&self.me)
+                    .and_then(|it| it.store_check.as_deref());
+                if tag == Some(self.duplicates.me()) {
+                    break;
+                }
+                // The address may have gone to a member of another cluster.
+                if !listing.contains_key(peer) || self.store_check.found.is_some() {
+                    return None;
+                }
+                reply = Some(Reply::OtherStore(listing));
+                tokio::time::sleep(REPEAT_INTERVAL).await;
+            }
+            reply = Some(match document.and_then(|it| it.role) {
+                Some(Role::Uninitialized) => Reply::Arrived,
+                _ => Reply::Starting,
             });
-        let Some((peer, listing)) = found else {
-            return later;
+            let status = self.peers.status(&address, limit).await.answer?;
+            Some(
+                match !status.in_recovery && serving_leader(cluster) == Some(peer) {
+                    true => Reply::Leads,
+                    false => Reply::Arrived,
+                },
+            )
         };
-        let mut peers = &listing.members | &self.store_check.doubted;
-        peers.remove(&self.me);
-        self.former_store = Some(FormerStore {
-            name: format!("the store of {peer}"),
-            may_have_moved: false,
-            peers,
-        });
-        if self.has_unclaimed_key(after) {
-            self.store_check.is_key_outdated = true;
-            tracing::warn!(
-                "ignoring the store until this member's leader key has expired, because the store of {peer} has another leader; give all members the same store"
-            );
-        }
-        self.hide_outdated_key(after).unwrap_or(later)
+        let last = tokio::time::timeout(limit, asking).await;
+        last.ok().flatten().or(reply)
     }
 }

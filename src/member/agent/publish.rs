@@ -129,6 +129,8 @@ impl Agent {
             Some(Position::Primary { .. }) | None => None,
         };
         let known = server.document(self);
+        let mut tags = self.member_tags();
+        self.store_check.add_tags(&mut tags, self.duplicates.me());
         Member {
             conn_url: Some(self.addresses.conn_url.clone()),
             api_url: Some(self.addresses.api_url.clone()),
@@ -137,7 +139,7 @@ impl Agent {
             version: Some(CONTRACT_VERSION.to_owned()),
             proxy_url: self.addresses.proxy_url.clone(),
             checkpoint_after_promote: role != Role::Primary || known.checkpoint_after_promote,
-            tags: self.member_tags(),
+            tags,
             xlog_location: local.position.as_ref().map(Position::lsn),
             replay_lsn: standby.and_then(|(_, replayed, _)| replayed.known()),
             receive_lsn: standby.and_then(|(received, _, _)| received.known()),

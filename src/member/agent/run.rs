@@ -295,9 +295,6 @@ impl Agent {
 
     /// Records a snapshot that has just been read from the store.
     pub(crate) fn remember(&mut self, server: &mut impl Server, cluster: Cluster) -> StoreView {
-        if let Some(silent) = self.hide_outdated_key(&cluster) {
-            return silent;
-        }
         let other = |cluster: &Cluster| {
             let leader = cluster.leader.as_ref().map(|leader| leader.name.clone());
             leader.filter(|name| *name != self.me)
@@ -344,7 +341,6 @@ impl Agent {
         };
         let before = self.last_cluster.clone();
         let store = self.load(server, freshness).await;
-        let store = self.compare_stores(server, store).await;
         if let StoreView::Fresh(cluster) = &store {
             self.logged.unreadable.log_unreadable(cluster);
             server.take_dynamic_configuration(self, cluster);
@@ -362,6 +358,7 @@ impl Agent {
             tracing::info!("{why}");
         }
         self.handle_duplicate(server, &mut obs).await;
+        self.compare_stores(server, &mut obs).await;
         let mut end = None;
         let mut why;
         let mut wake_at;
@@ -498,7 +495,11 @@ impl Agent {
     }
 
     /// Builds a fresh observation.
-    async fn observation(&mut self, server: &mut impl Server, store: StoreView) -> Observation {
+    pub(super) async fn observation(
+        &mut self,
+        server: &mut impl Server,
+        store: StoreView,
+    ) -> Observation {
         let postgres = self.observe_postgres(server).await;
         let mut settings = self.settings.clone();
         // The synchronous modes replace no leader early on a store that may end a lease early. The key could be free while its first holder's lease still runs.
@@ -533,7 +534,10 @@ impl Agent {
                 .collect(),
             stopping: self.stopping,
             asked_to_step_down: self.inbox.asked_to_step_down,
-            former_store: self.former_store.clone(),
+            former_store: self
+                .former_store
+                .clone()
+                .or_else(|| self.store_check.former_store()),
             failsafe: self.failsafe_view(clock::now()),
             heard: self.heard(server),
             agent_since: self.started,

@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use howdah::ha::observation::FormerStore;
 use howdah::types::MemberName;
-use member::peers::Listing;
+use member::agent::other_store::TAG;
+use member::peers::{ListedMember, Listing};
 
 use super::World;
 use crate::store::Store;
@@ -27,6 +28,11 @@ impl World {
         self.other_store.configured.insert(node);
     }
 
+    /// The copied sessions last until all nodes use the copy.
+    pub(crate) fn copy_store(&mut self) {
+        self.other_store.store = self.store.clone();
+    }
+
     /// Connects a starting agent to its store, and returns what its disk says about another one.
     pub(super) fn choose_store(&mut self, node: usize) -> Option<FormerStore> {
         self.other_store.configured.get(&node)?;
@@ -39,27 +45,38 @@ impl World {
         is_known.then(|| FormerStore {
             name: "another".to_owned(),
             may_have_moved: false,
+            unconfirmed: BTreeSet::new(),
             peers: others.map(|it| it.1.name.clone()).collect(),
         })
     }
 
-    /// The peers in the record of a member whose store has changed.
+    /// The peers in the record of a member on an external store.
     pub(super) fn recorded_peers(&self, node: usize) -> BTreeMap<MemberName, String> {
+        let has_record = !self.is_listed
+            && self.production.is_none()
+            && self.embedded.is_none()
+            && self.nodes[node].pg.present;
         (0..self.nodes.len())
-            .filter(|it| *it != node && self.other_store.configured.contains(&node))
+            .filter(|it| *it != node && has_record)
             .map(|it| (self.nodes[it].name.clone(), super::clients::api_url(it)))
             .collect()
     }
 
     pub(super) fn listing_of(&mut self, node: usize) -> Listing {
-        self.in_store_of(node, |world| Listing {
-            members: world.store.cluster.members.keys().cloned().collect(),
-            leader: world
-                .store
-                .cluster
-                .leader_member()
-                .map(|it| it.name.clone()),
-        })
+        let cluster = self.in_store_of(node, |world| world.store.cluster.clone());
+        let members = cluster.members.values().map(|it| {
+            let listed = ListedMember {
+                api_url: it.api_url.clone(),
+                store_check: it
+                    .tags
+                    .written
+                    .get(TAG)
+                    .and_then(|it| it.as_str())
+                    .map(str::to_owned),
+            };
+            (it.name.clone(), listed)
+        });
+        members.collect()
     }
 
     /// Runs a node's request on the store that it uses.

@@ -183,8 +183,10 @@ async fn start(
     let mut agent = Agent::new(startup, &predecessor, settings, tags, addresses, watchdog);
     (agent.decide, agent.roll) = (decisions::decide, roll);
     agent.former_store = former_store;
-    agent.store_check =
-        member::agent::other_store::StoreCheck::of(with(|world| world.recorded_peers(host.0)));
+    agent.store_check = member::agent::other_store::StoreCheck::of(
+        with(|world| world.recorded_peers(host.0)),
+        None,
+    );
     Ok((agent, instance))
 }
 

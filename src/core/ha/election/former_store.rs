@@ -3,8 +3,12 @@
 //! A peer shows that it has left by publishing its document in the new store. That needs no address, which may have changed too.
 
 use crate::cluster::{Cluster, Initialize, Member};
-use crate::ha::decision::Why;
-use crate::ha::observation::{FormerStore, Observation, Position};
+use crate::ha::decision::{Step, Why};
+use crate::ha::eligibility::{Eligibility, Key, Route};
+use crate::ha::facts::lease;
+use crate::ha::history::histories;
+use crate::ha::observation::{Directory, FormerStore, Observation, Position};
+use crate::ha::turn::{Choice, PASS, Turn};
 use crate::types::{PgState, Role};
 
 /// Whether the cluster lives in this store. A key alone may be left over from an earlier use of it.
@@ -40,8 +44,29 @@ pub(super) fn awaited(obs: &Observation, cluster: &Cluster) -> Option<Why> {
         .as_ref()
         .filter(|_| obs.settings.standby_cluster.is_none() && !is_paused_primary)?;
     let mut former = former.clone();
-    former
-        .peers
-        .retain(|name| !cluster.members.get(name).is_some_and(has_arrived));
+    former.peers.retain(|name| {
+        former.unconfirmed.contains(name) || !cluster.members.get(name).is_some_and(has_arrived)
+    });
     (!former.peers.is_empty()).then_some(Why::PeersInFormerStore { former })
+}
+
+/// Gives up a key with this member's name that has come with a copy of the store. It may never expire, and once the peers have arrived, the member
+/// would resume it without an election, and without the commits that they have made meanwhile.
+pub(in crate::ha) fn drop_copied_key(turn: &Turn<'_>, cluster: &Cluster) -> Choice {
+    let obs = turn.obs;
+    let why = awaited(obs, cluster)?;
+    if obs.former_store.as_ref()?.unconfirmed.is_empty()
+        || !turn.is_key_mine(cluster)
+        || obs.postgres.directory == Directory::Empty
+        || lease::may_write(turn)
+    {
+        return PASS;
+    }
+    if turn.leads {
+        return (!histories::is_forced(turn, cluster))
+            .then_some((Step::Release { publish: None }, why));
+    }
+    // Only the holder of a key can release it.
+    let has_tried = obs.tried.acquire.is_some() || obs.tried.release.is_some();
+    (!has_tried).then(|| Eligibility::default().claim_or_rest(Route::Resume, Key::Mine, why))
 }

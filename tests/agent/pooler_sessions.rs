@@ -231,8 +231,11 @@ fn a_client_that_still_reads_its_result_keeps_its_session_through_a_switchover()
             );
             server.run(&query).is_ok_and(|count| count == "1")
         };
-        while copying("state = 'active'") {
-            std::io::copy(&mut (&mut rows).take(500_000), &mut std::io::sink()).unwrap();
+        // Each query starts a process, which is slow on a busy machine, so only the last steps are small.
+        let step =
+            "SELECT greatest((30000000 - bytes_processed) / 2, 500000) FROM pg_stat_progress_copy";
+        while let Ok(bytes) = server.run(step).unwrap_or_default().parse() {
+            std::io::copy(&mut (&mut rows).take(bytes), &mut std::io::sink()).unwrap();
         }
         wait_until("the session has been idle for a while", TIMEOUT, || {
             !copying("state_change > now() - interval '2 s'")

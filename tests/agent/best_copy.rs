@@ -131,7 +131,7 @@ fn revert(node: &mut Node, snapshot: &Path) {
     copy_disk(snapshot, &node.dir);
 }
 
-fn tool(name: &str, node: &Node, arguments: &[&str]) {
+pub(crate) fn tool(name: &str, node: &Node, arguments: &[&str]) {
     let mut command = Command::new(format!("{PROGRAMS}/{name}"));
     command.args(arguments).arg("-D").arg(node.data());
     let output = as_database_user(command.current_dir(&node.dir)).output();

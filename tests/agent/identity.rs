@@ -8,7 +8,8 @@ use rustix::process::Signal;
 
 use testkit::safety::Rule;
 
-use crate::cluster::{Cluster, Node, TIMEOUT, short_lease, wait_until};
+use crate::best_copy::tool;
+use crate::cluster::{Cluster, Node, TIMEOUT, as_database_user, short_lease, wait_until};
 use crate::etcd::Etcd;
 use crate::synchronous::await_sync_standbys;
 
@@ -146,6 +147,26 @@ fn a_former_leader_that_is_reverted_gets_the_commits_since_its_snapshot() {
 
 #[test]
 fn a_leader_that_is_reverted_within_its_lease_does_not_lead_with_old_data() {
+    revert_within_lease(start_from);
+}
+
+#[test]
+fn a_reverted_leader_that_runs_read_only_is_not_promoted() {
+    revert_within_lease(|node, disk| {
+        fs::remove_dir_all(node.data()).unwrap();
+        fs::rename(disk, node.data()).unwrap();
+        // These name the killed postmaster, which may not have been reaped yet.
+        fs::remove_file(node.data().join("postmaster.pid")).unwrap();
+        fs::remove_file(node.dir.join(format!(".s.PGSQL.{}.lock", node.port))).unwrap();
+        let mut touch = Command::new("touch");
+        touch.arg(node.data().join("standby.signal"));
+        assert!(as_database_user(&mut touch).status().unwrap().success());
+        tool("pg_ctl", node, &["start", "-l", "read-only.log"]);
+        node.start();
+    });
+}
+
+fn revert_within_lease(start: fn(&mut Node, &Path)) {
     let timings = "{ttl: 20, loop_wait: 1, retry_timeout: 5, postgresql: {use_pg_rewind: true}}";
     let etcd = Etcd::start();
     let (mut cluster, old, other) = pair(&etcd, &[("PATRONI_BOOTSTRAP_DCS", timings)]);
@@ -154,7 +175,7 @@ fn a_leader_that_is_reverted_within_its_lease_does_not_lead_with_old_data() {
     await_rows(&cluster, "1,2");
 
     cluster.nodes[old].kill();
-    start_from(&mut cluster.nodes[old], &disk);
+    start(&mut cluster.nodes[old], &disk);
     wait_until("a member takes writes", TIMEOUT, || {
         (cluster.nodes.iter())
             .any(|node| node.sql("SELECT pg_is_in_recovery()").as_deref() == Ok("f"))

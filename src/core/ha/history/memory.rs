@@ -23,6 +23,8 @@ pub(in crate::ha) struct HistoryMemory {
     pub(super) continued_by: Option<(Lsn, BTreeSet<MemberName>)>,
     /// The directory was just cloned or rewound and has not been started since, so its history is that of its source.
     pub(super) fresh: bool,
+    /// This agent found its name in the leader key before it had seen the server run, and has yet to check that the data is the key's.
+    pub(super) has_found_key: bool,
     pub(super) repair_awaited: Option<AwaitedRepair>,
     /// When a failed rewind is retried.
     pub(super) rewind_again: Option<Moment>,

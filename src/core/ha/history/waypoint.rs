@@ -6,6 +6,7 @@
 use crate::cluster::{Cluster, Waypoint};
 use crate::ha::decision::{Data, Job, Step, StopMode, StopPurpose, Why};
 use crate::ha::facts::election;
+use crate::ha::history::histories;
 use crate::ha::memory::Memory;
 use crate::ha::observation::{JobView, Observation, PeerAnswer, Position, Synchronous};
 use crate::ha::sync;
@@ -224,12 +225,42 @@ pub(in crate::ha) fn before_start(turn: &mut Turn<'_>, cluster: &Cluster) -> Cho
 /// Releases a key that this agent has found beside a stopped standby which lacks published WAL, or the timeline that this member has opened. The
 /// disk may be from before the member led, so it has to win an election.
 pub(in crate::ha) fn before_standby_start(turn: &Turn<'_>, cluster: &Cluster) -> Choice {
-    if turn.memory.history.data.has_run || others(turn, cluster).is_empty() {
+    release_if_behind(turn, cluster).filter(|_| !turn.memory.history.data.has_run)
+}
+
+/// Checks a running standby beside which this agent has found its key, and asks whether a peer has more. The checks before a start do not cover a
+/// server that was started while the store did not answer, or by an earlier agent.
+pub(in crate::ha) fn before_promotion(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
+    if !turn.memory.history.has_found_key || histories::is_forced(turn, cluster) {
+        return PASS;
+    }
+    if let Some(choice) = release_if_behind(turn, cluster) {
+        return Some(choice);
+    }
+    let members = cluster.members.values();
+    let targets: Vec<_> = members.filter_map(|it| turn.asked(it, true)).collect();
+    let Some(answers) = turn.answers(&targets) else {
+        return Some((Step::AskPeers { targets }, Why::AskingPeers));
+    };
+    let mine = (turn.my_timeline(), turn.my_lsn());
+    let ahead = (answers.into_iter())
+        .find(|(_, it)| it.in_recovery && election::ahead((it.timeline, it.lsn), mine));
+    turn.memory.history.has_found_key = ahead.is_some();
+    let (peer, PeerAnswer { lsn, .. }) = ahead?;
+    Some((
+        Step::Release { publish: None },
+        Why::PeerAhead { peer, lsn },
+    ))
+}
+
+fn release_if_behind(turn: &Turn<'_>, cluster: &Cluster) -> Choice {
+    if others(turn, cluster).is_empty() {
         return PASS;
     }
     let last = cluster.history.as_ref().and_then(|it| it.entries.last());
     let is_opener = last.is_some_and(|it| it.new_leader.as_ref() == Some(&turn.obs.me));
-    let is_behind = is_opener && turn.control().map(|it| it.timeline) < cluster.timeline();
+    let timeline = turn.my_timeline().or(turn.control().map(|it| it.timeline));
+    let is_behind = is_opener && timeline < cluster.timeline();
     let why = lacked(turn)
         .map(why)
         .or(is_behind.then_some(Why::GivingUpLock))?;

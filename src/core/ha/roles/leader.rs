@@ -7,7 +7,7 @@ use crate::ha::election::takeover;
 use crate::ha::eligibility::{Key, Route};
 use crate::ha::facts::lease;
 use crate::ha::health::{availability, serving};
-use crate::ha::history::{timelines, upgrade};
+use crate::ha::history::{timelines, upgrade, waypoint};
 use crate::ha::lifecycle::{in_place, read_only};
 use crate::ha::observation::{Directory, JobView, Outcome, Process};
 use crate::ha::planned::switchover;
@@ -327,7 +327,8 @@ pub(super) fn finish_promotion(turn: &mut Turn<'_>) -> (Step, Why) {
 
 /// Starts the promotion, once it is certain that no commit will be acknowledged with fewer standbys than required.
 pub(super) fn promote(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
-    if let Some(choice) = upgrade::before_promotion(turn, cluster)
+    if let Some(choice) = waypoint::before_promotion(turn, cluster)
+        .or_else(|| upgrade::before_promotion(turn, cluster))
         .or_else(|| sync::before_promotion(turn, cluster))
         .or_else(|| timelines::reserve(turn, cluster))
     {

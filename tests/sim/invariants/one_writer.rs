@@ -23,8 +23,13 @@ pub(super) fn committed(world: &mut World, node: usize) {
         return;
     }
     // Until it has stopped or has the key again after the end of the pause, the store lists it, and no other member is elected.
+    // A new agent compares stores with its peers before its first decision.
     let knows = &world.nodes[node].knows;
-    if (knows.is_stopping || matches!(knows.why, Some(Why::PrimaryTakesFreeKey | Why::KeyIsMine)))
+    if (knows.is_stopping
+        || matches!(
+            knows.why,
+            None | Some(Why::PrimaryTakesFreeKey | Why::KeyIsMine)
+        ))
         && world
             .store
             .cluster

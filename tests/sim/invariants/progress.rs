@@ -29,9 +29,16 @@ pub(super) fn at_the_end(world: &mut World) {
         if converted && world.leader().is_some_and(cannot_mend) {
             return;
         }
-        // Every rewind from the remote site has failed halfway, and the settings allow no new clone.
+        // Every rewind from the remote site has failed halfway, and the settings allow no new clone. Only an operator may let a member lead that
+        // had diverged from those.
         let is_damaged = |node: &Node| node.pg.damage.is_some();
-        if world.converted.is_some() && !world.allowed.replace && world.nodes.iter().all(is_damaged)
+        let is_out = |node: &Node| {
+            is_damaged(node) || matches!(node.knows.why, Some(Why::KnownDiverged { .. }))
+        };
+        if world.converted.is_some()
+            && !world.allowed.replace
+            && world.nodes.iter().any(is_damaged)
+            && world.nodes.iter().all(is_out)
         {
             return;
         }

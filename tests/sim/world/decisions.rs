@@ -109,6 +109,13 @@ impl World {
         }
     }
 
+    /// An agent that has yet to reach the store knows only what the last one has cached, which a hung disk prevents.
+    fn knows_of_pause(&self, node: usize) -> bool {
+        let n = &self.nodes[node];
+        let cached = &self.settings[n.cached_settings().unwrap_or(0)].0;
+        n.settings.pause && (n.knows.cluster.is_some() || cached.pause)
+    }
+
     fn check(&mut self, node: usize, obs: &Observation, Decision { step, why, .. }: &Decision) {
         if obs.tried.steps > STEPS_MAX {
             self.fail(
@@ -125,7 +132,7 @@ impl World {
                 invariants::gives_away(self, node);
                 invariants::hands_over(self, node, obs, to, *publish);
             }
-            Step::Start(job) if self.nodes[node].settings.pause && self.store.dynamic.pause => {
+            Step::Start(job) if self.knows_of_pause(node) && self.store.dynamic.pause => {
                 invariants::begun_in_pause(self, node, job);
             }
             _ => {}

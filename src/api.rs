@@ -797,7 +797,13 @@ async fn patroni(State(api): State<Arc<Api>>, uri: Uri) -> Response<Body> {
         document.insert(roll_call::HOLDINGS.to_owned(), own);
         return api.json(&document);
     }
-    let mut response = api.status_document(StatusCode::OK, &view, clock::now());
+    with_instance(
+        api.status_document(StatusCode::OK, &view, clock::now()),
+        &view,
+    )
+}
+
+fn with_instance(mut response: Response<Body>, view: &NodeView) -> Response<Body> {
     if let Ok(instance) = HeaderValue::try_from(view.instance.as_str()) {
         response
             .headers_mut()
@@ -821,7 +827,8 @@ async fn metrics_page(State(api): State<Arc<Api>>) -> Response<Body> {
 async fn cluster(State(api): State<Arc<Api>>) -> Answer {
     let cluster = api.fresh_cluster().await?;
     let view = api.view();
-    Ok(api.json(&topology::document(&cluster, &view.scope)))
+    let document = topology::document(&cluster, &view.scope);
+    Ok(with_instance(api.json(&document), &view))
 }
 
 async fn history(State(api): State<Arc<Api>>) -> Answer {

@@ -91,6 +91,7 @@ struct Host {
     /// The Citus task, or `None` if Citus is not configured.
     citus: Option<tasks::citus::Citus>,
     custody: tasks::custody::Custody,
+    membership: tasks::membership::Membership,
     slots: instance::slots::Slots,
     retention: crate::slots::Retention,
     server_files: instance::server_files::ServerFiles,

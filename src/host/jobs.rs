@@ -121,6 +121,8 @@ pub(super) struct JobContext {
     pub(super) leader: Option<MemberName>,
     /// The cluster's system identifier, according to the store.
     pub(super) system_id: Option<SystemId>,
+    /// This member's record of its store and its peers, for a clone.
+    pub(super) membership: Option<String>,
     /// The permanent logical slots of the configuration.
     pub(super) logical_slots: BTreeMap<String, LogicalSlot>,
     /// Notifies the Citus coordinator of this job's phases, if this member leads a worker group.

@@ -222,7 +222,9 @@ impl Host {
             matches!(job, Job::StartStandby { .. }) && self.health.note_standby_start(has_ended);
         let has_configuration = obs.cluster().is_some_and(|it| it.config.is_some());
         let initial = || (self.loaded.config.clone(), self.dynamic.document.clone()).into();
+        self.membership.note(agent, obs);
         let work = JobContext {
+            membership: self.membership.text(),
             initial: (matches!(job, Job::Bootstrap | Job::Clone { .. }) && !has_configuration)
                 .then(initial),
             plan: self.instance.plan(),

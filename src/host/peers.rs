@@ -51,13 +51,12 @@ impl Peers for Client {
             };
             Some((MemberName::new(member["name"].as_str()?).ok()?, listed))
         };
-        Some(
-            document["members"]
-                .as_array()?
-                .iter()
-                .filter_map(parse)
-                .collect(),
-        )
+        let members = document["members"].as_array()?;
+        let instance = answer.headers.get(peers::INSTANCE_HEADER);
+        Some(Listing {
+            members: members.iter().filter_map(parse).collect(),
+            instance: instance.and_then(|it| it.to_str().ok()).map(str::to_owned),
+        })
     }
 
     async fn ping(&self, to: &Address, limit: Duration) -> bool {

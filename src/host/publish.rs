@@ -125,6 +125,7 @@ impl Host {
     }
 
     pub(super) fn publish_view(&mut self, agent: &Agent, obs: &Observation, why: &Why) {
+        self.membership.note(agent, obs);
         let snapshot = agent.snapshot();
         let settings = self.view_settings(agent);
         let local = &obs.postgres;
@@ -143,11 +144,6 @@ impl Host {
         }
         next.data_dir = Some(self.instance.plan().effective.settings.data_dir.clone());
         next.role = agent.published_role(local.role);
-        next.peer_in_other_store = agent.store_check.found().cloned();
-        next.is_copying_data = matches!(
-            agent.job.running(),
-            Some(Job::Clone { .. } | Job::Replace { .. } | Job::Rewind { .. })
-        );
         next.postmaster_alive = !matches!(local.process, Process::Down { .. });
         next.leader_watched = agent.monitors.lifeline.is_held();
         next.leader_unwatched = match crate::ha::lacks_sessions(obs) {

@@ -277,7 +277,7 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
         commands: sender,
         client: client.clone(),
     };
-    let (former_store, store_check) = tokio::select! {
+    let (membership, former_store, store_check) = tokio::select! {
         former = tasks::membership::start(&config, context.clone()) => former,
         () = signals.stop() => return Ok(End::Clean),
     };
@@ -396,6 +396,7 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
         frozen_commits: leadership::frozen_commits::FrozenCommits::default(),
         citus,
         custody,
+        membership,
         slots: instance::slots::Slots::default(),
         retention: crate::slots::Retention::default(),
         server_files,

@@ -10,8 +10,12 @@ use crate::ha::observation::{Outcome, Peer};
 use crate::types::{Lsn, MemberName, SystemId};
 use crate::verdict::Ailment;
 
-/// The members that a peer's store lists.
-pub type Listing = BTreeMap<MemberName, ListedMember>;
+/// What a peer says about its store.
+pub struct Listing {
+    pub members: BTreeMap<MemberName, ListedMember>,
+    /// The process that has answered, unless it is Patroni or version 0.1.0.
+    pub instance: Option<String>,
+}
 
 pub struct ListedMember {
     pub api_url: Option<String>,

@@ -220,6 +220,8 @@ pub struct CloneRequest<'a> {
     pub only_if_kept: bool,
     /// The copy comes from another cluster's archive, which its commands would write to after a promotion. It is incomplete while it has them.
     pub forgets_archive: bool,
+    /// The member's record of its store and its peers. The copy is incomplete without it.
+    pub membership: Option<&'a str>,
     /// The cluster's system identifier, which the copy must have, or `None` if it is not known.
     pub system_id: Option<&'a SystemId>,
     /// Receives the progress of pg_basebackup.
@@ -279,6 +281,7 @@ pub async fn clone(request: &CloneRequest<'_>) -> Result<String, CloneError> {
                 if request.forgets_archive {
                     super::wal::archive::forget_commands(settings)?;
                 }
+                directory::membership::pass_on(request.membership, &settings.data_dir)?;
                 directory::mark_complete(&settings.data_dir)?;
                 directory::restrict_permissions(&settings.data_dir)?;
                 return Ok(name.to_owned());
@@ -596,6 +599,7 @@ mod tests {
                 replace,
                 keep_replaced: None,
                 forgets_archive: false,
+                membership: None,
                 only_if_kept: false,
                 system_id: None,
                 progress: &self.progress,

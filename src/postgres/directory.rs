@@ -10,6 +10,7 @@ mod filling;
 pub mod former_primary;
 pub mod left_behind;
 pub mod lock;
+pub(crate) mod membership;
 pub mod outside;
 pub mod own_files;
 pub mod promotion;

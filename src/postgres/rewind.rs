@@ -20,7 +20,7 @@ use super::session_settings;
 use super::sql::{SqlError, Target};
 use crate::config::Secret;
 use crate::ha::observation::Damage;
-use crate::postgres::directory::{self, unusable};
+use crate::postgres::directory::{self, membership, unusable};
 use crate::postgres::files::options::{self, FORBIDDEN_REWIND, OptionProblem};
 use crate::postgres::files::write::{FileError, write_member_passwords};
 use crate::postgres::process::binaries::{self, ToolError, ToolOutput};
@@ -147,6 +147,7 @@ pub async fn run_reporting(
     cancelled: impl Future<Output = ()>,
 ) -> Result<(), RewindError> {
     let settings = request.settings;
+    let record = membership::read(&settings.data_dir);
     if let Some(passwords) = request.passwords {
         write_member_passwords(settings, passwords.expose())?;
     }
@@ -157,6 +158,9 @@ pub async fn run_reporting(
     let result = rewind(request, progress, cancelled).await;
     if let (Ok(()), Some(own_wal)) = (&result, own_wal) {
         own_wal.put_back(settings, request.version).await;
+    }
+    if result.is_ok() {
+        membership::pass_on(record.as_deref(), &settings.data_dir)?;
     }
     let may_have_changed_files = match &result {
         Err(RewindError::Failed {

@@ -104,10 +104,6 @@ pub struct NodeView {
     pub group: Option<u32>,
     /// A random identifier of this process. It distinguishes our own answer from that of another process with the same name (spec/rest-api.md D12).
     pub instance: String,
-    /// A peer that does not see what this member writes to its store.
-    pub peer_in_other_store: Option<MemberName>,
-    /// A clone or a rewind is writing to the data directory.
-    pub is_copying_data: bool,
 
     /// What PostgreSQL is doing, as the agent remembers it.
     pub state: PgState,
@@ -354,8 +350,6 @@ impl NodeView {
             name,
             scope: scope.into(),
             group: None,
-            peer_in_other_store: None,
-            is_copying_data: false,
             instance: format!("{:016x}", rand::random::<u64>()),
             state: PgState::Stopped,
             role: Role::Uninitialized,

@@ -7,6 +7,7 @@ use crate::cluster::{Cluster, Node, TIMEOUT, wait_until};
 use crate::etcd::{Etcd, Wire};
 use crate::releases::Release;
 use crate::restore::ctl;
+use crate::slots::await_turns;
 
 const WAITS: &str = "not leading, because this member's store was raft";
 
@@ -329,10 +330,50 @@ fn a_member_that_was_killed_after_its_clone_knows_its_peers() {
     });
     moved.kill();
     drop(port);
+    assert!(moved.data().join("pg_replslot/howdah.membership").exists());
     stores[0].copy_to(&stores[1], None);
     start_on(moved, &copy);
     await_refusal(moved, peer, 0);
-    assert!(!moved.dir.join("data.membership").exists());
+}
+
+#[test]
+fn a_copied_document_does_not_prove_that_a_peer_has_no_data() {
+    let stores = [Etcd::start(), Etcd::start()];
+    let [original, copy] = stores.each_ref().map(Etcd::wire);
+    let mut cluster = pair_on(&original);
+    let leader = cluster.await_primary();
+    let [moved, peer] = cluster
+        .nodes
+        .get_disjoint_mut([1 - leader, leader])
+        .unwrap();
+    stores[0].copy_to(&stores[1], None);
+    stores[1].put(
+        &format!("/service/demo/members/{}", peer.name),
+        r#"{"role": "uninitialized", "state": "stopped", "instance": "earlier"}"#,
+    );
+    assert!(moved.stop().success());
+    start_on(moved, &copy);
+    await_refusal(moved, peer, 0);
+    assert!(peer.stop().success());
+
+    // The peer reads its record twice. The second read of a pipe holds it between the opening of its store and its first document.
+    let record = peer.data().join("pg_replslot/howdah.membership");
+    std::fs::remove_file(&record).unwrap();
+    let made = std::process::Command::new("mkfifo").arg(&record).status();
+    assert!(made.unwrap().success());
+    start_on(peer, &copy);
+    std::fs::write(&record, "").unwrap();
+    wait_until("the peer sees the member's tag", TIMEOUT, || {
+        peer.ask("GET", "/cluster", "")
+            .is_some_and(|(_, text)| text.contains("store_check"))
+    });
+    await_turns(moved);
+    assert!(!ctl(moved, &["list"]).unwrap().contains("Leader"));
+
+    peer.kill();
+    std::fs::remove_dir_all(peer.data()).unwrap();
+    peer.start();
+    cluster.await_healthy();
 }
 
 #[test]

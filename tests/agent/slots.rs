@@ -274,7 +274,7 @@ fn slots_are_what_the_settings_say_and_others_are_left_alone() {
 
 /// Waits for three turns of the agent's loop, by which time it has seen any earlier change.
 #[track_caller]
-fn await_turns(node: &Node) {
+pub(crate) fn await_turns(node: &Node) {
     let turns = || {
         let (_, text) = node.ask("GET", "/metrics", "")?;
         let line = text

@@ -302,6 +302,7 @@ async fn clone_for(
         replace,
         keep_replaced: Some(u64::MAX),
         forgets_archive: false,
+        membership: None,
         only_if_kept: false,
         system_id,
         progress: &progress,

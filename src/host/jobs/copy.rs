@@ -115,6 +115,7 @@ impl JobContext {
             keep_replaced: effective.keep_diverged,
             only_if_kept: because == Some(ReplaceReason::Irreparable),
             forgets_archive,
+            membership: self.membership.as_deref(),
             system_id: self.system_id.as_ref(),
             progress: &progress,
         };

@@ -1,24 +1,24 @@
-//! Records in which store this member has which peers, so that a later start notices another store ([`FormerStore`]). The file is in a
-//! directory that clones and backups leave out.
+//! Records in which store this member has which peers, so that a later start notices another store ([`FormerStore`]).
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
+use howdah_member::agent::Agent;
 use howdah_member::agent::other_store::StoreCheck;
 use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
 
 use super::Context;
 use crate::clock;
-use crate::config::secrets::COPY_DIR;
 use crate::config::{Config, DcsSection, parent_of};
 use crate::ha::is_store_in_use;
-use crate::ha::observation::FormerStore;
+use crate::ha::observation::{FormerStore, Observation};
 use crate::host::log_dedup::LogDedup;
-use crate::postgres::directory::{major_version, with_suffix};
+use crate::postgres::directory::membership;
 use crate::postgres::wal::beside;
 use crate::stores::StoreDisk;
 use crate::tunables::Tunables;
-use crate::types::MemberName;
+use crate::types::{MemberName, Moment};
 
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 struct Record {
@@ -40,15 +40,6 @@ struct Record {
     /// Any copy of the embedded store on this disk was made after the member had been in `store`.
     #[serde(default)]
     has_no_stale_copy: bool,
-}
-
-fn path(data_dir: &Path) -> PathBuf {
-    data_dir.join(COPY_DIR).join("howdah.membership")
-}
-
-/// Where the record is from the start of a clone or a rewind, which empty its directory, until the server runs.
-fn interim_path(data_dir: &Path) -> PathBuf {
-    with_suffix(data_dir, ".membership")
 }
 
 impl Record {
@@ -76,14 +67,9 @@ impl Record {
 
     /// Returns `None` for a disk that was copied to another member or another cluster. Blocking.
     fn read(config: &Config) -> Option<Record> {
-        let data_dir = &config.postgresql.data_dir;
-        let read = std::fs::read(path(data_dir)).or_else(|error| match major_version(data_dir) {
-            Some(_) => std::fs::read(interim_path(data_dir)),
-            None => Err(error),
-        });
-        let record = match read {
-            Ok(bytes) => serde_json::from_slice(&bytes).ok()?,
-            Err(_) => Record::of_embedded_store(config)?,
+        let record = match membership::read(&config.postgresql.data_dir) {
+            Some(text) => serde_json::from_str(&text).ok()?,
+            None => Record::of_embedded_store(config)?,
         };
         (record.scope == config.scope && record.member == config.name.as_str()).then_some(record)
     }
@@ -105,19 +91,7 @@ impl Record {
 
     /// Blocking.
     fn write(&self, data_dir: &Path) -> std::io::Result<()> {
-        self.write_to(&path(data_dir))?;
-        // One that stays behind is not read while this record exists.
-        let _ = std::fs::remove_file(interim_path(data_dir));
-        Ok(())
-    }
-
-    fn write_to(&self, path: &Path) -> std::io::Result<()> {
-        crate::support::durable::replace(
-            path,
-            &path.with_extension("membership-new"),
-            0o600,
-            &serde_json::to_vec(self)?,
-        )
+        membership::write(data_dir, &serde_json::to_string(self)?).map_err(|error| error.source)
     }
 }
 
@@ -142,7 +116,7 @@ pub(in crate::host) async fn set_stale_copy_aside(config: &Config) -> anyhow::Re
 pub(in crate::host) async fn start(
     config: &Config,
     context: Context,
-) -> (Option<FormerStore>, StoreCheck) {
+) -> (Membership, Option<FormerStore>, StoreCheck) {
     let found = beside(config, |config| Ok(Record::read(config)))
         .await
         .ok()
@@ -167,6 +141,15 @@ pub(in crate::host) async fn start(
         .as_ref()
         .filter(|_| is_external)
         .and_then(|it| MemberName::new(it.peer_in_other_store.as_deref()?).ok());
+    let membership = Membership {
+        seen: own
+            .members
+            .iter()
+            .map(|name| (name.clone(), clock::now()))
+            .collect(),
+        in_force: watch::Sender::new(found.clone()),
+        own: own.clone(),
+    };
     let former = found.filter(|it| {
         it.store != own.store || (!it.servers.is_empty() && it.servers.is_disjoint(&own.servers))
     });
@@ -174,7 +157,7 @@ pub(in crate::host) async fn start(
     let is_return = former
         .as_ref()
         .is_some_and(|it| !it.left_servers.is_disjoint(&own.servers));
-    tokio::task::spawn_local(keep(own, context, is_external));
+    tokio::task::spawn_local(keep(membership.in_force.subscribe(), context));
     let former = former.map(|it| FormerStore {
         peers: it
             .members
@@ -189,60 +172,77 @@ pub(in crate::host) async fn start(
         may_have_moved: is_of_same_kind && !is_return,
         unconfirmed: BTreeSet::new(),
     });
-    (former, StoreCheck::of(peers, elsewhere))
+    (membership, former, StoreCheck::of(peers, elsewhere))
 }
 
-async fn keep(mut record: Record, context: Context, is_external: bool) {
-    // A peer that is stopped may return to the old store, so it counts for as long as a cluster keeps a lost member's slot by default.
-    let memory = Tunables::default().member_slots_ttl;
-    let mut seen: BTreeMap<_, _> = record
-        .members
-        .iter()
-        .map(|name| (name.clone(), clock::now()))
-        .collect();
-    let (mut view, mut written, mut logged) = (context.view.clone(), None, LogDedup::default());
-    while view.changed().await.is_ok() {
-        let (view, now) = (view.borrow().clone(), clock::now());
-        let is_interim = view.is_copying_data && is_external;
-        record.peer_in_other_store = view.peer_in_other_store.as_ref().map(ToString::to_string);
-        if record.peer_in_other_store.is_none() {
-            let has_data = view.postgres.is_some() || is_interim;
-            let Some(cluster) = view
-                .current_cluster(now)
-                .filter(|it| has_data && is_store_in_use(it))
-            else {
-                continue;
+/// The record as the loop knows it.
+pub(in crate::host) struct Membership {
+    /// The record for the configured store.
+    own: Record,
+    /// The one from the disk, until the configured store has a leader or a peer is found in another.
+    in_force: watch::Sender<Option<Record>>,
+    seen: BTreeMap<String, Moment>,
+}
+
+impl Membership {
+    pub(in crate::host) fn note(&mut self, agent: &Agent, obs: &Observation) {
+        let Membership { own, seen, .. } = self;
+        own.peer_in_other_store = agent.store_check.found().map(ToString::to_string);
+        if own.peer_in_other_store.is_none() {
+            let Some(cluster) = obs.cluster().filter(|it| is_store_in_use(it)) else {
+                return;
             };
-            seen.extend(cluster.members.keys().map(|name| (name.to_string(), now)));
-            seen.retain(|_, at| now.since(*at) < memory);
-            record.members = seen.keys().cloned().collect();
-            record.api_urls.retain(|name, _| seen.contains_key(name));
-            record.api_urls.extend(
+            // A peer that is stopped may return to the old store, so it counts for as long as a cluster keeps a lost member's slot by default.
+            let memory = Tunables::default().member_slots_ttl;
+            seen.extend(
+                cluster
+                    .members
+                    .keys()
+                    .map(|name| (name.to_string(), obs.now)),
+            );
+            seen.retain(|_, at| obs.now.since(*at) < memory);
+            own.members = seen.keys().cloned().collect();
+            own.api_urls.retain(|name, _| seen.contains_key(name));
+            own.api_urls.extend(
                 cluster
                     .members
                     .values()
                     .filter_map(|it| Some((it.name.to_string(), it.api_url.clone()?))),
             );
         }
-        // A rewind, a clone, a restore and an upgrade each lose the file, and each ends with a start.
-        let started = view.postgres.as_ref().map(|it| it.postmaster_start_time);
-        let wanted = Some((record.clone(), started, is_interim));
+        self.in_force.send_replace(Some(own.clone()));
+    }
+
+    pub(in crate::host) fn text(&self) -> Option<String> {
+        serde_json::to_string(self.in_force.borrow().as_ref()?).ok()
+    }
+}
+
+/// Writes the record beside the loop, which must not wait for the disk.
+async fn keep(mut in_force: watch::Receiver<Option<Record>>, context: Context) {
+    let (mut written, mut logged) = (None, LogDedup::default());
+    while in_force.changed().await.is_ok() {
+        // A job may be replacing the directory of a stopped server, and an operator may have done so before any start.
+        let started = (context.view.borrow().postgres.as_ref()).map(|it| it.postmaster_start_time);
+        let record = in_force.borrow().clone();
+        let Some(record) =
+            record.filter(|it| started.is_some() || it.peer_in_other_store.is_some())
+        else {
+            continue;
+        };
+        let wanted = Some((record.clone(), started));
         if written == wanted {
             continue;
         }
         let data_dir = context.settings().data_dir;
-        let write = move |it: &Record| match is_interim {
-            true => it.write_to(&interim_path(&data_dir)),
-            false => it.write(&data_dir),
-        };
-        match beside(&record, write).await {
+        match beside(&record, move |it| it.write(&data_dir)).await {
             Ok(()) => written = wanted,
             Err(error)
                 if error.kind() != std::io::ErrorKind::NotFound
                     && logged.is_new_line(&error.to_string()) =>
             {
                 tracing::warn!(
-                    "cannot record this member's store and peers in or beside its data directory: {error}"
+                    "cannot record this member's store and peers in its data directory: {error}"
                 );
             }
             Err(_) => {}

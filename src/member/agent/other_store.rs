@@ -114,7 +114,7 @@ impl StoreCheck {
                     "{peer} does not see what this member writes, so it uses another store; give all members the same store"
                 );
                 self.found = Some(peer.clone());
-                let others = listing.iter().filter(|(name, _)| *name != me);
+                let others = listing.members.iter().filter(|(name, _)| *name != me);
                 self.peers.extend(
                     others.filter_map(|(name, it)| Some((name.clone(), it.api_url.clone()?))),
                 );
@@ -238,22 +238,24 @@ impl Agent {
         let limit = self.budget(self.monitors.round_trips.longest_timeout(ANSWER_TIMEOUT));
         let mut reply = None;
         let asking = async {
-            loop {
+            let instance = loop {
                 let listing = self.peers.listing(&address, limit).await?;
                 let tag = listing
+                    .members
                     .get(&self.me)
                     .and_then(|it| it.store_check.as_deref());
                 if tag == Some(self.duplicates.me()) {
-                    break;
+                    break listing.instance;
                 }
                 // The address may have gone to a member of another cluster.
-                if !listing.contains_key(peer) || self.store_check.found.is_some() {
+                if !listing.members.contains_key(peer) || self.store_check.found.is_some() {
                     return None;
                 }
                 reply = Some(Reply::OtherStore(listing));
                 tokio::time::sleep(REPEAT_INTERVAL).await;
-            }
-            reply = Some(match document.and_then(|it| it.role) {
+            };
+            let current = document.filter(|it| instance.is_none() || it.instance == instance);
+            reply = Some(match current.and_then(|it| it.role) {
                 Some(Role::Uninitialized) => Reply::Arrived,
                 _ => Reply::Starting,
             });

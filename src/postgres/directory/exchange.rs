@@ -13,7 +13,7 @@ use std::sync::MutexGuard;
 
 use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
 
-use crate::postgres::directory::{Removal, disk, outside, remove, with_suffix};
+use crate::postgres::directory::{Removal, disk, membership, outside, remove, with_suffix};
 use crate::postgres::files::write::FileError;
 
 /// The marker file of a replacement on which no server has run. Just before the swap, it has the name that the old data has just after.
@@ -230,6 +230,10 @@ impl Replacement {
     /// If that fails too, the old data has the name of the kept directory.
     pub fn exchange(self, data_dir: &Path) -> Result<PathBuf, FileError> {
         let (ready, kept) = (self.staging_path(data_dir), self.kept_path(data_dir));
+        // A clone has brought a newer record.
+        if membership::read(&ready).is_none() {
+            membership::pass_on(membership::read(data_dir).as_deref(), &ready)?;
+        }
         if self.is_inside(data_dir) {
             contents::exchange(data_dir, self.kept(), self.staging_suffix())?;
             return Ok(kept);

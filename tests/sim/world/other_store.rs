@@ -76,7 +76,10 @@ impl World {
             };
             (it.name.clone(), listed)
         });
-        members.collect()
+        Listing {
+            members: members.collect(),
+            instance: self.nodes[node].agent.as_ref().map(|it| it.pid.to_string()),
+        }
     }
 
     /// Runs a node's request on the store that it uses.

@@ -61,6 +61,8 @@ pub(super) const TABLESPACE: &str = "pg_tblspc/16384";
 pub(super) const OUTSIDE_TABLE: &str = "pg_tblspc/16384/PG_15_538976288/table";
 /// A file that is the member's own, and no part of the data.
 pub(super) const KEY: &str = "server.key";
+/// The member's record of its peers. No program copies it.
+pub(super) const MEMBERSHIP: &str = "pg_replslot/howdah.membership";
 
 impl Data {
     pub(super) fn write(self, dir: &Path, name: &str) -> io::Result<()> {
@@ -202,7 +204,10 @@ impl Machine {
         // These are neither the first nor the last entries, so a deletion in either order passes through a directory that looks like a cluster.
         data.write(&dir, TABLE).unwrap();
         fs::write(dir.join("PG_VERSION"), "15\n").unwrap();
-        for name in self.files().chain([KEY, "postgresql.auto.conf"]) {
+        for name in self
+            .files()
+            .chain([KEY, MEMBERSHIP, "postgresql.auto.conf"])
+        {
             data.write(&dir, name).unwrap();
         }
         if self.layout == Layout::Full && data == Data::Old {

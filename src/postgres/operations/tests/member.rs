@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use serde_json::{Value, json};
 
 use super::faults::{self, Fault};
-use super::layouts::{Data, KEY, Layout, Machine, OUTSIDE_TABLE, SEGMENT, TABLESPACE};
+use super::layouts::{Data, KEY, Layout, MEMBERSHIP, Machine, OUTSIDE_TABLE, SEGMENT, TABLESPACE};
 use super::{power, programs};
 use crate::postgres::clone::{self, CloneRequest, CustomMethod, Method, Progress, Source};
 use crate::postgres::directory::exchange::{Replacement, contents};
@@ -287,6 +287,10 @@ impl<'a> Member<'a> {
                 );
             }
         }
+        ensure!(
+            operation.is_bootstrap() || has(&self.data_dir.join(MEMBERSHIP)),
+            "the member has forgotten its peers"
+        );
         let keeps_key = matches!(
             operation,
             Operation::Reinit
@@ -435,6 +439,7 @@ impl<'a> Member<'a> {
             replace,
             keep_replaced: Some(u64::MAX),
             forgets_archive: false,
+            membership: Some("Old"),
             only_if_kept: self.operation == Operation::Unrewindable && replace.is_some(),
             system_id: None,
             progress: &Progress::default(),

@@ -153,6 +153,9 @@ async fn write_version(dir: &Path, major: u32) -> io::Result<()> {
 }
 
 async fn write_files(dir: &Path) -> io::Result<()> {
+    let slots = dir.join("pg_replslot");
+    fs::create_dir_all(&slots)?;
+    machine().wipe(&slots);
     for name in machine().files() {
         step(&dir.join(name)).await?;
         Data::New.write(dir, name)?;

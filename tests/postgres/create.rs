@@ -411,11 +411,10 @@ async fn no_password_is_in_the_log_or_the_statistics_of_the_server() {
         assert!(!format!("{refused} {refused:?}").contains("hidden"));
     }
     session.execute("SELECT 'the end'").await.unwrap();
-    let log = fs::read_to_string(node.settings.data_dir.join("log/all.log")).unwrap();
-    assert!(
-        log.contains("the end") && log.contains("pg_reserved\" is reserved"),
-        "{log}"
-    );
+    let read = || fs::read_to_string(node.settings.data_dir.join("log/all.log")).unwrap();
+    eventually("the log is written", async || read().contains("the end")).await;
+    let log = read();
+    assert!(log.contains("pg_reserved\" is reserved"), "{log}");
     let statements = node.psql("SELECT query FROM pg_stat_statements");
     assert!(statements.contains("CREATE EXTENSION"), "{statements}");
     for text in [log, statements] {

@@ -91,16 +91,21 @@ pub async fn drain(
         let began = clock::now();
         let left_over = limit.saturating_sub(began.since(announced_at));
         let limit = left_over.max(spare_checked_for + GRACE_PERIOD).min(limit);
+        let (mut fewest, mut progressed_at) = (usize::MAX, began);
         loop {
             let filter = match clock::now().since(began) < considerate {
                 true => SessionFilter::Resting(rest),
                 false => SessionFilter::Unbound,
             };
             let is_over = clock::now().since(began) >= limit;
-            // A client that does nothing but check its connection must not hold the stop up.
-            let spares_checked =
-                (clock::now().since(began) < spare_checked_for).then_some(encrypted_grace);
-            if is_over || look(&session, version, filter, spares_checked).await? == 0 {
+            // A client that does nothing but check its connection must not hold the stop up. While sessions still leave, the rest may only be slow.
+            let is_progressing = clock::now().since(progressed_at) < spare_checked_for;
+            let spares_checked = (is_progressing && !is_over).then_some(encrypted_grace);
+            let busy = look(&session, version, filter, spares_checked).await?;
+            if is_progressing && busy < fewest {
+                (fewest, progressed_at) = (busy, clock::now());
+            }
+            if is_over || busy == 0 {
                 // A client may have begun a transaction since the last check.
                 let left =
                     look(&session, version, SessionFilter::Everybody, spares_checked).await?;

@@ -195,9 +195,7 @@ async fn a_client_may_finish_reading_a_large_result() {
     assert_eq!(result.len(), 20_000_000);
 }
 
-/// A router holds an encrypted session still, so its client may be unable to use the connection that it has checked.
-#[tokio::test]
-async fn a_checked_session_is_spared_for_as_long_as_a_router_may_hold_it() {
+async fn with_encrypted_client() -> (Cluster, Session) {
     drop_root();
     let cluster = Cluster::create();
     let options = "req -x509 -nodes -subj /CN=db -keyout server.key -out server.crt";
@@ -217,9 +215,41 @@ async fn a_checked_session_is_spared_for_as_long_as_a_router_may_hold_it() {
         .connect()
         .await
         .unwrap();
+    (cluster, session)
+}
+
+/// A router holds an encrypted session still, so its client may be unable to use the connection that it has checked.
+#[tokio::test]
+async fn a_checked_session_is_spared_for_as_long_as_a_router_may_hold_it() {
+    let (cluster, session) = with_encrypted_client().await;
     let checked = clock::now();
     session.execute("SELECT 1").await.unwrap();
     let left = drain(&cluster.settings, Duration::from_secs(20), |_| true).await;
     assert_eq!(left.unwrap(), 0);
     assert!(clock::now().since(checked) >= HELD_CHECK_GRACE);
+}
+
+/// On a busy host, the sessions of a pool leave one by one. A client that does nothing but check must still not use the whole limit up.
+#[tokio::test]
+async fn checked_sessions_are_spared_while_others_are_still_leaving() {
+    let (cluster, checker) = with_encrypted_client().await;
+    let mut workers = Vec::new();
+    for _ in 0..8 {
+        let worker = client(&cluster).await;
+        worker.execute("BEGIN").await.unwrap();
+        workers.push(worker);
+    }
+    let checking = async { while checker.execute("SELECT 1").await.is_ok() {} };
+    let working = async {
+        for worker in &workers {
+            assert!(!checker.is_closed());
+            worker.execute("SELECT pg_sleep(0.5)").await.unwrap();
+            // The session may be ended before the reply is sent.
+            worker.execute("ROLLBACK").await.ok();
+        }
+    };
+    let (began, limit) = (clock::now(), Duration::from_secs(30));
+    let (left, (), ()) = tokio::join!(drain(&cluster.settings, limit, |_| true), checking, working);
+    assert_eq!(left.unwrap(), 0);
+    assert!(clock::now().since(began) < limit / 2);
 }

@@ -11,7 +11,17 @@ use crate::postgres::files::write::FileError;
 const FILE: &str = "pg_replslot/howdah.membership";
 
 pub(crate) fn read(data_dir: &Path) -> Option<String> {
-    std::fs::read_to_string(data_dir.join(FILE)).ok()
+    let path = data_dir.join(FILE);
+    let text = std::fs::read_to_string(&path);
+    if let Err(error) = &text
+        && !matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory)
+    {
+        tracing::warn!(
+            "cannot read {}: {error}; a change of store may go unnoticed, so make sure that all members use the same one",
+            path.display()
+        );
+    }
+    text.ok()
 }
 
 pub(crate) fn write(data_dir: &Path, text: &str) -> Result<(), FileError> {

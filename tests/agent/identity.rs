@@ -186,6 +186,28 @@ fn revert_within_lease(start: fn(&mut Node, &Path)) {
 }
 
 #[test]
+fn a_reverted_leader_awaits_its_silent_synchronous_standby() {
+    // Rare renewals keep the published position before the snapshot.
+    let settings = "{ttl: 60, loop_wait: 20, retry_timeout: 5, synchronous_mode: true, postgresql: {use_pg_rewind: true}}";
+    let etcd = Etcd::start();
+    let (mut cluster, old, other) = pair(&etcd, &[("PATRONI_BOOTSTRAP_DCS", settings)]);
+    await_sync_standbys(&cluster, &[&cluster.nodes[other].name]);
+    let disk = snapshot(&cluster.nodes[old]);
+    cluster.nodes[old].query("INSERT INTO t VALUES (2)");
+
+    cluster.nodes[other].signal_all(Signal::STOP);
+    cluster.nodes[old].kill();
+    start_from(&mut cluster.nodes[old], &disk);
+    wait_until("the leader holds back", TIMEOUT, || {
+        let log = cluster.nodes[old].log();
+        log.contains("waiting for the position of") || log.contains("this data lacks WAL")
+    });
+    cluster.nodes[other].signal_all(Signal::CONT);
+    assert_eq!(cluster.await_other(old, TIMEOUT), other);
+    await_rows(&cluster, "1,2");
+}
+
+#[test]
 fn a_member_that_is_made_from_a_copy_of_the_primarys_disk_follows() {
     short_lease();
     let etcd = Etcd::start();

@@ -2,7 +2,7 @@
 
 use howdah::ha::observation::Synchronous;
 
-use crate::catalogue::{history, number, ttl};
+use crate::catalogue::{history, number, other, ttl};
 use crate::faults::Fault;
 use crate::is_found_as;
 use crate::planted;
@@ -176,5 +176,68 @@ fn a_successor_whose_disk_hangs_before_its_cut_off_ends_makes_way() {
         assert!(world.nodes[next].cut.is_some());
         world.hang_disk(next, 4 * ttl());
         world.next_writer(next, 3 * ttl());
+    });
+}
+
+const STRICT_QUORUM: Synchronous = Synchronous::Quorum {
+    strict: true,
+    count: 1,
+};
+
+/// Reverts the leader to a snapshot that has the published waypoint, and lacks later commits which only one standby has. Returns that standby.
+fn revert_past_the_waypoint(world: &mut World, leader: usize, back: u64) -> usize {
+    let count = world.nodes.len();
+    let holder = other(leader, count);
+    let published = world.store.cluster.status.waypoint.clone();
+    world.wait_for(ttl(), |world| {
+        world.store.cluster.status.waypoint != published
+    });
+    for node in (0..count).filter(|it| ![leader, holder].contains(it)) {
+        world.inject(Fault::Lag {
+            node: number(node),
+            millis: 2000,
+        });
+    }
+    let snapshot = world.nodes[leader].pg.clone();
+    world.wait_for(ttl(), |world| world.nodes[holder].pg.end > snapshot.end + 1);
+    world.revert(leader, snapshot, back);
+    holder
+}
+
+#[test]
+fn a_reverted_leader_awaits_the_standby_that_has_its_last_commits() {
+    // The leader returns within its lease, or after it.
+    for (nodes, back) in [(2, 300), (3, 300), (3, 2 * ttl())] {
+        history(nodes, STRICT_QUORUM, |world, leader| {
+            let holder = revert_past_the_waypoint(world, leader, back);
+            let written = world.nodes[holder].pg.clone();
+            world.inject(Fault::Isolate {
+                node: number(holder),
+                millis: back + ttl() * 3 / 4,
+            });
+            world.wait_for(back + 4 * ttl(), |world| world.writer().is_some());
+            assert!(written.is_prefix_of(&world.nodes[world.writer().unwrap()].pg));
+        });
+    }
+}
+
+#[test]
+fn a_restarted_leader_does_not_await_a_silent_standby_for_ever() {
+    history(3, STRICT_QUORUM, |world, leader| {
+        world.inject(Fault::Isolate {
+            node: number(other(leader, 3)),
+            millis: 10 * ttl(),
+        });
+        world.kill_container(leader, 300);
+        world.wait_for(3 * ttl(), |world| world.writer().is_some());
+    });
+}
+
+#[test]
+fn a_restarted_leader_does_not_await_standbys_that_answer() {
+    history(3, STRICT_QUORUM, |world, leader| {
+        world.kill_container(leader, 300);
+        world.wait_for(ttl(), |world| world.writer().is_some());
+        assert!(!world.did("may have commits that the last leader"));
     });
 }

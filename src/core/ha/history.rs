@@ -19,12 +19,16 @@ use crate::types::{MemberName, Timeline};
 pub(super) fn remember(turn: &mut Turn<'_>, cluster: &Cluster) {
     causes::remember(turn, cluster);
     let (obs, leader, running) = (turn.obs, turn.leader(cluster), turn.running());
-    let may_promote = turn.is_key_mine(cluster)
-        && obs.settings.standby_cluster.is_none()
-        && !matches!(running, Some(Position::Primary { .. }));
+    let is_primary = matches!(running, Some(Position::Primary { .. }));
+    let may_promote =
+        turn.is_key_mine(cluster) && obs.settings.standby_cluster.is_none() && !is_primary;
     let history = &mut turn.memory.history;
     history.has_found_key |= obs.lease.is_none() && !history.data.has_run;
     history.has_found_key &= may_promote;
+    history.has_led |= is_primary;
+    if is_primary || leader.is_some_and(|it| it.name != obs.me) {
+        history.voters_awaited = None;
+    }
     // `continued_by` applies only to the next leader, not to any later one.
     if let (Some(before), Some(leader)) = (turn.memory.facts.last_leader(), leader)
         && *before != leader.name

@@ -454,6 +454,11 @@ pub enum Why {
         peer: MemberName,
         until: Moment,
     },
+    /// A synchronous standby has not reported its position, and may have commits that the last leader's disk has lost.
+    AwaitingVoter {
+        peer: MemberName,
+        until: Moment,
+    },
     /// This member is too far behind the last published position.
     LagsBehind {
         bytes: u64,

@@ -465,6 +465,11 @@ impl Why {
             ))
             .waits_for(format!("the start of PostgreSQL on {peer}"))
             .until(*until),
+            Why::AwaitingVoter { peer, until } => says(format!(
+                "waiting for the position of the synchronous standby {peer}, which may have commits that the last leader's disk lacks"
+            ))
+            .waits_for(format!("an answer from {peer}"))
+            .until(*until),
             Why::SteppingDown { because } => {
                 says(format!("stepping down: {because}; another member can lead")).waits_for(POSTGRES_STOP)
             }

@@ -340,6 +340,7 @@ fn elect(turn: &mut Turn<'_>, cluster: &Cluster, vacancy: &Vacancy, route: Route
     }
     if let Some(choice) = unleased::await_cut_off(turn, cluster, &answers)
         .or_else(|| await_positions(turn, cluster, &answers))
+        .or_else(|| waypoint::await_voters(turn, cluster, &answers))
         .or_else(|| defer_to_readier(turn, cluster, &answers))
     {
         return choice;

@@ -25,6 +25,10 @@ pub(in crate::ha) struct HistoryMemory {
     pub(super) fresh: bool,
     /// This agent found its name in the leader key before it had seen the server run, and has yet to check that the data is the key's.
     pub(super) has_found_key: bool,
+    /// This agent has seen the server run as a primary.
+    pub(super) has_led: bool,
+    /// When this member began to wait for the position of a synchronous standby.
+    pub(super) voters_awaited: Option<Moment>,
     pub(super) repair_awaited: Option<AwaitedRepair>,
     /// When a failed rewind is retried.
     pub(super) rewind_again: Option<Moment>,

@@ -15,6 +15,8 @@ use crate::types::{Lsn, MemberName, Timeline};
 
 /// A server flushes and sends whole records or whole pages. So a position is the end of a record unless it is a multiple of this.
 const SMALLEST_PAGE_BYTES: u64 = 1024;
+/// How soon a synchronous standby is asked again for its position.
+const POLL_MILLIS: u64 = 200;
 
 /// The published waypoint, unless a restore has taken the data back on purpose.
 #[must_use]
@@ -192,6 +194,42 @@ pub(in crate::ha) fn awaits_others(
         .then(|| why(own))
 }
 
+/// Waits for the synchronous standbys to vouch for the commits after the waypoint, which the last leader's disk may have lost.
+///
+/// A standby is awaited while it is in the store, for at most one `ttl`. Nothing else tells such a disk from a sound one, so a longer wait would
+/// keep a healthy majority from serving.
+pub(in crate::ha) fn await_voters(
+    turn: &mut Turn<'_>,
+    cluster: &Cluster,
+    answers: &[(MemberName, PeerAnswer)],
+) -> Choice {
+    let (obs, electorate) = (turn.obs, election::electorate(turn, cluster)?);
+    let is_vouched_for = match cluster.sync.leader.as_ref()?.matches(&obs.me) {
+        true => turn.memory.history.has_led || histories::is_forced(turn, cluster),
+        false => election::request_in_force(turn, cluster).is_some(),
+    };
+    if is_vouched_for || obs.settings.standby_cluster.is_some() {
+        return PASS;
+    }
+    let heard: Vec<_> = (answers.iter())
+        .filter(|(_, it)| it.lsn > Lsn::ZERO && !it.replaying)
+        .map(|(name, _)| name)
+        .chain([&obs.me])
+        .filter(|name| electorate.votes(name))
+        .collect();
+    if u32::try_from(heard.len()).is_ok_and(|it| it > electorate.quorum()) {
+        return PASS;
+    }
+    let peer = (cluster.members.keys())
+        .find(|name| electorate.votes(name) && !heard.contains(name))?
+        .clone();
+    let until = *turn.memory.history.voters_awaited.get_or_insert(obs.now) + obs.settings.ttl;
+    (obs.now < until).then(|| {
+        turn.wake_in(POLL_MILLIS);
+        (Step::Rest, Why::AwaitingVoter { peer, until })
+    })
+}
+
 /// Stops a running primary that lacks its own WAL. It was started by hand, or its machine was reverted together with its memory.
 pub(in crate::ha) fn stop_if_behind(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let own = lacks_own(turn, cluster).filter(|it| turn.my_timeline() == Some(it.timeline))?;
@@ -216,10 +254,9 @@ pub(in crate::ha) fn before_start(turn: &mut Turn<'_>, cluster: &Cluster) -> Cho
     let Some(answers) = turn.answers(&targets) else {
         return Some((Step::AskPeers { targets }, Why::AskingPeers));
     };
-    let answers = answers.iter().map(|(_, answer)| answer);
-    let same = answers.filter(|it| it.in_recovery && it.timeline == timeline);
-    turn.memory.history.data.sent_to_standbys = same.map(|it| it.lsn).max();
-    PASS
+    let same = (answers.iter()).filter(|(_, it)| it.in_recovery && it.timeline == timeline);
+    turn.memory.history.data.sent_to_standbys = same.map(|(_, it)| it.lsn).max();
+    await_voters(turn, cluster, &answers)
 }
 
 /// Releases a key that this agent has found beside a stopped standby which lacks published WAL, or the timeline that this member has opened. The
@@ -243,14 +280,17 @@ pub(in crate::ha) fn before_promotion(turn: &mut Turn<'_>, cluster: &Cluster) ->
         return Some((Step::AskPeers { targets }, Why::AskingPeers));
     };
     let mine = (turn.my_timeline(), turn.my_lsn());
-    let ahead = (answers.into_iter())
+    let ahead = (answers.iter())
         .find(|(_, it)| it.in_recovery && election::ahead((it.timeline, it.lsn), mine));
-    turn.memory.history.has_found_key = ahead.is_some();
-    let (peer, PeerAnswer { lsn, .. }) = ahead?;
-    Some((
-        Step::Release { publish: None },
-        Why::PeerAhead { peer, lsn },
-    ))
+    let choice = match ahead.cloned() {
+        Some((peer, PeerAnswer { lsn, .. })) => Some((
+            Step::Release { publish: None },
+            Why::PeerAhead { peer, lsn },
+        )),
+        None => await_voters(turn, cluster, &answers),
+    };
+    turn.memory.history.has_found_key = choice.is_some();
+    choice
 }
 
 fn release_if_behind(turn: &Turn<'_>, cluster: &Cluster) -> Choice {

@@ -635,7 +635,7 @@ fn a_primary_is_started_again_with_what_goes_with_the_published_state() {
         (1..3)
             .map(|at| Peer {
                 name: name(at),
-                answer: None,
+                answer: Some(answer(1)),
                 state: None,
                 error: None,
             })

@@ -341,7 +341,10 @@ impl World {
             let decision = decide(&obs, &memory);
             memory = decision.memory;
             match decision.step {
-                Step::Rest => return false,
+                Step::Rest => match decision.why {
+                    Why::AwaitingVoter { until, .. } => obs.now = until,
+                    _ => return false,
+                },
                 Step::Acquire => return true,
                 Step::AskPeers { targets } => {
                     obs.peers = Some(

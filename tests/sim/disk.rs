@@ -6,6 +6,7 @@ use crate::catalogue::{history, number, other, ttl};
 use crate::faults::Fault;
 use crate::is_found_as;
 use crate::planted;
+use crate::postgres::Pg;
 use crate::world::{Unreadable, World};
 
 #[test]
@@ -184,24 +185,49 @@ const STRICT_QUORUM: Synchronous = Synchronous::Quorum {
     count: 1,
 };
 
-/// Reverts the leader to a snapshot that has the published waypoint, and lacks later commits which only one standby has. Returns that standby.
-fn revert_past_the_waypoint(world: &mut World, leader: usize, back: u64) -> usize {
-    let count = world.nodes.len();
-    let holder = other(leader, count);
+/// Takes a snapshot of the leader right after it has published a waypoint, so that the store cannot show what the snapshot lacks.
+fn snapshot_past_the_waypoint(world: &mut World, leader: usize) -> Pg {
     let published = world.store.cluster.status.waypoint.clone();
     world.wait_for(ttl(), |world| {
         world.store.cluster.status.waypoint != published
     });
+    world.nodes[leader].pg.clone()
+}
+
+/// Lets only one standby receive the next commits, and returns it.
+fn commit_on_one_standby(world: &mut World, leader: usize) -> usize {
+    let count = world.nodes.len();
+    let holder = other(leader, count);
     for node in (0..count).filter(|it| ![leader, holder].contains(it)) {
         world.inject(Fault::Lag {
             node: number(node),
             millis: 2000,
         });
     }
-    let snapshot = world.nodes[leader].pg.clone();
-    world.wait_for(ttl(), |world| world.nodes[holder].pg.end > snapshot.end + 1);
-    world.revert(leader, snapshot, back);
+    let end = world.nodes[leader].pg.end;
+    world.wait_for(ttl(), |world| world.nodes[holder].pg.end > end + 1);
     holder
+}
+
+/// Silences `holder` for `millis`, and checks that the next writer has its WAL.
+fn assert_is_awaited(world: &mut World, holder: usize, millis: u64) {
+    let written = world.nodes[holder].pg.clone();
+    world.inject(Fault::Isolate {
+        node: number(holder),
+        millis,
+    });
+    world.wait_for(millis + 3 * ttl(), |world| world.writer().is_some());
+    assert!(written.is_prefix_of(&world.nodes[world.writer().unwrap()].pg));
+}
+
+/// Requests a switchover to the member of three that is neither `leader` nor `silent`.
+fn switch_to_the_third(world: &mut World, leader: usize, silent: usize) {
+    let third = (0..3).find(|it| ![leader, silent].contains(it));
+    world.inject(Fault::Switchover {
+        candidate: third.and_then(|it| it.try_into().ok()),
+        leader: true,
+        scheduled: None,
+    });
 }
 
 #[test]
@@ -209,16 +235,44 @@ fn a_reverted_leader_awaits_the_standby_that_has_its_last_commits() {
     // The leader returns within its lease, or after it.
     for (nodes, back) in [(2, 300), (3, 300), (3, 2 * ttl())] {
         history(nodes, STRICT_QUORUM, |world, leader| {
-            let holder = revert_past_the_waypoint(world, leader, back);
-            let written = world.nodes[holder].pg.clone();
-            world.inject(Fault::Isolate {
-                node: number(holder),
-                millis: back + ttl() * 3 / 4,
-            });
-            world.wait_for(back + 4 * ttl(), |world| world.writer().is_some());
-            assert!(written.is_prefix_of(&world.nodes[world.writer().unwrap()].pg));
+            let snapshot = snapshot_past_the_waypoint(world, leader);
+            let holder = commit_on_one_standby(world, leader);
+            world.revert(leader, snapshot, back);
+            assert_is_awaited(world, holder, back + ttl() * 3 / 4);
         });
     }
+}
+
+#[test]
+fn a_switchover_from_a_reverted_leader_awaits_the_standby_that_has_its_last_commits() {
+    // Beside a silent member, a leader that returns after its lease needs about one `ttl` to be heard as a voter.
+    for (back, silence) in [(300, ttl()), (2 * ttl(), ttl() * 3 / 2)] {
+        history(3, STRICT_QUORUM, |world, leader| {
+            let snapshot = snapshot_past_the_waypoint(world, leader);
+            // The reverted leader votes only for a candidate that is not behind it.
+            world.wait_for(ttl(), |world| {
+                world.nodes.iter().all(|it| it.pg.end > snapshot.end + 1)
+            });
+            let holder = commit_on_one_standby(world, leader);
+            world.revert(leader, snapshot, back);
+            switch_to_the_third(world, leader, holder);
+            assert_is_awaited(world, holder, back + silence);
+        });
+    }
+}
+
+#[test]
+fn a_hand_over_does_not_await_a_silent_standby() {
+    history(3, STRICT_QUORUM, |world, leader| {
+        let silent = other(leader, 3);
+        world.inject(Fault::Isolate {
+            node: number(silent),
+            millis: 2 * ttl(),
+        });
+        switch_to_the_third(world, leader, silent);
+        world.next_writer(leader, ttl());
+        assert!(!world.did("may have commits that the last leader"));
+    });
 }
 
 #[test]

@@ -107,15 +107,18 @@ impl Electorate<'_> {
         preferred: impl Fn(&MemberName, &PeerAnswer) -> Option<Why>,
     ) -> Option<Why> {
         let me = &turn.obs.me;
+        let is_ahead =
+            |it: &PeerAnswer| ahead((it.timeline, it.lsn), (turn.my_timeline(), turn.my_lsn()));
+        // A leader sends only WAL that it has flushed. If a voter has more, the leader's disk may have lost commits, so its position proves nothing.
+        let is_voter_ahead = (answers.iter()).any(|(peer, it)| self.votes(peer) && is_ahead(it));
+        let counts =
+            |name: &MemberName| self.votes(name) || (self.leader.matches(name) && !is_voter_ahead);
 
-        let (mut votes, mut behind, mut preference) = (0u32, false, None);
+        let (mut votes, mut preference) = (0u32, None);
         for (peer, answer) in answers.iter().filter(|(peer, _)| self.includes(peer)) {
             let eligible = is_eligible(peer, answer);
             let former = self.leader.matches(peer);
-            if ahead(
-                (answer.timeline, answer.lsn),
-                (turn.my_timeline(), turn.my_lsn()),
-            ) {
+            if is_ahead(answer) {
                 // The former leader may have more than was ever acknowledged.
                 if eligible && !former {
                     return Some(Why::PeerAhead {
@@ -123,7 +126,6 @@ impl Electorate<'_> {
                         lsn: answer.lsn,
                     });
                 }
-                behind = true;
             } else if answer.lsn > Lsn::ZERO && !answer.replaying && !may_confirm(answer) {
                 let equal = is_level(turn, answer);
                 if eligible
@@ -133,13 +135,13 @@ impl Electorate<'_> {
                 {
                     preference = preferred(peer, answer).or(preference);
                 }
-                votes += 1;
+                votes += u32::from(counts(peer));
             }
         }
-        if self.leader.matches(me) && !behind {
+        if self.leader.matches(me) && !is_voter_ahead {
             return preference;
         }
-        let needed = self.sync.quorum + u32::from(!self.includes(me));
+        let needed = self.sync.quorum + u32::from(!counts(me));
         if votes < needed {
             let has_answered = |name: &MemberName| {
                 name.matches(me) || answers.iter().any(|(peer, _)| name.matches(peer))

@@ -204,11 +204,8 @@ pub(in crate::ha) fn await_voters(
     answers: &[(MemberName, PeerAnswer)],
 ) -> Choice {
     let (obs, electorate) = (turn.obs, election::electorate(turn, cluster)?);
-    let is_vouched_for = match cluster.sync.leader.as_ref()?.matches(&obs.me) {
-        true => turn.memory.history.has_led || histories::is_forced(turn, cluster),
-        false => election::request_in_force(turn, cluster).is_some(),
-    };
-    if is_vouched_for || obs.settings.standby_cluster.is_some() {
+    let led_last = turn.memory.history.has_led && cluster.sync.leader.as_ref()?.matches(&obs.me);
+    if led_last || histories::is_forced(turn, cluster) || obs.settings.standby_cluster.is_some() {
         return PASS;
     }
     let heard: Vec<_> = (answers.iter())

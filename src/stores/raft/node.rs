@@ -89,11 +89,20 @@ impl NodeInfo {
     }
 }
 
+/// A leader's request to append, with or without entries, which this node has accepted.
+#[derive(Clone, Copy)]
+struct Heartbeat {
+    from: NodeId,
+    at: Moment,
+    /// The leader's commit index.
+    committed: u64,
+}
+
 /// This node's last contact with the other nodes, used to judge whether its own state is recent.
 #[derive(Default)]
 struct LastContact {
-    /// On a follower: when the leader was last heard, and its commit index at that time.
-    leader: Option<(Moment, u64)>,
+    /// On a follower: the leader's last heartbeat.
+    leader: Option<Heartbeat>,
     /// On the leader: for each node, the term and the send time of the last request that the node acknowledged.
     followers: HashMap<NodeId, (u64, Moment)>,
 }
@@ -699,9 +708,9 @@ impl Node {
                 .iter()
                 .all(|config| config.iter().filter(|id| confirmed(id)).count() * 2 > config.len())
         } else {
-            contact.leader.is_some_and(|(heard, committed)| {
-                now.since(heard) < self.settings().max_timeout
-                    && applied.map_or(0, |last| last.index) >= committed
+            contact.leader.is_some_and(|heard| {
+                now.since(heard.at) < self.settings().max_timeout
+                    && applied.map_or(0, |last| last.index) >= heard.committed
             })
         }
     }

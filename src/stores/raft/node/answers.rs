@@ -14,7 +14,7 @@ use super::super::state::Record;
 use crate::mutex::lock;
 
 use super::Node;
-use super::{Route, propose, read_index};
+use super::{Heartbeat, Route, propose, read_index};
 
 impl Node {
     pub(in crate::stores::raft) async fn answer(self: &Arc<Self>, request: Request) -> Reply {
@@ -40,12 +40,15 @@ impl Node {
                 Reply::Failed("most nodes cannot connect to the sender".to_owned())
             }
             Request::Append(request) => {
-                let heard = (self.clock)();
-                let committed = request.leader_commit.map_or(0, |at| at.index);
+                let heard = Heartbeat {
+                    from: request.vote.leader_id().node_id,
+                    at: (self.clock)(),
+                    committed: request.leader_commit.map_or(0, |at| at.index),
+                };
                 match raft.append_entries(request).await {
                     Ok(response) => {
                         if matches!(response, AppendEntriesResponse::Success) {
-                            lock(&self.contact).leader = Some((heard, committed));
+                            lock(&self.contact).leader = Some(heard);
                         }
                         if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
                             self.set_stranded(false);

@@ -58,6 +58,9 @@ impl Node {
     /// Handles the end of a connection from the node `ended`. If that node led and its process is gone, this node stands for election until there is
     /// a new leader.
     pub(super) async fn succeed(&self, ended: &Introduction) {
+        // The other followers are about to ask, and must not hear of a leader whose connection has ended. Every call does this, because a last
+        // heartbeat can arrive on one connection after another has ended.
+        (lock(&self.contact).leader).take_if(|it| Some(it.from) == ended.node);
         // The leader may have had several connections, and only one call needs to act.
         let (Some(raft), Ok(_once)) = (self.raft(), self.succession.try_lock()) else {
             return;
@@ -67,8 +70,6 @@ impl Node {
         if led.is_none() || led != ended.node || led == self.id() {
             return;
         }
-        // The other followers are about to ask, and must not hear of a leader whose connection has ended.
-        lock(&self.contact).leader = None;
         let (answers, mut canvassed) = tokio::join!(self.answers(ended), self.canvass(&raft));
         if answers {
             return;
@@ -79,10 +80,10 @@ impl Node {
             if attempt > 0 {
                 canvassed = self.canvass(&raft).await;
             }
-            if self.hears_leader(&raft) || elected(&metrics.borrow()) {
+            if elected(&metrics.borrow()) {
                 return;
             }
-            let Some(round_trip) = canvassed else {
+            let Some(round_trip) = canvassed.filter(|_| !self.hears_leader(&raft)) else {
                 tokio::time::sleep(ELECTION_RETRY_DELAY.min).await;
                 continue;
             };

@@ -129,7 +129,7 @@ impl Node {
         let leads = raft.server_metrics().borrow().state == ServerState::Leader;
         let heard = lock(&self.contact).leader;
         (leads && !self.is_departing())
-            || heard.is_some_and(|(at, _)| (self.clock)().since(at) < self.usual().max)
+            || heard.is_some_and(|it| (self.clock)().since(it.at) < self.usual().max)
     }
 
     /// Asks the voters whether they hear a leader. Returns how long it took until a majority had said no, or `None` if there is no such majority.

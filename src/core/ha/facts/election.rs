@@ -20,6 +20,8 @@ pub(in crate::ha) const ROUND_TRIPS: u32 = 6;
 pub(in crate::ha) struct Electorate<'a> {
     leader: &'a MemberName,
     sync: &'a SyncState,
+    /// The timeline that another member than `leader` is known to have written. A winner is recorded before it is promoted.
+    predecessors_timeline: Option<Timeline>,
     /// A member outside the electorate may stand, but needs one more vote.
     outsiders: bool,
 }
@@ -44,11 +46,22 @@ pub(in crate::ha) fn electorate<'a>(
         Synchronous::Priority { .. } => turn.memory.election.is_best(),
         Synchronous::Quorum { .. } => true,
     };
+    let leader = cluster.sync.leader.as_ref()?;
+    let predecessor = last_writer(cluster).filter(|(_, name)| !leader.matches(name));
     Some(Electorate {
-        leader: cluster.sync.leader.as_ref()?,
+        leader,
         sync: &cluster.sync,
+        predecessors_timeline: predecessor.map(|(timeline, _)| timeline),
         outsiders,
     })
+}
+
+/// The newest timeline whose primary the store names, and that member.
+fn last_writer(cluster: &Cluster) -> Option<(Timeline, &MemberName)> {
+    let opener = (cluster.history.as_ref()).and_then(|it| it.entries.last()?.new_leader.as_ref());
+    let published = (cluster.status.waypoint.as_ref()).map(|it| (it.timeline, &it.by));
+    let writers = cluster.timeline().zip(opener).into_iter().chain(published);
+    writers.max_by_key(|(timeline, _)| *timeline)
 }
 
 /// How many bytes of the last leader's WAL `candidate` may lack.
@@ -109,10 +122,14 @@ impl Electorate<'_> {
         let me = &turn.obs.me;
         let is_ahead =
             |it: &PeerAnswer| ahead((it.timeline, it.lsn), (turn.my_timeline(), turn.my_lsn()));
-        // A leader sends only WAL that it has flushed. If a voter has more, the leader's disk may have lost commits, so its position proves nothing.
-        let is_voter_ahead = (answers.iter()).any(|(peer, it)| self.votes(peer) && is_ahead(it));
-        let counts =
-            |name: &MemberName| self.votes(name) || (self.leader.matches(name) && !is_voter_ahead);
+        let voters_ahead =
+            || (answers.iter()).filter(|(peer, it)| self.votes(peer) && is_ahead(it));
+        // A leader sends only WAL that it has flushed. If a voter has more of that WAL, the leader may have lost commits, and cannot vouch for them.
+        let is_leader_doubted = voters_ahead()
+            .any(|(_, it)| it.timeline.is_none() || it.timeline != self.predecessors_timeline);
+        let counts = |name: &MemberName| {
+            self.votes(name) || (self.leader.matches(name) && !is_leader_doubted)
+        };
 
         let (mut votes, mut preference) = (0u32, None);
         for (peer, answer) in answers.iter().filter(|(peer, _)| self.includes(peer)) {
@@ -138,7 +155,7 @@ impl Electorate<'_> {
                 votes += u32::from(counts(peer));
             }
         }
-        if self.leader.matches(me) && !is_voter_ahead {
+        if self.leader.matches(me) && voters_ahead().next().is_none() {
             return preference;
         }
         let needed = self.sync.quorum + u32::from(!counts(me));

@@ -112,7 +112,7 @@ pub enum RewindError {
 /// Whether a later attempt can get past what has made pg_rewind fail.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Obstacle {
-    /// It needs WAL that is not here, and there is no archive.
+    /// It needs WAL that is invalid, or that is not here while there is no archive.
     WalIsGone,
     /// The archive has not supplied that WAL. A `restore_command` does not say whether it ever will.
     WalIsNotSupplied,
@@ -238,16 +238,14 @@ async fn rewind(
         let restore = request
             .restore_command
             .filter(|command| !command.is_empty());
-        // pg_rewind strays onto another timeline's WAL if the history file lists timelines that a restore has not reached.
-        let has_strayed = output.stderr.contains("could not read WAL record")
-            && output.stderr.contains("incorrect prev-link");
-        let obstacle = if has_strayed || missing.is_some() && restore.is_none() {
-            Obstacle::WalIsGone
-        } else if missing.is_some() || output.stderr.contains("could not restore file") {
-            Obstacle::WalIsNotSupplied
-        } else {
-            Obstacle::Other
-        };
+        let obstacle =
+            if has_met_invalid_record(&output.stderr) || missing.is_some() && restore.is_none() {
+                Obstacle::WalIsGone
+            } else if missing.is_some() || output.stderr.contains("could not restore file") {
+                Obstacle::WalIsNotSupplied
+            } else {
+                Obstacle::Other
+            };
         let restore = restore.filter(|_| !restores_itself);
         // If one segment is missing twice, fetching it did not help.
         if let (Some(segment), Some(restore)) = (missing, restore)
@@ -281,6 +279,17 @@ async fn rewind(
         directory::remove(&slots, directory::Removal::SlotsOfRewindSource)?;
     }
     Ok(())
+}
+
+/// Whether pg_rewind has read the local WAL and found no valid record where it needs one. It gives a reason after the position only in that case,
+/// and not if a file could not be read.
+///
+/// That happens when it looks on the wrong timeline: one that a restore has not reached, or the one before a promotion that ended without a
+/// checkpoint.
+fn has_met_invalid_record(printed: &str) -> bool {
+    (printed.lines())
+        .filter_map(|line| line.split_once(" WAL record at "))
+        .any(|(_, rest)| rest.contains(": "))
 }
 
 /// The bytes done and their total in a line such as ` 4096/81920 kB (5%) copied`.
@@ -464,6 +473,20 @@ mod tests {
             copied("pg_rewind: need to copy 52 MB (total source directory size is 70 MB)"),
             None
         );
+    }
+
+    #[test]
+    fn an_invalid_record_is_told_from_a_file_that_cannot_be_read() {
+        for text in [
+            "pg_rewind: error: could not read WAL record at 0/3000060: record with incorrect prev-link 0/3000000 at 0/3000060\n",
+            "pg_rewind: error: could not find previous WAL record at 0/500B190: invalid record length at 0/500B190: wanted 24, got 0\n",
+        ] {
+            assert!(has_met_invalid_record(text), "{text}");
+        }
+        assert!(!has_met_invalid_record(
+            "pg_rewind: error: could not read file \"/d/pg_wal/000000010000000000000005\": Input/output error\n\
+             pg_rewind: error: could not find previous WAL record at 0/500B190\n"
+        ));
     }
 
     #[test]

@@ -127,7 +127,8 @@ fn a_switchover_ends_a_backup_by_a_replica_and_the_next_leader_has_one_made() {
         !at_work(replica, "server").is_empty()
     });
     replica.signal(Signal::KILL);
-    wait_until("nobody is let in without an agent", TIMEOUT, || {
+    // The server forks for each connection. Such a process lasts until the other member misses the leader's polls and cancels the backup.
+    wait_until("nobody is let in without an agent", BACKUP_TIMEOUT, || {
         at_work(replica, "server").is_empty()
     });
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use crate::cluster::WalLink;
 use crate::ha::memory::Memory;
 use crate::ha::observation::Upstream;
-use crate::types::{Lsn, MemberName, Moment};
+use crate::types::{Lsn, MemberName, Moment, Timeline};
 
 /// What the routes to a vacant key keep.
 #[derive(Debug, Clone, PartialEq, Default)]
@@ -39,6 +39,8 @@ pub(super) struct Waits {
     /// When this member began to leave the key to one that has less WAL to replay.
     pub(super) readier_awaited: Option<Moment>,
     pub(super) catch_up: Option<CatchUp>,
+    /// How far the last leader had written, by the answers of its voters. It stays true if they fall silent.
+    pub(super) flushed_by_leader: Option<(Timeline, Lsn)>,
 }
 
 /// An election in which this standby lacks WAL (`catch_up`).
@@ -93,6 +95,10 @@ pub(super) struct TakeoverMemory {
 impl ElectionMemory {
     pub(in crate::ha) fn is_best(&self) -> bool {
         self.best_copy.is_best
+    }
+
+    pub(in crate::ha) fn flushed_by_leader(&self) -> Option<(Timeline, Lsn)> {
+        self.waits.flushed_by_leader
     }
 
     pub(in crate::ha) fn has_previous_lease(&self) -> bool {

@@ -308,6 +308,9 @@ fn elect(turn: &mut Turn<'_>, cluster: &Cluster, vacancy: &Vacancy, route: Route
     let Some(answers) = turn.answers(&targets) else {
         return (Step::AskPeers { targets }, Why::AskingPeers);
     };
+    let flushed = election::electorate(turn, cluster).and_then(|it| it.flushed_by_leader(&answers));
+    let waits = &mut turn.memory.election.waits;
+    waits.flushed_by_leader = waits.flushed_by_leader.max(flushed);
     if let Some(request) = request
         && let Some(choice) = manual(turn, request, &answers)
             .or_else(|| leave_to_site(turn, cluster, request, &answers))

@@ -20,8 +20,8 @@ pub(in crate::ha) const ROUND_TRIPS: u32 = 6;
 pub(in crate::ha) struct Electorate<'a> {
     leader: &'a MemberName,
     sync: &'a SyncState,
-    /// The timeline that another member than `leader` is known to have written. A winner is recorded before it is promoted.
-    predecessors_timeline: Option<Timeline>,
+    /// The newest timeline whose primary is known, and that member. It need not be `leader`, because a winner is recorded before it is promoted.
+    last_writer: Option<(Timeline, &'a MemberName)>,
     /// A member outside the electorate may stand, but needs one more vote.
     outsiders: bool,
 }
@@ -46,22 +46,21 @@ pub(in crate::ha) fn electorate<'a>(
         Synchronous::Priority { .. } => turn.memory.election.is_best(),
         Synchronous::Quorum { .. } => true,
     };
-    let leader = cluster.sync.leader.as_ref()?;
-    let predecessor = last_writer(cluster).filter(|(_, name)| !leader.matches(name));
     Some(Electorate {
-        leader,
+        leader: cluster.sync.leader.as_ref()?,
         sync: &cluster.sync,
-        predecessors_timeline: predecessor.map(|(timeline, _)| timeline),
+        // The WAL of a standby cluster is the remote primary's.
+        last_writer: (writers(cluster).max_by_key(|(timeline, _)| *timeline))
+            .filter(|_| turn.obs.settings.standby_cluster.is_none()),
         outsiders,
     })
 }
 
-/// The newest timeline whose primary the store names, and that member.
-fn last_writer(cluster: &Cluster) -> Option<(Timeline, &MemberName)> {
+/// The members that opened the newest timeline and published the waypoint, each with its timeline.
+pub(in crate::ha) fn writers(cluster: &Cluster) -> impl Iterator<Item = (Timeline, &MemberName)> {
     let opener = (cluster.history.as_ref()).and_then(|it| it.entries.last()?.new_leader.as_ref());
     let published = (cluster.status.waypoint.as_ref()).map(|it| (it.timeline, &it.by));
-    let writers = cluster.timeline().zip(opener).into_iter().chain(published);
-    writers.max_by_key(|(timeline, _)| *timeline)
+    cluster.timeline().zip(opener).into_iter().chain(published)
 }
 
 /// How many bytes of the last leader's WAL `candidate` may lack.
@@ -110,6 +109,26 @@ impl Electorate<'_> {
         self.outsiders || self.includes(name)
     }
 
+    /// The furthest position that the recorded leader must have flushed, because a voter has received it. One that may be inside a record proves
+    /// nothing, since a sound disk drops an incomplete record after a crash.
+    pub(in crate::ha) fn flushed_by_leader(
+        &self,
+        answers: &[(MemberName, PeerAnswer)],
+    ) -> Option<(Timeline, Lsn)> {
+        let (timeline, _) = self.last_writer.filter(|(_, it)| self.leader.matches(it))?;
+        (answers.iter())
+            .filter(|(peer, it)| self.votes(peer) && it.in_recovery)
+            .filter(|(_, it)| it.timeline == Some(timeline) && is_record_end(it.lsn))
+            .map(|(_, it)| (timeline, it.lsn))
+            .max()
+    }
+
+    /// Whether the recorded leader has been the primary on `timeline` or on a later one.
+    fn has_leader_written(&self, timeline: Option<Timeline>) -> bool {
+        self.last_writer
+            .is_some_and(|(last, writer)| self.leader.matches(writer) || timeline > Some(last))
+    }
+
     /// Returns the first reason why this member must not take the key. A mere preference for another member comes last. The caller has already
     /// checked for a running primary.
     pub(in crate::ha) fn objection(
@@ -120,13 +139,14 @@ impl Electorate<'_> {
         preferred: impl Fn(&MemberName, &PeerAnswer) -> Option<Why>,
     ) -> Option<Why> {
         let me = &turn.obs.me;
-        let is_ahead =
-            |it: &PeerAnswer| ahead((it.timeline, it.lsn), (turn.my_timeline(), turn.my_lsn()));
+        let mine = (turn.my_timeline(), turn.my_lsn());
+        let is_ahead = |it: &PeerAnswer| ahead((it.timeline, it.lsn), mine);
         let voters_ahead =
             || (answers.iter()).filter(|(peer, it)| self.votes(peer) && is_ahead(it));
         // A leader sends only WAL that it has flushed. If a voter has more of that WAL, the leader may have lost commits, and cannot vouch for them.
-        let is_leader_doubted = voters_ahead()
-            .any(|(_, it)| it.timeline.is_none() || it.timeline != self.predecessors_timeline);
+        let is_leader_doubted = voters_ahead().any(|(_, it)| self.has_leader_written(it.timeline))
+            || (turn.memory.election.flushed_by_leader())
+                .is_some_and(|(timeline, lsn)| ahead((Some(timeline), lsn), mine));
         let counts = |name: &MemberName| {
             self.votes(name) || (self.leader.matches(name) && !is_leader_doubted)
         };
@@ -155,7 +175,7 @@ impl Electorate<'_> {
                 votes += u32::from(counts(peer));
             }
         }
-        if self.leader.matches(me) && voters_ahead().next().is_none() {
+        if self.leader.matches(me) && !is_leader_doubted && voters_ahead().next().is_none() {
             return preference;
         }
         let needed = self.sync.quorum + u32::from(!counts(me));
@@ -196,6 +216,12 @@ impl Electorate<'_> {
 /// Whether the peer still streams WAL although the cluster has no leader. It will disconnect shortly, and until then its position is not final.
 pub(in crate::ha) fn may_confirm(answer: &PeerAnswer) -> bool {
     answer.streaming && answer.wal_link == WalLink::Kept
+}
+
+/// Whether a flushed or received position is known to be the end of a record. A server flushes and sends whole records or whole pages.
+pub(in crate::ha) fn is_record_end(lsn: Lsn) -> bool {
+    const SMALLEST_PAGE_BYTES: u64 = 1024;
+    !lsn.0.is_multiple_of(SMALLEST_PAGE_BYTES)
 }
 
 /// Whether `theirs` is ahead of `mine`. If the timelines differ, the newer one is ahead: the older one is either a prefix of it, or has a tail that

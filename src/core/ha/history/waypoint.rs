@@ -13,8 +13,6 @@ use crate::ha::sync;
 use crate::ha::turn::{Choice, PASS, Turn, stop};
 use crate::types::{Lsn, MemberName, Timeline};
 
-/// A server flushes and sends whole records or whole pages. So a position is the end of a record unless it is a multiple of this.
-const SMALLEST_PAGE_BYTES: u64 = 1024;
 /// How soon a synchronous standby is asked again for its position.
 const POLL_MILLIS: u64 = 200;
 
@@ -55,7 +53,7 @@ pub fn next(obs: &Observation, memory: &Memory) -> Option<Waypoint> {
             ..next.clone()
         }
     });
-    let is_record_end = !lsn.0.is_multiple_of(SMALLEST_PAGE_BYTES);
+    let is_record_end = election::is_record_end(lsn);
     (lsn > begin && is_record_end && !is_old && lacks_own(&turn, cluster).is_none()).then_some(next)
 }
 
@@ -128,16 +126,9 @@ pub(in crate::ha) fn others(turn: &Turn<'_>, cluster: &Cluster) -> Vec<String> {
 
 /// Whether no other member can have a copy. A store forgets members that stay away, so it must be this member's own, and show no other's work.
 pub(in crate::ha) fn is_alone(turn: &Turn<'_>, cluster: &Cluster) -> bool {
-    let opener = cluster
-        .history
-        .as_ref()
-        .and_then(|it| it.entries.last()?.new_leader.as_ref());
-    let mut writers = opener
-        .into_iter()
-        .chain(cluster.status.waypoint.as_ref().map(|it| &it.by));
     turn.obs.settings.has_own_store
         && others(turn, cluster).is_empty()
-        && writers.all(|it| *it == turn.obs.me)
+        && election::writers(cluster).all(|(_, it)| *it == turn.obs.me)
 }
 
 fn others_of(me: &MemberName, cluster: &Cluster) -> Vec<String> {

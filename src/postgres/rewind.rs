@@ -238,14 +238,15 @@ async fn rewind(
         let restore = request
             .restore_command
             .filter(|command| !command.is_empty());
-        let obstacle =
-            if has_met_invalid_record(&output.stderr) || missing.is_some() && restore.is_none() {
-                Obstacle::WalIsGone
-            } else if missing.is_some() || output.stderr.contains("could not restore file") {
-                Obstacle::WalIsNotSupplied
-            } else {
-                Obstacle::Other
-            };
+        let is_invalid =
+            has_met_invalid_record(&output.stderr) || has_met_invalid_record(&output.stdout);
+        let obstacle = if is_invalid || missing.is_some() && restore.is_none() {
+            Obstacle::WalIsGone
+        } else if missing.is_some() || output.stderr.contains("could not restore file") {
+            Obstacle::WalIsNotSupplied
+        } else {
+            Obstacle::Other
+        };
         let restore = restore.filter(|_| !restores_itself);
         // If one segment is missing twice, fetching it did not help.
         if let (Some(segment), Some(restore)) = (missing, restore)

@@ -275,12 +275,11 @@ pub fn choose<'a>(
         }
         Target::Position(lsn) => latest_first.filter(|made| made.end <= *lsn).collect(),
         // The target's position is unknown, so take the first backup, which precedes every reachable target.
-        Target::Name(_) | Target::Transaction(_) => {
-            let has_wal = |made: &&BackupInfo| {
-                !made.is_kept || epoch.and_then(|it| made.gap_in(it)).is_none()
-            };
-            ours.iter().copied().filter(has_wal).collect()
-        }
+        Target::Name(_) | Target::Transaction(_) => ours
+            .iter()
+            .copied()
+            .filter(|made| has_later_wal(made, epoch))
+            .collect(),
     };
     let best = *starts.first().ok_or_else(outside)?;
     starts.retain(|made| obstacle(made).is_none());
@@ -293,6 +292,37 @@ pub fn choose<'a>(
         (None, Some(gap)) => Err(beyond(gap)),
         (None, None) => Err(outside()),
     }
+}
+
+/// The backup to try if a recovery from `tried` has not reached the target, and the gap between the two. Only a recovery shows on which side of a
+/// gap a restore point or a transaction is.
+#[must_use]
+pub fn after_gap<'a>(
+    restore: &Restore,
+    part: &'a Part,
+    epoch: &'a Epoch,
+    tried: &BackupInfo,
+) -> Option<(&'a BackupInfo, &'a Gap)> {
+    if restore.backup.is_some()
+        || !matches!(restore.target, Target::Name(_) | Target::Transaction(_))
+    {
+        return None;
+    }
+    let gap = tried.gap_in(epoch)?;
+    let next = (part.backups.iter())
+        .filter(|made| {
+            made.start >= gap.end && made.is_in(epoch) && has_later_wal(made, Some(epoch))
+        })
+        .find(|made| {
+            made.gap_in(epoch)
+                .is_none_or(|it| !is_in_the_way(it, made, &restore.target))
+        })?;
+    Some((next, gap))
+}
+
+/// Whether the archive goes on after the backup. One that is exempt from expiry outlasts that WAL.
+fn has_later_wal(made: &BackupInfo, epoch: Option<&Epoch>) -> bool {
+    !made.is_kept || epoch.and_then(|it| made.gap_in(it)).is_none()
 }
 
 /// Whether a recovery from `made` is known to end at `gap` before it reaches the target.

@@ -87,18 +87,30 @@ fn a_copy_has_everything_that_is_archived_or_is_none() {
     assert_eq!(node.query("SELECT max(v) FROM sales"), "4");
 }
 
-/// A segment between two backups is lost.
 #[test]
 fn what_lies_before_a_gap_or_after_the_next_backup_can_be_restored() {
+    restores_around_a_gap(&[]);
+}
+
+/// This version reports success although a recovery has not reached its target.
+#[test]
+fn a_gap_does_not_pass_for_the_target_on_postgresql_12() {
+    let programs = crate::versions::fetch("12");
+    restores_around_a_gap(&[("PATRONI_POSTGRESQL_BIN_DIR", programs.trim())]);
+}
+
+/// Loses a segment between two backups, and restores to targets before, in and after it.
+fn restores_around_a_gap(variables: &[(&str, &str)]) {
     let dir = repository();
-    let source = Cluster::start_with(1, &[at(dir.path())]);
+    let source = Cluster::start_with(1, &[variables, &[at(dir.path())]].concat());
     let node = &source.nodes[0];
     node.await_backups(&["full"]);
     node.query("CREATE TABLE sales (v int)");
     let before = write(node, 1);
+    node.query("SELECT pg_create_restore_point('before')");
     write(node, 2);
     archive_everything(node);
-    write(node, 3);
+    let in_gap = node.query("WITH t AS (INSERT INTO sales VALUES (3)) SELECT txid_current()");
     archive_everything(node);
     let segments = files(&dir.path().join("archive/demo"));
     let segments = segments.into_iter();
@@ -112,19 +124,33 @@ fn what_lies_before_a_gap_or_after_the_next_backup_can_be_restored() {
     let ended = node.query(second);
     wait_until("another second", TIMEOUT, || node.query(second) != ended);
     let after = write(node, 4);
+    node.query("SELECT pg_create_restore_point('after')");
     write(node, 5);
     archive_everything(node);
     fs::remove_file(lost).unwrap();
 
-    let variable = "PATRONI_RESTORE_TARGET_TIME";
-    let copies = [("before", &before, "1"), ("after", &after, "1,2,3,4")]
-        .map(|(scope, time, rows)| (copy_of(dir.path(), scope, &[(variable, time)]), rows));
-    for (cluster, rows) in &copies {
-        let node = &cluster.nodes[0];
-        wait_until("the copy leads", RESTORED, || node.is_primary());
-        let there = "SELECT string_agg(v::text, ',' ORDER BY v) FROM sales";
-        assert_eq!(node.query(there), *rows, "{}", node.name);
+    let there = "SELECT string_agg(v::text, ',' ORDER BY v) FROM sales";
+    for (name, time, rows) in [("before", &before, "1"), ("after", &after, "1,2,3,4")] {
+        let copies = [("TIME", time.as_str()), ("NAME", name)].map(|(kind, target)| {
+            let variable = format!("PATRONI_RESTORE_TARGET_{kind}");
+            let scope = format!("{name}-{kind}").to_lowercase();
+            copy_of(
+                dir.path(),
+                &scope,
+                &[variables, &[(variable.as_str(), target)]].concat(),
+            )
+        });
+        for copy in copies.iter().map(|it| &it.nodes[0]) {
+            wait_until("the copy leads", RESTORED, || copy.is_primary());
+            assert_eq!(copy.query(there), rows, "{name}");
+        }
     }
+    let refused = restore_in_place(node, &["--to-xid", &in_gap]).unwrap_err();
+    assert!(refused.contains("was not reached"), "{refused}");
+    assert_eq!(node.query(there), "1,2,3,4,5");
+    restore_in_place(node, &["--to-name", "after"]).unwrap();
+    assert_eq!(node.query(there), "1,2,3,4");
+    node.await_log("the target was not reached before the missing WAL segment");
 }
 
 #[test]

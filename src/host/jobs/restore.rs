@@ -181,13 +181,17 @@ impl JobContext {
                 })
             }
             Err(Ok(Repeat(earlier))) => {
-                if let Some(postmaster) = self.postmaster() {
-                    stop::stop(settings, &postmaster, Mode::Immediate, None, &mut ()).await?;
-                }
+                self.stop_recovered().await?;
                 directory::remove(data_dir, directory::Removal::OwnUnfinished)?;
                 Box::pin(self.restore_found(restore, source, memory, found, Some(earlier))).await
             }
             Err(Err(error)) if restore.target != Target::End && self.postmaster().is_none() => {
+                if let Some(next) = &found.after_gap {
+                    tracing::warn!(backup = backup.label, "{}", causes::line(&error));
+                    directory::remove(data_dir, directory::Removal::OwnUnfinished)?;
+                    check_room(data_dir, source, &next.backup).await?;
+                    return Box::pin(self.restore_found(restore, source, memory, next, None)).await;
+                }
                 // PostgreSQL recognises a target time only by the first commit after it.
                 let advice = match restore.target {
                     Target::Time(_) => {
@@ -209,6 +213,14 @@ impl JobContext {
             }
             Err(Err(error)) => Err(error),
         }
+    }
+
+    /// Stops the server of a recovery whose result is not used.
+    async fn stop_recovered(&self) -> anyhow::Result<()> {
+        if let Some(postmaster) = self.postmaster() {
+            stop::stop(self.settings(), &postmaster, Mode::Immediate, None, &mut ()).await?;
+        }
+        Ok(())
     }
 
     /// A copy of this `JobContext` that runs the restored files with the dynamic configuration from the backups, and that configuration.
@@ -299,7 +311,10 @@ impl JobContext {
             ..
         } = recovered;
         let settings = self.settings();
-        // PostgreSQL itself checks that an explicit target is reached.
+        if end_of_archive::has_missed(settings, &found.restore.target).await? {
+            self.stop_recovered().await?;
+            bail!(end_of_archive::MISSED);
+        }
         if let (Target::End, Some(newest)) = (&found.restore.target, &found.newest) {
             end_of_archive::check(settings, newest).await?;
         }

@@ -1,8 +1,9 @@
-//! Checks that a recovery reached the end of the archive. PostgreSQL treats missing or damaged WAL as the end, and reports success.
+//! Checks that a recovery reached its target or the end of the archive. PostgreSQL treats missing or damaged WAL as the end, and reports success.
 
 use anyhow::{Context as _, bail};
 
 use crate::backup::timelines::NewestSegment;
+use crate::config::restore::Target;
 use crate::postgres::comparison::HistoryEntry;
 use crate::postgres::control::wal_file;
 use crate::postgres::wal::archive;
@@ -59,6 +60,25 @@ pub(in crate::host) async fn probe(settings: &Settings, command: &str) -> anyhow
         (None, None) => {}
     }
     Ok(())
+}
+
+/// Why a recovery has failed for which [`has_missed`] holds.
+pub(in crate::host) const MISSED: &str = "the WAL ended before the target";
+
+/// Whether the last recovery ran out of WAL before its restore point or transaction. PostgreSQL 12 and earlier report success then, and leave the
+/// target blank in the timeline's history. Other targets are compared with the archive's gaps before the restore.
+pub(in crate::host) async fn has_missed(
+    settings: &Settings,
+    target: &Target,
+) -> anyhow::Result<bool> {
+    let blank = match target {
+        Target::Name(_) => "at restore point \"\"",
+        Target::Transaction(_) => "before transaction 0",
+        Target::End | Target::Time(_) | Target::Position(_) | Target::Backup(_) => {
+            return Ok(false);
+        }
+    };
+    Ok(end(settings).await?.0.reason == blank)
 }
 
 /// Where the recovery left the last timeline, and the size of a segment.

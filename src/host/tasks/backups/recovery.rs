@@ -12,7 +12,7 @@ use super::{end_of_archive, half_dropped, program};
 use crate::backup::options::{Address, CURRENT_TIMELINE_OPTION, WorkDirectory};
 use crate::backup::{gate, restoring};
 use crate::config::limits;
-use crate::config::restore::Target;
+use crate::config::restore::{Restore, Target};
 use crate::postgres::Settings;
 use crate::postgres::directory::{self, Removal};
 use crate::postgres::files::write::clean_auto_conf;
@@ -97,77 +97,117 @@ impl Recovery<'_> {
         check: impl Fn() -> anyhow::Result<()>,
         work: impl AsyncFn(&Settings) -> anyhow::Result<T>,
     ) -> anyhow::Result<(T, Vec<String>)> {
-        let Recovery {
-            address,
-            found,
-            data_dir,
-            ..
-        } = *self;
-        let not_reached =
-            |reason: String| anyhow!("{} was not reached: {reason}", found.restore.target);
-        let scratch = ScratchServer::prepare(self.work_dir, data_dir, self.settings)?;
-        let spaces = self.work_dir.join("tablespaces");
-        let own = WorkDirectory::of(&self.settings.data_dir);
-        let mut restore = found.restore.clone();
+        let scratch = ScratchServer::prepare(self.work_dir, self.data_dir, self.settings)?;
+        let (mut found, mut restore) = (self.found, self.found.restore.clone());
         loop {
-            program::create_directory(data_dir)?;
-            let timeline = [CURRENT_TIMELINE_OPTION];
-            program::restore_beside(address, &found.backup, data_dir, &spaces, &timeline).await?;
+            program::create_directory(self.data_dir)?;
+            let (spaces, timeline) = (self.work_dir.join("tablespaces"), [CURRENT_TIMELINE_OPTION]);
+            program::restore_beside(
+                self.address,
+                &found.backup,
+                self.data_dir,
+                &spaces,
+                &timeline,
+            )
+            .await?;
             check()?;
-            clean_auto_conf(&scratch.settings)?;
-            tokio::fs::write(data_dir.join("recovery.signal"), "").await?;
-            let recovery = restoring::recovery(
-                &restore,
-                gate::without(&found.barred, &address.restore_command_at(data_dir)),
-                None,
-            );
-            let recovery = recovery
-                .iter()
-                .map(|(name, value)| format!("{name}={value}"));
-            let options: Vec<String> = recovery.chain(self.options.iter().cloned()).collect();
-            let mut server = std::pin::pin!(scratch.run(&options));
-            let using = async {
-                scratch.recovered().await.map_err(not_reached)?;
-                let warnings = half_dropped::find(&scratch.settings).await?;
-                if !warnings.is_empty()
-                    && restore == found.restore
-                    && let Some(earlier) = half_dropped::before_the_drop(
-                        (address, &own),
-                        &scratch.settings,
-                        &found.backup,
-                        &restore,
-                    )
-                    .await?
-                {
-                    return Ok(Err(earlier));
+            restore = match self.replay(&scratch, found, &restore, &work).await? {
+                Attempt::Done(result, warnings) => return Ok((result, warnings)),
+                Attempt::Repeat(earlier) => *earlier,
+                Attempt::Missed(reason) => {
+                    let Some(next) = found.after_gap.as_deref() else {
+                        return Err(self.not_reached(&reason));
+                    };
+                    tracing::warn!(backup = found.backup.label, "{}", self.not_reached(&reason));
+                    found = next;
+                    next.restore.clone()
                 }
-                if let (Target::End, Some(newest)) = (&restore.target, &found.newest) {
-                    let reached = end_of_archive::check(&scratch.settings, newest).await;
-                    reached.map_err(|error| not_reached(causes::line(&error)))?;
-                }
-                anyhow::Ok(Ok((
-                    work(&scratch.settings).await?,
-                    [&found.warnings[..], &warnings].concat(),
-                )))
             };
-            let used = tokio::select! {
-                ended = &mut server => return Err(not_reached(scratch::exit_reason(&ended?))),
-                used = using => used?,
-            };
-            if let pidfile::Found::Postmaster(server) = pidfile::find(&scratch.settings) {
-                server.signal(rustix::process::Signal::INT)?;
-            }
-            let ended = server.await?;
-            if !ended.status.success() || directory::is_standby(data_dir) {
-                return Err(not_reached(scratch::exit_reason(&ended)));
-            }
-            restore = match used {
-                Ok(done) => return Ok(done),
-                Err(earlier) => earlier,
-            };
-            for used in [data_dir.to_owned(), spaces.clone()] {
+            for used in [self.data_dir.to_owned(), spaces] {
                 spawn_blocking(move || directory::remove(&used, Removal::Scratch)).await??;
             }
+            check_room(self.data_dir, found.backup.size).await?;
         }
     }
+
+    /// Runs the scratch server on the files of `found`, up to the target of `restore`.
+    async fn replay<T>(
+        &self,
+        scratch: &ScratchServer,
+        found: &Found,
+        restore: &Restore,
+        work: &impl AsyncFn(&Settings) -> anyhow::Result<T>,
+    ) -> anyhow::Result<Attempt<T>> {
+        let (address, data_dir) = (self.address, self.data_dir);
+        let own = WorkDirectory::of(&self.settings.data_dir);
+        clean_auto_conf(&scratch.settings)?;
+        tokio::fs::write(data_dir.join("recovery.signal"), "").await?;
+        let recovery = restoring::recovery(
+            restore,
+            gate::without(&found.barred, &address.restore_command_at(data_dir)),
+            None,
+        );
+        let recovery = recovery
+            .iter()
+            .map(|(name, value)| format!("{name}={value}"));
+        let options: Vec<String> = recovery.chain(self.options.iter().cloned()).collect();
+        let mut server = std::pin::pin!(scratch.run(&options));
+        tokio::select! {
+            ended = &mut server => return Ok(Attempt::Missed(scratch::exit_reason(&ended?))),
+            recovered = scratch.recovered() => recovered.map_err(|reason| self.not_reached(&reason))?,
+        }
+        let using = async {
+            if end_of_archive::has_missed(&scratch.settings, &restore.target).await? {
+                return Ok(Attempt::Missed(end_of_archive::MISSED.to_owned()));
+            }
+            let warnings = half_dropped::find(&scratch.settings).await?;
+            if !warnings.is_empty()
+                && *restore == found.restore
+                && let Some(earlier) = half_dropped::before_the_drop(
+                    (address, &own),
+                    &scratch.settings,
+                    &found.backup,
+                    restore,
+                )
+                .await?
+            {
+                return Ok(Attempt::Repeat(Box::new(earlier)));
+            }
+            if let (Target::End, Some(newest)) = (&restore.target, &found.newest) {
+                let reached = end_of_archive::check(&scratch.settings, newest).await;
+                reached.map_err(|error| self.not_reached(&causes::line(&error)))?;
+            }
+            let result = work(&scratch.settings).await?;
+            anyhow::Ok(Attempt::Done(
+                result,
+                [&found.warnings[..], &warnings].concat(),
+            ))
+        };
+        let attempt = tokio::select! {
+            ended = &mut server => return Err(self.not_reached(&scratch::exit_reason(&ended?))),
+            attempt = using => attempt?,
+        };
+        if let pidfile::Found::Postmaster(server) = pidfile::find(&scratch.settings) {
+            server.signal(rustix::process::Signal::INT)?;
+        }
+        let ended = server.await?;
+        if !ended.status.success() || directory::is_standby(data_dir) {
+            return Err(self.not_reached(&scratch::exit_reason(&ended)));
+        }
+        Ok(attempt)
+    }
+
+    fn not_reached(&self, reason: &str) -> anyhow::Error {
+        anyhow!("{} was not reached: {reason}", self.found.restore.target)
+    }
+}
+
+/// How one run of the scratch server has ended.
+enum Attempt<T> {
+    /// The work is done, with this result and these warnings.
+    Done(T, Vec<String>),
+    /// The recovery ended within `DROP DATABASE`, and has to be repeated with this target.
+    Repeat(Box<Restore>),
+    /// The recovery ended before its target, for this reason.
+    Missed(String),
 }

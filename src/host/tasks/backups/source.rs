@@ -3,7 +3,7 @@
 use crate::backup::inventory::{BackupInfo, Inventory, Part, Repository};
 use crate::backup::options::Address;
 use crate::backup::restoring::{self, Unreachable};
-use crate::backup::timelines::NewestSegment;
+use crate::backup::timelines::{Gap, NewestSegment};
 use crate::config::restore::{CURRENT, Restore, Target};
 use crate::stanza::branch::Foreign;
 use crate::types::{PgVersion, SystemId, Timeline};
@@ -32,6 +32,8 @@ pub(in crate::host) struct Found {
     pub(in crate::host) configuration: Option<String>,
     /// In what way the restored data may be less than was asked for.
     pub(in crate::host) warnings: Vec<String>,
+    /// The backup to try next if the target is not reached, because it may be beyond a gap in the archive.
+    pub(in crate::host) after_gap: Option<Box<Found>>,
 }
 
 /// Why no suitable backup was found.
@@ -254,31 +256,42 @@ async fn find_in(
     // The start of the epoch is the fallback if nothing was archived since the restore that began it.
     let since = epoch.as_ref().and_then(|epoch| epoch.since);
     let latest = newest.as_ref().map(|newest| newest.at).or(since);
-    let backup = restoring::choose(restore, part, epoch.as_ref(), latest)?;
-    let is_to_end = |_: &&BackupInfo| restore.target == Target::End;
-    let flaw = backup.flaw().map(|flaw| {
+    let epoch = epoch.as_ref();
+    let first = restoring::choose(restore, part, epoch, latest)?;
+    let starts = std::iter::successors(Some((first, None)), |(tried, _)| {
+        restoring::after_gap(restore, part, epoch?, tried).map(|(next, gap)| (next, Some(gap)))
+    });
+    let starts: Vec<_> = starts.collect();
+    let last = part
+        .backups
+        .last()
+        .filter(|_| restore.target == Target::End);
+    let mut found = None;
+    for (backup, gap) in starts.into_iter().rev() {
+        found = Some(Found {
+            configuration: saved_configuration::load(address, part, last.unwrap_or(backup)).await?,
+            barred: epoch.map_or(&part.foreign, |it| &it.barred).clone(),
+            warnings: warnings(backup, gap),
+            restore: restoring::with_pinned_timeline(restore, backup, epoch),
+            backup: backup.clone(),
+            major: part.major,
+            range: restoring::range(part, latest),
+            newest: newest.clone(),
+            after_gap: found.map(Box::new),
+        });
+    }
+    found.ok_or_else(|| restoring::nothing(restore).into())
+}
+
+/// What users should know about a restore from `backup`. `gap` separates it from a backup that was tried in vain.
+fn warnings(backup: &BackupInfo, gap: Option<&Gap>) -> Vec<String> {
+    let start = format!("the restore starts from the backup {}", backup.label);
+    let skipped = gap.map(|gap| {
         format!(
-            "the restore starts from the backup {}, which {flaw}",
-            backup.label
+            "{start}, because the target was not reached before the missing WAL segment {}",
+            gap.segment
         )
     });
-    let last = part.backups.last();
-    Ok(Found {
-        configuration: saved_configuration::load(
-            address,
-            part,
-            last.filter(is_to_end).unwrap_or(backup),
-        )
-        .await?,
-        barred: epoch
-            .as_ref()
-            .map_or(&part.foreign, |it| &it.barred)
-            .clone(),
-        warnings: flaw.into_iter().collect(),
-        restore: restoring::with_pinned_timeline(restore, backup, epoch.as_ref()),
-        backup: backup.clone(),
-        major: part.major,
-        range: restoring::range(part, latest),
-        newest,
-    })
+    let flaw = backup.flaw().map(|flaw| format!("{start}, which {flaw}"));
+    skipped.into_iter().chain(flaw).collect()
 }

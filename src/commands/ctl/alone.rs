@@ -22,6 +22,8 @@ use crate::stores::{AloneRequest, Document, Expect, Freshness, StoreDisk, Write}
 
 /// A running member takes the request well within this time.
 const PICKUP_TIMEOUT: Duration = Duration::from_secs(15);
+/// A member that has just started looks at its data directory well within this time.
+const READ_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Args)]
@@ -243,7 +245,7 @@ pub(super) async fn call_roll(config: &Config) -> Result<Option<RollCall>, Failu
         caller
             .others
             .iter()
-            .map(|it| caller.ask(it, ANSWER_TIMEOUT)),
+            .map(|it| once_read(|| caller.ask(it, ANSWER_TIMEOUT))),
     );
     let (own, others) = tokio::join!(caller.ask(&caller.host, ANSWER_TIMEOUT), others);
     Ok(Some(RollCall {
@@ -251,6 +253,22 @@ pub(super) async fn call_roll(config: &Config) -> Result<Option<RollCall>, Failu
         own: own.unwrap_or_default(),
         others: caller.others.into_iter().zip(others).collect(),
     }))
+}
+
+/// Repeats the question while the member has not looked at its data directory, so that an empty one does not count as a holder of data.
+async fn once_read<F: Future<Output = Option<Holdings>>>(ask: impl Fn() -> F) -> Option<Holdings> {
+    let mut answer = ask().await?;
+    let repeating = async {
+        while answer.data == Data::Unread {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            if let Some(later) = ask().await {
+                answer = later;
+            }
+        }
+    };
+    // A member that has answered once is alive, and may have data unless it says otherwise.
+    let _ = tokio::time::timeout(READ_TIMEOUT, repeating).await;
+    Some(answer)
 }
 
 /// Fails if another member may have a database, which a member without one must not replace. `cluster` is from this member's store, if it has one.
@@ -294,4 +312,33 @@ async fn refuse_unless_alone(config: &Config, disk: &StoreDisk) -> Result<Holdin
         return error("nothing was changed, because the store has a majority");
     }
     Ok(roll.own)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::RefCell;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_starting_member_is_judged_once_it_has_looked_at_its_data() {
+        // The member is silent after its last answer.
+        for (answers, expected) in [
+            (
+                vec![Data::Unread, Data::Unread, Data::Empty],
+                Some(Data::Empty),
+            ),
+            (vec![Data::Unread], Some(Data::Unread)),
+            (vec![Data::Untold, Data::Empty], Some(Data::Untold)),
+            (vec![], None),
+        ] {
+            let holdings = |data| Holdings {
+                data,
+                ..Holdings::default()
+            };
+            let answers = RefCell::new(answers.into_iter().map(holdings));
+            let answer = once_read(|| std::future::ready(answers.borrow_mut().next())).await;
+            assert_eq!(answer.map(|it| it.data), expected);
+        }
+    }
 }

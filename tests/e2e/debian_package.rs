@@ -53,6 +53,14 @@ fn sql(host: &Container, text: &str) -> Result<String, String> {
     host.shell(&script)
 }
 
+/// Waits for the end of a bootstrap. Its server accepts the superuser before the member has the leader key.
+fn await_leader(host: &Container, patronictl: &str) {
+    wait_until("the member is listed as the leader", TIMEOUT, || {
+        host.shell(&format!("{patronictl} list"))
+            .is_ok_and(|it| it.contains("Leader"))
+    });
+}
+
 fn await_write(host: &Container, text: &str) {
     let mut last = Ok(String::new());
     wait_until("the member takes a write", TIMEOUT, || {
@@ -100,6 +108,7 @@ fn takes_the_place_of_patroni() {
     ))
     .unwrap();
     start(&host);
+    await_leader(&host, "patronictl -c /etc/patroni/config.yml");
     await_write(&host, "create table kept (v int)");
     sql(&host, "insert into kept values (7)").unwrap();
     let system = "select system_identifier from pg_control_system()";
@@ -184,11 +193,10 @@ fn a_fresh_install_starts_as_the_user_of_its_service() {
             env HOME=/var/lib/postgresql howdah {file} >>/tmp/log 2>&1 &"
     ))
     .unwrap();
+    await_leader(&host, "patronictl");
     await_write(&host, "create table kept (v int)");
-    host.shell(
-        "cd / && runuser -u postgres -- psql -wX -c 'table kept' && patronictl list | grep Leader",
-    )
-    .unwrap();
+    host.shell("cd / && runuser -u postgres -- psql -wX -c 'table kept'")
+        .unwrap();
     // A configuration that predates the install may have hooks that need more privileges, so the service must run unconfined.
     host.shell(
         "apt-get remove -y -qq howdah 2>&1

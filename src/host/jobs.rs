@@ -9,6 +9,7 @@ mod launch;
 mod logical_slots;
 mod lost;
 mod meter;
+mod opening;
 mod outdated;
 mod preparing;
 mod promoting;

@@ -1,9 +1,8 @@
 //! Creates what a new cluster offers its users: a database owned by the superuser, and an ordinary role with its own database. They are created while
 //! no client can reach the server.
 
-use std::fs::{self, DirBuilder};
-use std::io;
-use std::os::unix::fs::DirBuilderExt as _;
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 
 use super::Settings;
@@ -18,6 +17,9 @@ const DUPLICATE_DATABASE: &str = "42P04";
 /// The name of the closed server's own access file.
 const HBA_FILE: &str = "pg_hba.conf";
 
+/// A socket's path has at most 107 bytes, which include the private directory's name and its own.
+const LONGEST_PARENT: usize = 107 - "/.newXXXXXX/.s.PGSQL.65535".len();
+
 /// A server that only the agent and the init scripts can reach while they set it up.
 #[derive(Debug)]
 pub struct PrivateServer {
@@ -25,7 +27,7 @@ pub struct PrivateServer {
     pub settings: Settings,
     /// Additional command-line arguments for starting the server.
     pub arguments: Vec<String>,
-    directory: PathBuf,
+    _directory: tempfile::TempDir,
 }
 
 impl PrivateServer {
@@ -35,19 +37,23 @@ impl PrivateServer {
     /// The directory or the access file in it cannot be created.
     pub fn prepare(settings: &Settings) -> Result<PrivateServer, FileError> {
         let configured = settings.unix_socket_directories.iter().flatten();
-        let sockets = configured
-            .map(PathBuf::from)
-            .find(|path| path.is_absolute());
-        let directory = sockets
-            .unwrap_or_else(|| PathBuf::from("/var/run/postgresql"))
-            .join(".new");
-        match DirBuilder::new().mode(0o700).create(&directory) {
-            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
-            made => made.map_err(FileError::wrap("create", &directory))?,
-        }
-        let shown = directory.display().to_string();
+        let usual = ["/var/run/postgresql".into(), std::env::temp_dir()];
+        let mut builder = tempfile::Builder::new();
+        builder
+            .prefix(".new")
+            .permissions(Permissions::from_mode(0o700));
+        // A server that has no socket of its own may be unable to write anywhere but in its data directory.
+        let directory = (configured.map(PathBuf::from).chain(usual))
+            .filter(|path| path.is_absolute() && path.as_os_str().len() <= LONGEST_PARENT)
+            .find_map(|path| builder.tempdir_in(path).ok())
+            .map_or_else(|| builder.tempdir_in(&settings.data_dir), Ok)
+            .map_err(FileError::wrap(
+                "create a socket directory in",
+                &settings.data_dir,
+            ))?;
+        let shown = directory.path().display().to_string();
         // A client that can reach this socket may connect as any role, whatever the cluster's own rules will be.
-        let access = directory.join(HBA_FILE);
+        let access = directory.path().join(HBA_FILE);
         fs::write(&access, "local all all trust\n").map_err(FileError::wrap("write", &access))?;
         Ok(PrivateServer {
             settings: Settings {
@@ -60,16 +66,8 @@ impl PrivateServer {
                 format!("--unix_socket_directories={shown}"),
                 format!("--hba_file={}", access.display()),
             ],
-            directory,
+            _directory: directory,
         })
-    }
-}
-
-impl Drop for PrivateServer {
-    fn drop(&mut self) {
-        let _ = fs::remove_file(self.directory.join(HBA_FILE));
-        // If the directory is not empty, it stays and is reused next time.
-        let _ = fs::remove_dir(&self.directory);
     }
 }
 

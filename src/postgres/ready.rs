@@ -16,7 +16,11 @@ pub use howdah_member::server::Readiness;
 
 /// Asks the local server whether it accepts connections.
 pub async fn ping(settings: &Settings) -> Ping {
-    let address = local_address(settings, &settings.local_host());
+    ping_at(settings, &settings.local_host()).await
+}
+
+async fn ping_at(settings: &Settings, host: &LocalHost) -> Ping {
+    let address = local_address(settings, host);
     // Use an existing role, so that the server logs no error.
     let user = settings.superuser.username.as_deref().unwrap_or("postgres");
     let parameters = [("user", user), ("database", settings.database.as_str())];
@@ -83,10 +87,16 @@ async fn look(settings: &Settings, postmaster: &Postmaster) -> Option<Readiness>
         Some(Status::Stopping) => Some(Readiness::Stopping),
         Some(Status::Starting) => None,
         None if writes_status(settings) => None,
-        None => match ping(settings).await {
-            Ping::Accepting => Some(Readiness::Accepting),
-            Ping::Rejecting | Ping::NoResponse => None,
-        },
+        None => {
+            let answer = match ping(settings).await {
+                // The private server of a bootstrap has only a socket.
+                Ping::NoResponse if file.socket_dir.is_some_and(|it| it.is_absolute()) => {
+                    ping_at(settings, &LocalHost::DefaultSocket).await
+                }
+                answer @ (Ping::Accepting | Ping::Rejecting | Ping::NoResponse) => answer,
+            };
+            matches!(answer, Ping::Accepting).then_some(Readiness::Accepting)
+        }
     }
 }
 

@@ -133,6 +133,8 @@ fn a_copy_does_nothing_outside_until_it_replaces_the_original() {
         node.start();
     }
     let leader = &original.nodes[await_leader(&original, &ALL)];
+    // The copy needs the dynamic configuration, which is stored after the server has started.
+    leader.await_log("initialized a new cluster");
     let source = format!(
         "host=127.0.0.1 port={} user=postgres password=super",
         publisher.port

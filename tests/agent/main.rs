@@ -33,6 +33,7 @@ mod drivers;
 mod extraction;
 mod failsafe;
 mod failures;
+mod first_start;
 mod forks;
 mod gaps;
 mod hazards;

@@ -9,15 +9,15 @@ use anyhow::{Context as _, anyhow, bail};
 use serde_json::Value;
 
 use super::import::Findings;
+use super::opening::InitialContents;
 use super::restore::DataOrigin;
-use crate::config::defaults::Release;
 use crate::ha::observation::JobEnd;
-use crate::host::defaults::raise_mark;
 use crate::host::instance::plan::{Layout, Restored, StartAs};
 use crate::host::instance::server_files::ServerFiles;
 use crate::host::job::Ended;
 use crate::host::tasks::backups::end_of_archive;
 use crate::postgres::copies;
+use crate::postgres::directory;
 use crate::postgres::files::params::{Parameters, PendingRestart};
 use crate::postgres::needs::Needs;
 use crate::postgres::operations;
@@ -27,7 +27,7 @@ use crate::postgres::provision;
 use crate::postgres::scripts;
 use crate::postgres::sql::Target;
 use crate::postgres::stop::{self, Mode};
-use crate::postgres::{self, LocalHost, Settings, bootstrap, files::write};
+use crate::postgres::{LocalHost, Settings, bootstrap, files::write};
 
 use super::JobContext;
 
@@ -112,59 +112,25 @@ impl JobContext {
             Some(directory) => scripts::find(directory)?,
             None => Vec::new(),
         };
-        let limit = settings.pg_ctl_timeout.max(Duration::from_secs(60));
         // Tools written for the `postgres` image wait for the server's second start.
         let bootstrap = &self.plan.bootstrap;
         let has_initial_contents =
             bootstrap.official || bootstrap.import.is_some() || !scripts.is_empty();
         let imported = match has_initial_contents {
-            true => self.initialize_contents(&scripts, limit).await?,
+            true => self.initialize_contents(&scripts).await?,
             false => None,
         };
         let (configured, dynamic) = match &imported {
             Some(findings) => self.with_findings(findings)?,
             None => (self.clone(), None),
         };
-        let raised = configured
-            .with_server_files()?
-            .start(&StartAs::Primary, limit)
-            .await?;
-        if !has_initial_contents {
-            self.populate(settings, true).await?;
-        }
-        // This comes after the scripts, which may create the same extensions without IF NOT EXISTS.
-        if let Some(application) = &self.plan.bootstrap.application {
-            let names = &self.plan.effective.extensions.creatable;
-            provision::extensions(settings, application, names).await;
-        }
-        if imported.is_none() || !self.has_older_pooler().await? {
-            raise_mark(&settings.data_dir, Some(Release::LATEST))
-                .context("record which defaults the cluster has")?;
-        }
-        // Poolers log in as soon as there is a primary. After a failure here, the leader tries again and reports it.
-        if let Some(password) = &self.plan.pooler_password
-            && let Ok(true) = postgres::pooler::provide_role(settings, password).await
-        {
-            tracing::info!(
-                "poolers look users up as the role {}",
-                postgres::pooler::ROLE
-            );
-        }
-        if let Some(citus) = &self.plan.citus {
-            let coordinator = citus.coordinator.as_ref();
-            let coordinator = coordinator.map(|(host, port)| (host.as_str(), *port));
-            postgres::citus::set_up(settings, &citus.database, coordinator)
-                .await
-                .with_context(|| format!("set up Citus in database {:?}", citus.database))?;
-        }
-        Ok(ended(raised, dynamic))
-    }
-
-    /// Whether an import has brought the pooler's role of an older cluster, whose applications rely on its defaults.
-    async fn has_older_pooler(&self) -> anyhow::Result<bool> {
-        let session = provision::session(self.settings(), &self.settings().database).await?;
-        let defaults = postgres::pooler::defaults(&session).await?;
-        Ok(defaults.is_some_and(|it| it < postgres::pooler::Defaults::Reset))
+        let contents = match (has_initial_contents, &imported) {
+            (false, _) => InitialContents::None,
+            (true, None) => InitialContents::Scripted,
+            (true, Some(_)) => InitialContents::Imported,
+        };
+        let configured = configured.with_server_files()?;
+        Ok(ended(configured.set_up_and_open(contents).await?, dynamic))
     }
 
     /// A copy of this `JobContext` whose plan includes what scripts have written into the server's files.
@@ -198,16 +164,12 @@ impl JobContext {
     }
 
     /// Creates the initial contents on a temporary server that clients cannot reach, and then stops that server.
-    async fn initialize_contents(
-        &self,
-        scripts: &[PathBuf],
-        limit: Duration,
-    ) -> anyhow::Result<Option<Findings>> {
+    async fn initialize_contents(&self, scripts: &[PathBuf]) -> anyhow::Result<Option<Findings>> {
         let closed = provision::PrivateServer::prepare(self.settings())?;
         let mut layout = self.layout_for_this_data(&StartAs::Primary, None);
         layout.arguments.extend(closed.arguments.iter().cloned());
         layout.output = Output::StandardOutput;
-        self.launch(&layout, limit).await?;
+        self.launch(&layout, self.first_start_limit()).await?;
         let bootstrap = &self.plan.bootstrap;
         // Import first, so that the configured users and databases override the imported ones.
         let imported = match &bootstrap.import {
@@ -256,7 +218,11 @@ impl JobContext {
 
     /// Creates the users and their databases, and runs the `post_bootstrap` hook (spec/postgres-management.md §7.4). `settings` describes how to
     /// reach the server at this stage. With `replicates`, the replication user is created too.
-    async fn populate(&self, settings: &Settings, replicates: bool) -> anyhow::Result<()> {
+    pub(super) async fn populate(
+        &self,
+        settings: &Settings,
+        replicates: bool,
+    ) -> anyhow::Result<()> {
         let session = Target::local(settings)
             .named("Patroni")
             .statement_limit(None)
@@ -362,11 +328,12 @@ impl JobContext {
             .ok_or_else(|| anyhow!("PostgreSQL exited after recovery"))?;
         let raised = if restart {
             stop::stop(settings, &postmaster, Mode::Fast, None, &mut ()).await?;
-            let limit = settings.pg_ctl_timeout.max(Duration::from_secs(60));
-            self.start(&StartAs::Primary, limit).await?
+            self.open().await?
         } else {
             let layout = self.layout_for_this_data(&StartAs::Primary, None);
             write::write(settings, &layout.wanted)?;
+            // The reload admits clients, whose commits must survive an interruption.
+            directory::mark_complete(&settings.data_dir)?;
             process::reload(&postmaster)?;
             layout.raised
         };

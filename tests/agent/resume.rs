@@ -37,6 +37,11 @@ fn nobody_is_elected_while_the_paused_leader_is_silent() {
 
     wires[old].mend();
     leader.signal(rustix::process::Signal::CONT);
+    // Until it has read the store, the woken member still answers as the primary of the pause.
+    wait_until("a member has taken the leader key", TIMEOUT, || {
+        let answer = standby.ask("GET", "/cluster", "");
+        answer.is_some_and(|(status, body)| status == 200 && body.contains("leader"))
+    });
     cluster.await_healthy();
     Rule::Kept.check(|| cluster.nodes[cluster.await_primary()].query("TABLE t"));
 }

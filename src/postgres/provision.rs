@@ -1,5 +1,5 @@
-//! Creates what a new cluster offers its users: a database owned by the superuser, and an ordinary role with its own database. They are created while
-//! no client can reach the server.
+//! Creates what a new cluster offers its users: a database owned by the superuser, and an ordinary role with its own database. A
+//! [`PrivateServer`] keeps clients out meanwhile.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt as _;

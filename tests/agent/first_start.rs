@@ -48,6 +48,26 @@ fn no_port_is_open_while_a_crash_would_discard_the_data() {
     }
 }
 
+#[test]
+fn an_open_cluster_is_kept_although_its_agent_cannot_connect() {
+    let mut cluster = Cluster::prepare(1);
+    let node = &mut cluster.nodes[0];
+    // The server has no TLS, so only the agent's connections fail.
+    let variables = [
+        ("PATRONI_SUPERUSER_SSLMODE", "require"),
+        ("PATRONI_POSTGRESQL_USE_UNIX_SOCKET", "false"),
+    ];
+    node.environment
+        .extend(variables.map(|it| (it.0.into(), it.1.into())));
+    node.start();
+    node.await_log("connect to the new cluster");
+    node.query(FIRST_COMMIT);
+    node.kill();
+    node.environment.remove(variables[0].0);
+    node.start();
+    assert_eq!(cluster.nodes[cluster.await_primary()].query("TABLE t"), "1");
+}
+
 /// Returns the member whose server listens first.
 fn await_port(cluster: &Cluster) -> usize {
     let mut first = None;

@@ -15,6 +15,9 @@ use crate::postgres::{Settings, citus, pooler};
 
 use super::JobContext;
 
+/// The SQLSTATE class of logins that the access rules or a password refuse.
+const REFUSED_LOGIN: &str = "28";
+
 /// What has been added to the result of initdb. Scripts and imports come with the configured users.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum InitialContents {
@@ -62,9 +65,14 @@ impl JobContext {
         drop(private);
         let raised = self.open().await?;
         // The private server has its own access rules, so it does not show that the cluster's rules admit the agent.
-        if is_bare {
-            let session = provision::session(settings, &settings.database).await;
-            self.incomplete_on_error(session.context("connect to the new cluster"))?;
+        if is_bare && let Err(error) = provision::session(settings, &settings.database).await {
+            if error.code().is_some_and(|it| it.starts_with(REFUSED_LOGIN)) {
+                return Err(error).context("connect to the new cluster");
+            }
+            // Any other failure may pass, and clients may have committed already.
+            tracing::warn!(
+                "cannot connect to the new cluster: {error}. If this lasts, check the superuser's connection settings"
+            );
         }
         Ok(raised)
     }
@@ -72,15 +80,12 @@ impl JobContext {
     /// Marks the data directory as complete, and then starts its server for clients.
     pub(super) async fn open(&self) -> anyhow::Result<PendingRestart> {
         directory::mark_complete(&self.settings().data_dir)?;
-        self.incomplete_on_error(
-            self.start(&StartAs::Primary, self.first_start_limit())
-                .await,
-        )
-    }
-
-    /// Lets the next attempt begin afresh if the server is unusable, because a corrected `bootstrap` section applies only to a new directory.
-    fn incomplete_on_error<T>(&self, result: anyhow::Result<T>) -> anyhow::Result<T> {
+        let result = self
+            .start(&StartAs::Primary, self.first_start_limit())
+            .await;
+        // A corrected `bootstrap` section applies only to a new directory, so one whose server has not come up may be deleted.
         if result.is_err()
+            && self.postmaster().is_none()
             && let Err(error) =
                 directory::mark_incomplete(&self.settings().data_dir, FillMethod::Bootstrap)
         {

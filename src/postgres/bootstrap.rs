@@ -270,6 +270,7 @@ fn add_defaults(arguments: &mut Vec<String>, inputs: &InitdbInputs<'_>) {
 
 /// Makes sure that the data directory is empty, as initdb and pg_basebackup require. Only our own unfinished work is removed.
 fn prepare(settings: &Settings) -> Result<(), BootstrapError> {
+    directory::keep_if_served(&settings.data_dir)?;
     match directory::contents(&settings.data_dir)? {
         directory::Contents::Empty => Ok(directory::finish_clearing(&settings.data_dir)?),
         directory::Contents::Incomplete(_) => Ok(directory::remove(

@@ -245,6 +245,7 @@ pub async fn clone(request: &CloneRequest<'_>) -> Result<String, CloneError> {
             ],
         });
     }
+    directory::keep_if_served(&settings.data_dir)?;
     let mut removal = may_replace(request)?;
     // A method with `keep_data` may fail before it changes anything, so the next one still sets the old data aside.
     let was_cluster = matches!(

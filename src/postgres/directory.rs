@@ -30,6 +30,7 @@ use crate::types::PgVersion;
 
 pub(in crate::postgres) use filling::fill;
 pub use removal::{Removal, remove};
+pub(in crate::postgres) use set_aside::keep_if_served;
 pub use set_aside::{SetAside, check_set_aside, move_aside, remove_diverged, set_aside_diverged};
 
 /// The marker file in a directory that we are still filling. Such a directory is incomplete and may be removed.
@@ -160,6 +161,8 @@ pub enum Contents {
 pub enum FillMethod {
     /// initdb or a custom bootstrap.
     Bootstrap,
+    /// The `post_bootstrap` hook, whose server admits clients too.
+    Hook,
     /// A replica method.
     Clone,
 }
@@ -168,6 +171,7 @@ impl FillMethod {
     fn word(self) -> &'static str {
         match self {
             FillMethod::Bootstrap => "bootstrap",
+            FillMethod::Hook => "hook",
             FillMethod::Clone => "clone",
         }
     }
@@ -175,6 +179,7 @@ impl FillMethod {
     fn of_word(word: &str) -> FillMethod {
         match word {
             "bootstrap" => FillMethod::Bootstrap,
+            "hook" => FillMethod::Hook,
             _ => FillMethod::Clone,
         }
     }

@@ -6,7 +6,8 @@ use howdah::config::cluster_secret::ClusterSecret;
 use howdah::postgres::directory;
 
 use crate::best_copy::{ALL, app, await_rows, prepare};
-use crate::cluster::{Cluster, Node, TIMEOUT, wait_until};
+use crate::cluster::{Cluster, Node, TIMEOUT, give, wait_until};
+use crate::etcd::Etcd;
 
 const FIRST_COMMIT: &str = "CREATE TABLE t AS SELECT 1";
 
@@ -66,6 +67,45 @@ fn an_open_cluster_is_kept_although_its_agent_cannot_connect() {
     node.environment.remove(variables[0].0);
     node.start();
     assert_eq!(cluster.nodes[cluster.await_primary()].query("TABLE t"), "1");
+}
+
+#[test]
+fn what_a_client_commits_during_an_interrupted_hook_is_set_aside() {
+    // Alone, the member bootstraps again. Otherwise it clones the other one.
+    for members in [1, 2] {
+        let etcd = Etcd::start();
+        let (mut cluster, _wires) = Cluster::prepare_over(&etcd, members);
+        let node = &mut cluster.nodes[0];
+        let [hook, space, hold] = ["hook", "space", "hold"].map(|it| node.dir.join(it));
+        std::fs::create_dir(&space).unwrap();
+        give(&space);
+        // The second run of the hook needs the tablespace's location again.
+        let script = format!(
+            "psql \"$1\" -c \"CREATE TABLESPACE s LOCATION '{}'\"\n\
+             [ -e {hold}.ended ] || touch {hold}\n\
+             while [ -e {hold} ]; do sleep 0.1; done\n",
+            space.display(),
+            hold = hold.display()
+        );
+        std::fs::write(&hook, script).unwrap();
+        node.environment.insert(
+            "PATRONI_BOOTSTRAP_POST_BOOTSTRAP".into(),
+            format!("/bin/sh -e {}", hook.display()),
+        );
+        node.start();
+        wait_until("the hook runs", TIMEOUT, || hold.exists());
+        node.query("CREATE TABLE t TABLESPACE s AS SELECT 1");
+        let table = node.query("SELECT pg_relation_filepath('t')");
+        let kept = node.data().with_extension("failed").join(table);
+        node.kill();
+        std::fs::rename(&hold, hold.with_extension("ended")).unwrap();
+        for member in (0..members).rev() {
+            cluster.nodes[member].start();
+            cluster.await_primary();
+        }
+        cluster.await_healthy();
+        assert!(kept.exists(), "{} is gone", kept.display());
+    }
 }
 
 /// Returns the member whose server listens first.

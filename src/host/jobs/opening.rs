@@ -40,6 +40,7 @@ impl JobContext {
         let is_bare = contents == InitialContents::None;
         // A hook that was written for Patroni may connect by any of the server's addresses.
         if is_bare && plan.bootstrap.post_bootstrap.is_some() {
+            directory::mark_incomplete(&settings.data_dir, FillMethod::Hook)?;
             let raised = self
                 .start(&StartAs::Primary, self.first_start_limit())
                 .await?;

@@ -8,7 +8,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use super::{
-    Removal, behind_link, disk, exchange, free_space, outside, remove, size, unusable, with_suffix,
+    FillMethod, Removal, behind_link, disk, exchange, free_space, incomplete, outside, remove,
+    size, unusable, with_suffix,
 };
 use crate::ha::observation::Damage;
 use crate::postgres::files::write::FileError;
@@ -20,6 +21,36 @@ use crate::postgres::files::write::FileError;
 /// Returns the error of the first step that failed. A mount point cannot be moved (resource busy).
 pub fn move_aside(data_dir: &Path) -> Result<PathBuf, FileError> {
     rename_in_place(data_dir, ".failed")
+}
+
+/// Moves an interrupted bootstrap aside if clients could commit in it. One that cannot be kept stays marked, so the next attempt removes it.
+///
+/// # Errors
+/// A link could not be read, or its target could not be created again.
+pub(in crate::postgres) fn keep_if_served(data_dir: &Path) -> Result<(), FileError> {
+    if incomplete(data_dir) != Some(FillMethod::Hook) {
+        return Ok(());
+    }
+    let parts = outside::parts(data_dir)?;
+    let moved = match space_shortage(&behind_link(data_dir), u64::MAX, false) {
+        Ok(Some(reason)) => Err(reason),
+        _ => move_aside(data_dir).map_err(|error| error.to_string()),
+    };
+    match moved {
+        Ok(kept) => tracing::warn!(
+            "a bootstrap was interrupted while its server admitted clients; look for their commits in {}",
+            kept.display()
+        ),
+        Err(reason) => tracing::warn!(
+            "cannot keep the interrupted bootstrap in {}: {reason}. Clients that committed there must repeat their work",
+            data_dir.display()
+        ),
+    }
+    // The next run of the hook expects the locations of its tablespaces.
+    let places = parts.iter().map(|part| &part.place);
+    places
+        .filter(|place| !place.exists() && with_suffix(place, ".failed").exists())
+        .try_for_each(|place| disk::create_private(place))
 }
 
 /// The suffix of a diverged data directory that the settings allow to be deleted. It is kept until the next one replaces it or its space is needed.
@@ -299,6 +330,19 @@ mod tests {
             fs::read_link(failed.join("pg_tblspc/16384")).unwrap(),
             root.path().join("space.failed")
         );
+    }
+
+    #[test]
+    fn only_an_unfinished_directory_that_clients_could_reach_is_kept() {
+        let root = tempfile::tempdir().unwrap();
+        let data = cluster(root.path());
+        keep_if_served(&data).unwrap();
+        for method in [FillMethod::Bootstrap, FillMethod::Clone, FillMethod::Hook] {
+            super::super::mark_incomplete(&data, method).unwrap();
+            keep_if_served(&data).unwrap();
+            let is_kept = root.path().join("data.failed/PG_VERSION").exists();
+            assert_eq!(is_kept, method == FillMethod::Hook, "{method:?}");
+        }
     }
 
     /// pg_upgrade leaves tablespaces like this, and so do two clusters that share one volume.

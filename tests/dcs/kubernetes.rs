@@ -919,6 +919,8 @@ async fn endpoints_outlive_a_restart_of_the_controllers() -> Outcome {
     here.annotate("demo-failover", json!({ "member": "b" }), None)
         .await?;
     let store = here.open("a").await;
+    // Read first, as the HA loop does, so that the store knows of the object above.
+    store.load(Freshness::Recent).await?;
     acquired(&store).await?;
     let sync = r#"{"leader":"a","quorum":0,"sync_standby":"b"}"#;
     done(store.put(Document::Config, "{}", Expect::Absent).await)?;

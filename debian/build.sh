@@ -1,6 +1,8 @@
 #!/bin/sh
 # build.sh [BINARY]: builds a Debian package of the binary and prints its path. The package is for Debian 11, Ubuntu 20.04 and later.
 set -eu
+# The package takes the modes of the files and directories that are made here.
+umask 022
 cd "$(dirname "$0")/.."
 binary=${1:-target/release/howdah}
 version=$(sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml | head -n 1)

@@ -11,6 +11,12 @@ RUN set -eu; \
     groupadd --system --gid 999 postgres; \
     useradd --system --uid 999 --gid 999 --home-dir /var/lib/postgresql --shell /bin/sh postgres; \
     export DEBIAN_FRONTEND=noninteractive; \
+    # Debian 11 has ended. Its mirrors list packages that they have dropped, and Debian's archive takes them over.
+    if grep -qx VERSION_CODENAME=bullseye /etc/os-release \
+        && ! { apt-get update -qq && apt-get install -y -qq --no-install-recommends --download-only "postgresql-$PG_MAJOR"; }; then \
+        sed -Ei 's,//(deb|security)\.,//archive.,' /etc/apt/sources.list; \
+        echo 'Acquire::Check-Valid-Until "false";' >/etc/apt/apt.conf.d/archived; \
+    fi; \
     apt-get update -qq; \
     apt-get install -y -qq --no-install-recommends postgresql-common >/dev/null; \
     sed -i 's/^#\?create_main_cluster.*/create_main_cluster = false/' /etc/postgresql-common/createcluster.conf; \
@@ -70,9 +76,13 @@ STOPSIGNAL SIGTERM
 ENTRYPOINT ["docker-entrypoint.sh"]
 CMD ["patroni"]
 
-FROM ${RUST} AS programs
+# A checkout may have Windows' line ends, and any modes.
+FROM ${RUST} AS source
 USER 0
 COPY . /source
+RUN grep -rlIZ "$(printf '\r')" /source | xargs -0r sed -i 's/\r$//' && chmod -R 755 /source/docker
+
+FROM source AS programs
 RUN ["sh", "/source/docker/compile.sh", "/programs"]
 
 FROM postgresql
@@ -81,7 +91,7 @@ COPY --from=programs /programs /usr/local/bin/
 RUN ["/bin/sh", "-c", "howdah --version"]
 USER 0
 # The scripts that images derived from the official `postgres` image expect.
-COPY docker/docker-entrypoint.sh docker/docker-ensure-initdb.sh docker/gosu /tmp/official/
+COPY --from=source /source/docker/docker-entrypoint.sh /source/docker/docker-ensure-initdb.sh /source/docker/gosu /tmp/official/
 RUN set -eu; \
     /sbin/setcap cap_chown+ep /usr/local/bin/own-volume; \
     rm -f /usr/local/bin/docker-entrypoint.sh; \
@@ -92,7 +102,7 @@ RUN set -eu; \
     sed "s/^#listen_addresses = 'localhost'/listen_addresses = '*'/" "$PG_MAJOR/postgresql.conf.sample" >postgresql.conf.sample; \
     ln -sf ../postgresql.conf.sample "$PG_MAJOR/postgresql.conf.sample"
 USER 999:999
-# The start period is long because a start may have to copy a large cluster. Each check polls for up to a minute: see src/healthcheck.rs.
+# The start period is long because a start may have to copy a large cluster. Each check polls for up to a minute: see src/commands/healthcheck.rs.
 HEALTHCHECK --interval=1s --timeout=75s --start-period=24h --retries=3 CMD ["howdah", "healthcheck", "--watch"]
 ARG PG_VERSION
 ENV PG_VERSION=${PG_VERSION}

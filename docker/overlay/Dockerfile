@@ -3,9 +3,13 @@
 ARG BASE=postgres:17
 ARG RUST=rust:1-bookworm
 
-FROM ${RUST} AS programs
+# A checkout may have Windows' line ends, and any modes.
+FROM ${RUST} AS source
 USER 0
 COPY . /source
+RUN grep -rlIZ "$(printf '\r')" /source | xargs -0r sed -i 's/\r$//' && chmod -R 755 /source/docker
+
+FROM source AS programs
 # A static binary also runs on Alpine, and on a base whose C library is older than this stage's.
 RUN ["sh", "/source/docker/compile.sh", "/programs", "-C", "target-feature=+crt-static"]
 
@@ -14,7 +18,7 @@ FROM ${BASE} AS base
 # The last stage does not inherit the base's variables, so they are saved for the entry point.
 FROM base AS variables
 USER 0
-COPY docker/overlay/variables.sh /
+COPY --from=source /source/docker/overlay/variables.sh /
 RUN ["bash", "/variables.sh", "/saved"]
 
 # The files are copied, because nothing else removes an inherited VOLUME. Up to version 17 the base has one on /var/lib/postgresql/data. It would hide
@@ -22,13 +26,13 @@ RUN ["bash", "/variables.sh", "/saved"]
 FROM scratch
 COPY --from=base / /
 COPY --from=variables /saved /usr/local/share/howdah
-COPY docker/overlay/install.sh /usr/local/share/howdah/
+COPY --from=source /source/docker/overlay/install.sh /usr/local/share/howdah/
 # More packages of the base's distribution, separated by spaces.
 ARG PACKAGES
 RUN ["/bin/sh", "/usr/local/share/howdah/install.sh"]
 
 COPY --from=programs /programs /usr/local/bin
-COPY docker/docker-entrypoint.sh docker/docker-ensure-initdb.sh /usr/local/bin/
+COPY --from=source /source/docker/docker-entrypoint.sh /source/docker/docker-ensure-initdb.sh /usr/local/bin/
 # Fail the build here, with a clear error, if the binary does not run on this base.
 RUN setcap cap_chown+ep /usr/local/bin/own-volume && howdah --version
 

@@ -17,6 +17,8 @@ static CONTENT_POLICY: LazyLock<String> = LazyLock::new(|| {
         .split_once("<script>")
         .and_then(|(_, rest)| rest.split_once("</script>"))
         .map_or("", |(script, _)| script);
+    // A browser hashes the script with Unix line ends, whichever the checkout had.
+    let script = script.replace('\r', "");
     let hash = base64::engine::general_purpose::STANDARD.encode(Sha256::digest(script));
     format!(
         "default-src 'none'; script-src 'sha256-{hash}'; style-src 'unsafe-inline'; img-src data:; connect-src 'self'; \

@@ -59,7 +59,9 @@ const WRITE_COMMAND_TIMEOUT: Duration = Duration::from_secs(180);
 /// Fails if the file cannot be written.
 pub(in crate::host) fn configure(backup: &Backup, data_dir: &Path) -> io::Result<()> {
     let work = WorkDirectory::of(data_dir);
-    place(&work.dir().join(gate::SCRIPT.0), gate::SCRIPT.1)?;
+    // The script is compiled in with the checkout's line ends, and no shell runs those of Windows.
+    let script = gate::SCRIPT.1.replace('\r', "");
+    place(&work.dir().join(gate::SCRIPT.0), &script)?;
     place(
         &work.configuration(),
         &options::configuration(backup, data_dir),

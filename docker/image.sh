@@ -5,24 +5,37 @@
 #   image.sh postgresql [TAG]   the first stage of the Howdah image, which can be built before the binary exists
 #   image.sh NAME [TAG]         consul, control-plane, etcd, haproxy, kubelet, kubernetes, patroni or zookeeper, from Debian's packages
 # PG_MAJOR selects the PostgreSQL version, and with it the Debian release. No release has 14 or 16, so those are overlays on the official image.
-# PG_OLDER="13 15" adds the binaries of older major versions, for `patronictl upgrade`.
+# So is 18 once Debian testing has dropped it. OVERLAY=yes or no overrides that choice.
+# PG_OLDER="13 15" adds the binaries of older major versions, for `patronictl upgrade`. In place of a version, it may name a Howdah image.
 set -eu
 cd "$(dirname "$0")/.."
 what=${1:-howdah}
 major=${PG_MAJOR:-17}
-case $major in
-    13) suite=bullseye ;;
-    14 | 15) suite=bookworm ;;
-    16 | 17) suite=trixie ;;
-    18) suite=forky ;;
-    19) suite=experimental ;;
-    *) echo "image.sh: PG_MAJOR=$major is not known here: 13 to 19 are" >&2; exit 64 ;;
-esac
+suite=$(docker/suite.sh "$major")
+
+# Succeeds if the suite's index was read, and lacks this major version. A mirror that is away must not change what an image is built on.
+is_dropped() {
+    # shellcheck disable=SC2016  # the container's shell expands the variable
+    docker run --rm "$(docker/base.sh "$suite")" sh -c 'apt-get update -qq --error-on=any && [ -z "$(apt-cache madison "$0")" ]' "postgresql-$major" >/dev/null 2>&1
+}
+
 options='' overlay='' packages=${PACKAGES:-}
 case $what in
     howdah | postgresql)
-        case $major in 14 | 16) overlay=yes ;; esac
+        case ${OVERLAY:-}:$major in
+            yes:* | :14 | :16) overlay=yes ;;
+            :18)
+                if [ -z "${BASE:-}" ] && is_dropped; then
+                    echo "image.sh: Debian testing has dropped PostgreSQL 18, so the image is built on the official postgres image" >&2
+                    overlay=yes
+                fi
+                ;;
+            :* | no:*) ;;
+            *) echo "image.sh: OVERLAY=$OVERLAY is not known here: yes and no are" >&2; exit 64 ;;
+        esac
         if [ -n "$overlay" ] && [ -z "${BASE:-}" ]; then
+            # The official images are built on Debian's stable releases.
+            [ "$major" -lt 18 ] || suite=trixie
             BASE=postgres:$major-$suite
             # The extensions that docker/Dockerfile installs.
             for name in pgvector cron pgaudit repack wal2json hypopg partman; do packages="$packages postgresql-$major-$name"; done
@@ -75,17 +88,19 @@ if [ "$what" = postgresql ]; then
     build --quiet --target postgresql --build-arg "BASE=$base" --build-arg "RUST=$base" --build-arg "PG_MAJOR=$major" -t "${2:-howdah-postgresql:$major}" - <docker/Dockerfile
     exit 0
 fi
+
+# A separate build context keeps the target directory from the builder, and the checkout's modes from the image.
+context=$(mktemp -d "${TMPDIR:-/tmp}/howdah-image.XXXXXX")
+trap 'rm -rf "$context"' EXIT
 if [ "$what" != howdah ] && [ "$what" != overlay ]; then
+    install -m 755 -t "$context" "docker/$what"/*
     # Only the classic builder supports these options.
     if [ -n "$options" ]; then build() { DOCKER_BUILDKIT=0 docker build "$@"; }; fi
     # shellcheck disable=SC2086  # empty options must expand to no argument
-    build --quiet $options --build-arg "BASE=$base" -t "${2:-howdah-$what}" "docker/$what"
+    build --quiet $options --build-arg "BASE=$base" -t "${2:-howdah-$what}" "$context"
     exit 0
 fi
 
-# Use a separate build context, so that the whole target directory is not sent to the builder.
-context=$(mktemp -d "${TMPDIR:-/tmp}/howdah-image.XXXXXX")
-trap 'rm -rf "$context"' EXIT
 cp -R --parents docker/overlay docker/compile.sh docker/docker-entrypoint.sh docker/docker-ensure-initdb.sh docker/gosu "$context/"
 cp "docker/${overlay:+overlay/}Dockerfile" "$context/"
 cp "${BINARY:-target/release/howdah}" "$context/howdah"
@@ -109,7 +124,7 @@ set -- --build-arg "BASE=$base" --label "org.opencontainers.image.version=$versi
 set -- "$@" --build-arg "RUST=$base"
 [ -z "$overlay" ] || set -- "$@" --build-arg "PACKAGES=$packages"
 if [ "$what" = howdah ]; then
-    PG_MAJOR=$major BASE=$base docker/image.sh postgresql >/dev/null
+    PG_MAJOR=$major BASE=$base OVERLAY=${overlay:-no} docker/image.sh postgresql >/dev/null
     # shellcheck disable=SC2016  # the container's shell and dpkg-query expand the variables
     package=$(docker run --rm --entrypoint sh "howdah-postgresql:$major" -c 'printenv PG_VERSION || dpkg-query -W -f "\${Version}" "postgresql-$PG_MAJOR"')
     set -- "$@" --build-arg "PG_MAJOR=$major" --build-arg "PG_VERSION=$package"
@@ -117,8 +132,13 @@ fi
 build ${QUIET:+--quiet} "$@" -t "$tag" "$context"
 set -- "$tag"
 for older in ${PG_OLDER:-}; do
-    PG_MAJOR=$older BASE='' docker/image.sh postgresql >/dev/null
-    build --quiet --build-arg "OLDER=howdah-postgresql:$older" --build-arg "NEWER=$1" -t "$1" - <docker/older/Dockerfile >/dev/null
+    case $older in
+        [0-9][0-9])
+            PG_MAJOR=$older BASE='' OVERLAY='' docker/image.sh postgresql >/dev/null
+            older=howdah-postgresql:$older
+            ;;
+    esac
+    build --quiet --build-arg "OLDER=$older" --build-arg "NEWER=$1" -t "$1" - <docker/older/Dockerfile >/dev/null
 done
 # The variant that starts as root, as the image `postgres` does (SECURITY.md).
 printf 'FROM %s\nUSER 0:0\nENV HOME=/root\n' "$1" | build --quiet -t "$1-root" - >/dev/null

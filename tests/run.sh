@@ -96,18 +96,19 @@ missing() {
 packages() {
     local lacking
     lacking=$(
-        missing etcd etcd-server
-        # ZooKeeper needs Java, and openssl creates its certificates.
-        missing java default-jre-headless
-        missing openssl openssl
-        missing /usr/share/java/zookeeper.jar libzookeeper-java
+        ! wanted agent dcs interop || missing etcd etcd-server
+        if wanted dcs; then
+            missing java default-jre-headless
+            missing /usr/share/java/zookeeper.jar libzookeeper-java
+        fi
+        ! wanted postgres agent dcs e2e || missing openssl openssl
         missing unshare util-linux
         # The tests use strace to simulate a hung disk.
-        missing strace strace
+        ! wanted agent dcs || missing strace strace
         # The tests create a separate file system in order to freeze it.
-        missing /sbin/mkfs.ext4 e2fsprogs
-        missing /usr/lib/postgresql/15/bin/postgres postgresql-15
-        missing pgbackrest pgbackrest
+        ! wanted agent e2e chaos || missing /sbin/mkfs.ext4 e2fsprogs
+        ! wanted unit postgres agent archive dcs interop e2e chaos demo || missing /usr/lib/postgresql/15/bin/postgres postgresql-15
+        ! wanted agent archive || missing pgbackrest pgbackrest
         ! wanted agent || missing xz xz-utils
         ! wanted agent || missing /usr/lib/postgresql/15/lib/pg_cron.so postgresql-15-cron
         if with_drivers; then
@@ -331,9 +332,9 @@ fi
 ! wanted dcs interop e2e chaos || do_beside kubernetes
 export BINARY=${BINARY:-target/debug/howdah}
 # The oldest image needs a binary that is linked against its C library. Once that is here it is always used, because a change compiles everything.
-if wanted e2e || [ -d target/glibc ] || { wanted archive e2e chaos demo kubelet && ! grep -qsx VERSION_CODENAME=bookworm /etc/os-release; }; then
+if wanted e2e || [ -d target/glibc ] || wanted archive chaos demo kubelet; then
     ended packages >/dev/null || { cat "$logs/beside-packages.log"; exit 1; }
-    HOWDAH_GLIBC=$(docker/glibc.sh) || exit 1
+    HOWDAH_GLIBC=$(docker/glibc.sh "$(majors | cut -d " " -f 1)") || exit 1
     export HOWDAH_GLIBC
 fi
 PATH=$PATH:$(tests/tool.sh cargo-nextest) || exit 1

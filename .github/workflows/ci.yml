@@ -36,6 +36,5 @@ jobs:
     uses: ./.github/workflows/publish.yml
     secrets: inherit
     permissions:
-      actions: read
       contents: read
       packages: write

@@ -24,28 +24,28 @@ jobs:
     outputs:
       tag: ${{ steps.find.outputs.tag }}
       newest: ${{ steps.find.outputs.newest }}
-    permissions:
-      actions: read
+    env:
+      REGISTRY_USER: ${{ vars.REGISTRY_USER || github.actor }}
+      REGISTRY_TOKEN: ${{ secrets.REGISTRY_TOKEN || secrets.GITHUB_TOKEN }}
     steps:
-      # A tag alone is no release, because its tests may have failed.
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0
+          filter: blob:none
+      - run: echo "$REGISTRY_TOKEN" | docker login --username "$REGISTRY_USER" --password-stdin "${IMAGE%%/*}"
       - id: find
-        env:
-          GH_TOKEN: ${{ github.token }}
         run: |
-          runs=$(gh api --paginate "repos/$GITHUB_REPOSITORY/actions/workflows/ci.yml/runs?per_page=100" --jq '.workflow_runs[]
-            | select(.event == "push" and (.head_branch | test("^v[0-9.]+$"))) | "\(.head_branch) \(.jobs_url)"')
-          newest=
-          while [ -z "$newest" ] && read -r candidate jobs && [ -n "$jobs" ]; do
-            result=$(gh api "$jobs" --jq '.jobs[] | select(.name == "test") | .conclusion')
-            [ "$result" != success ] || newest=$candidate
-          done < <(sort -rV <<<"$runs")
-          if [ "$GITHUB_EVENT_NAME" = push ]; then tag=$GITHUB_REF_NAME; else tag=$newest; fi
-          [ -n "$tag" ] || { echo "no release tag has passed the tests of ci.yml; push one" >&2; exit 1; }
+          tested=
+          [ "$GITHUB_EVENT_NAME" != push ] || tested=$GITHUB_REF_NAME
+          newest=$(.ci/publish newest "$IMAGE" "$tested")
+          tag=${tested:-$newest}
+          [ -n "$tag" ] || { echo "no release has been published as $IMAGE; push a tag, or run ci.yml for it again" >&2; exit 1; }
           printf 'tag=%s\nnewest=%s\n' "$tag" "$newest" >>"$GITHUB_OUTPUT"
 
   build:
     needs: release
     strategy:
+      fail-fast: false
       matrix:
         runner: [ubuntu-24.04, ubuntu-24.04-arm]
     runs-on: ${{ matrix.runner }}
@@ -62,6 +62,8 @@ jobs:
 
   join:
     needs: [release, build]
+    # A build that has failed for one image has still pushed the others.
+    if: ${{ !cancelled() && needs.release.result == 'success' }}
     runs-on: ubuntu-24.04
     env:
       REGISTRY_USER: ${{ vars.REGISTRY_USER || github.actor }}

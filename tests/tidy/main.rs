@@ -6,6 +6,7 @@ mod circles;
 mod citations;
 mod documents;
 mod monitoring;
+mod publish;
 mod secrets;
 mod sections;
 mod text;
@@ -406,19 +407,4 @@ fn the_chart_has_the_version_of_the_program() {
         )),
         "{chart}"
     );
-}
-
-#[test]
-fn a_release_needs_the_tag_of_its_version() {
-    let accepts = |tag: &str| {
-        std::process::Command::new(".ci/publish")
-            .args(["check", tag])
-            .output()
-            .unwrap()
-            .status
-            .success()
-    };
-    let tag = concat!("v", env!("CARGO_PKG_VERSION"));
-    assert!(accepts(tag));
-    assert!(!accepts("v0.1.0") && !accepts(&format!("{tag}-rc1")));
 }

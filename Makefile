@@ -10,15 +10,15 @@ export PG_MAJOR
 help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-10s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
-binary: ## Build the release binary, target/release/howdah
-	@older=$$(docker/glibc.sh) && HOWDAH_GLIBC="$$older" cargo build --release --locked --bin howdah
+binary: ## Build the release binary, target/release/howdah, for any Linux with glibc 2.31 or later
+	@older=$$(docker/glibc.sh $(FOR_IMAGE)) && HOWDAH_GLIBC="$$older" cargo build --release --locked --bin howdah
 
 deb: binary ## Build a Debian package of the release binary
 	@debian/build.sh
 
-# The last minutes of compilation use only one CPU, so the PostgreSQL layers of the image are built in parallel.
+# The PostgreSQL layers of the image are mostly downloaded, so they are built while the compiler runs.
 image: ## Build the image howdah:pg<major>; PG_MAJOR=13 to 19 (default 17); PG_OLDER="13 15" adds older versions for an upgrade
-	@docker/image.sh postgresql >/dev/null & $(MAKE) --no-print-directory binary || { wait; exit 1; }; wait
+	@docker/image.sh postgresql >/dev/null & $(MAKE) --no-print-directory binary FOR_IMAGE=$(PG_MAJOR) || { wait; exit 1; }; wait
 	@docker/image.sh howdah
 
 images: image
@@ -31,9 +31,8 @@ stores: ## Build the Consul, ZooKeeper and Kubernetes servers, for bench
 	@tests/dcs/kubernetes.sh
 
 demo: ## Start the cluster of compose.yaml from a debug build; DEMO=consul, etcd, etcd2, exhibitor, kubernetes, raft or zookeeper selects a file in compose/
-	@case $(DEMO) in consul|etcd|zookeeper) docker/image.sh $(DEMO) ;; etcd2) docker/image.sh etcd ;; exhibitor) docker/image.sh zookeeper; docker/image.sh haproxy ;; kubernetes) docker/image.sh control-plane ;; esac
-	@docker/image.sh postgresql >/dev/null & docker/debug.sh || { wait; exit 1; }; wait
-	@BINARY=target/debug/howdah docker/image.sh howdah howdah-demo:pg$(PG_MAJOR)
+	@docker/demo.sh check $(DEMO)
+	@docker/demo-images.sh $(DEMO) howdah-demo:pg$(PG_MAJOR)
 	@HOWDAH_IMAGE=howdah-demo:pg$(PG_MAJOR) docker/demo.sh up $(DEMO)
 
 demo-down: ## Remove the demo and its data

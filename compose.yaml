@@ -17,6 +17,8 @@ x-variables: &variables
 
 x-confined: &confined
   image: ${HOWDAH_IMAGE:-howdah}
+  # The image is built from this checkout, and no registry has it.
+  pull_policy: never
   read_only: true
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
@@ -27,6 +29,8 @@ x-member: &member
   restart: unless-stopped
   stop_grace_period: 60s
   shm_size: 1g
+  # The image's own check, which Podman drops when it builds. The router waits for it.
+  healthcheck: {test: [CMD, howdah, healthcheck, --watch], interval: 1s, timeout: 75s, start_period: 24h, retries: 3}
   depends_on:
     secret: {condition: service_completed_successfully}
 
@@ -77,17 +81,27 @@ services:
       - sh
       - -c
       - |
+        # After a reboot the router may start before any member leads.
+        leader=LEADER standby=howdah1
+        for member in howdah1 howdah2 howdah3; do
+          if env -u PATRONI_MEMBERS PATRONI_RESTAPI_LISTEN=$$member:8008 howdah healthcheck leader 2>/dev/null; then leader=$$member; else standby=$$member; fi
+        done
         printf '%s\n' "
         Connect (the router follows the primary):
           read-write  postgres://$$DEMO_USER:$$DEMO_PASSWORD@localhost:${HOWDAH_PRIMARY_PORT:-5000}/$$DEMO_USER
           read-only   postgres://$$DEMO_USER:$$DEMO_PASSWORD@localhost:${HOWDAH_REPLICA_PORT:-5001}/$$DEMO_USER
           the page    http://localhost:${HOWDAH_STATS_PORT:-7000}/ui
 
-        Break something:
-          docker compose exec howdah1 patronictl list    # shows which member leads
-          docker compose kill howdah1                    # name the leader: writes go on in a moment
-          docker compose start howdah1                   # it rejoins as a standby
-          docker compose down --volumes                  # removes the demo and its data
+        In another terminal, kill the leader, write again, and bring it back as a standby:
+          docker compose kill $$leader
+          docker compose exec router psql postgres://$$DEMO_USER:$$DEMO_PASSWORD@localhost:5000/$$DEMO_USER -c \"CREATE TABLE IF NOT EXISTS survived (); INSERT INTO survived DEFAULT VALUES\"
+          docker compose start $$leader
+
+        See which member leads:
+          docker compose exec $$standby patronictl list
+
+        Remove the demo and its data:
+          docker compose down --volumes
         "
         exec howdah router
 

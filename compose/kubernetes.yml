@@ -36,6 +36,8 @@ services:
     image: ${CONTROL_PLANE_IMAGE:-howdah-control-plane}
     restart: unless-stopped
     hostname: kubernetes
+    # The image's own check, which Podman drops when it builds. The members wait for it.
+    healthcheck: {test: [CMD, test, -e, /tmp/ready], interval: 2s, timeout: 5s, start_period: 120s}
     environment:
       PODS: howdah1 howdah2 howdah3
     volumes:

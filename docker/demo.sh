@@ -1,6 +1,7 @@
 #!/bin/sh
-# demo.sh up|down [production|raft|consul|etcd|etcd2|exhibitor|kubernetes|zookeeper]
+# demo.sh check|up|down [production|raft|consul|etcd|etcd2|exhibitor|kubernetes|zookeeper]
 # `up` starts the demo cluster, shows its progress until it is healthy, and prints how to use it. `down` removes it with its data.
+# `check` only looks for what would keep it from starting, so that `make demo` can say so before it builds.
 set -eu
 cd "$(dirname "$0")/.."
 action=${1:-up}
@@ -15,16 +16,41 @@ if [ ! -e "$file" ]; then
 fi
 export HOWDAH_PRIMARY_PORT="${HOWDAH_PRIMARY_PORT:-5000}" HOWDAH_REPLICA_PORT="${HOWDAH_REPLICA_PORT:-5001}" HOWDAH_STATS_PORT="${HOWDAH_STATS_PORT:-7000}"
 
+if ! said=$(docker version 2>&1 >/dev/null); then
+    printf '%s\n' "$said" >&2
+    echo "demo: Docker does not answer. Install and start it, and run this as a user who may use it." >&2
+    exit 1
+fi
 if docker compose version >/dev/null 2>&1; then
     tool="docker compose"
 elif command -v docker-compose >/dev/null; then
     tool=docker-compose
 else
-    echo "demo: neither 'docker compose' nor 'docker-compose' is installed" >&2
+    echo "demo: neither 'docker compose' nor 'docker-compose' is installed; install Docker Compose" >&2
     exit 1
 fi
 # shellcheck disable=SC2086  # two words
 compose() { $tool -p "$project" --env-file "$secrets" -f "$file" "$@"; }
+
+# own COMMAND…: runs `docker ps` on the demo's containers. Compose takes most of a second to answer.
+own() { docker ps --filter "label=com.docker.compose.project=$project" "$@"; }
+container() { own --all --filter "label=com.docker.compose.service=$1" --format '{{.Names}}'; }
+
+check_ports() {
+    published=$(own --format '{{.Ports}}') taken='' seen=' '
+    for setting in "HOWDAH_PRIMARY_PORT=$HOWDAH_PRIMARY_PORT" "HOWDAH_REPLICA_PORT=$HOWDAH_REPLICA_PORT" "HOWDAH_STATS_PORT=$HOWDAH_STATS_PORT"; do
+        variable=${setting%=*} port=${setting#*=}
+        case $seen in *" $port "*) echo "demo: port $port is given twice. Set $variable to another one." >&2; taken=yes; continue ;; esac
+        seen="$seen$port "
+        case $published in *":$port->"* | *":$port-"[0-9]* | *"-$port->"*) continue ;; esac
+        # shellcheck disable=SC2016  # bash expands the variable
+        if timeout 2 bash -c ': <>"/dev/tcp/127.0.0.1/$0"' "$port" 2>/dev/null; then
+            echo "demo: another program has port $port. Stop it, or set $variable to a free port, as in: make demo $variable=$((port % 50000 + 10000))" >&2
+            taken=yes
+        fi
+    done
+    [ -z "$taken" ] || exit 1
+}
 
 password() { od -An -N12 -tx1 /dev/urandom | tr -d ' \n'; }
 
@@ -34,6 +60,9 @@ if [ ! -e "$secrets" ] && [ -n "$(docker volume ls -q --filter "label=com.docker
     echo "demo: run 'make demo-down' in that checkout first, or choose another DEMO_PROJECT and HOWDAH_{PRIMARY,REPLICA,STATS}_PORT" >&2
     exit 1
 fi
+[ "$action" = down ] || check_ports
+[ "$action" != check ] || exit 0
+
 # The passwords are generated once and kept until `make demo-down`.
 mkdir -p target
 (umask 077; touch "$secrets")
@@ -49,14 +78,17 @@ if [ "$action" = down ]; then
     exit 0
 fi
 
-compose up -d
-# Ask Docker directly, because Compose takes most of a second to answer.
-member() { docker ps -aq --filter "label=com.docker.compose.project=$project" --filter "label=com.docker.compose.service=howdah$1"; }
+echo "Starting the cluster"
+if ! said=$(compose up -d 2>&1); then
+    printf '%s\n' "$said" >&2
+    compose logs --tail 20 >&2
+    echo "demo: Compose could not start the cluster; its output and the containers' logs are above" >&2
+    exit 1
+fi
 
-echo
 start=$(date +%s)
-first=$(member 1)
-leader=1
+first=$(container howdah1)
+leader=1 standby=2
 while :; do
     # One member reports the state of all. The list is empty until that member reaches the store.
     list=$(docker exec "$first" patronictl list --format tsv 2>/dev/null || true)
@@ -66,13 +98,13 @@ while :; do
         state=$(echo "$list" | awk -F '\t' -v name="howdah$n" '$2 == name { print tolower($4), $5 }')
         case $state in
             'leader running') state=primary; leader=$n; healthy=$((healthy + 1)) ;;
-            *' streaming') state=replica; healthy=$((healthy + 1)) ;;
+            *' streaming') state=replica; standby=$n; healthy=$((healthy + 1)) ;;
             *) state=starting ;;
         esac
         states="$states  howdah$n: $state"
     done
     seconds=$(($(date +%s) - start))
-    printf '\r%3d s%s          ' "$seconds" "$states"
+    [ ! -t 1 ] || printf '\r%3d s%s          ' "$seconds" "$states"
     if [ "$healthy" = 3 ]; then
         case $states in *primary*) break ;; esac
     fi
@@ -84,9 +116,10 @@ while :; do
     fi
     sleep 1
 done
+[ ! -t 1 ] || echo
 echo
-echo
-docker exec "$(member 1)" patronictl list
+docker exec "$first" patronictl list
+leader=$(container "howdah$leader") standby=$(container "howdah$standby")
 . "$(realpath "$secrets")"
 cat <<TEXT
 
@@ -95,9 +128,15 @@ Connect (the router follows the primary):
   read-only   postgres://app:$PATRONI_APPLICATION_PASSWORD@localhost:$HOWDAH_REPLICA_PORT/app
   the page    http://localhost:$HOWDAH_STATS_PORT/ui
 
-Try next:
-  docker exec $(member 1) patronictl list
-  docker exec -it $(member 1) patronictl switchover
-  docker kill $(member "$leader")      # the leader: writes go on in a moment, with everything that was acknowledged
-  make demo-down$([ "$flavour" = production ] || echo " DEMO=$flavour")
+Kill the leader, write again, and bring it back as a standby:
+  docker kill $leader
+  docker exec $(container router) psql postgres://app:$PATRONI_APPLICATION_PASSWORD@localhost:5000/app -c "CREATE TABLE IF NOT EXISTS survived (); INSERT INTO survived DEFAULT VALUES"
+  docker start $leader
+
+See which member leads, or choose another:
+  docker exec $standby patronictl list
+  docker exec -it $standby patronictl switchover
+
+Remove the demo and its data:
+  make demo-down$([ "$flavour" = production ] || echo " DEMO=$flavour")${DEMO_PROJECT:+ DEMO_PROJECT=$DEMO_PROJECT}${DEMO_SECRETS:+ DEMO_SECRETS=$DEMO_SECRETS}
 TEXT

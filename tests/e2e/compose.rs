@@ -7,7 +7,7 @@ use tempfile::TempDir;
 
 use crate::docker::{image, setting, try_docker, wait_until};
 use crate::hosts::shell;
-use crate::manual::commands;
+use crate::manual::{commands, printed_commands};
 use crate::port::free_port;
 use crate::production::PATIENCE;
 
@@ -145,6 +145,50 @@ fn the_page_leads_through_a_failover() {
     assert!(run(&fail).contains("CREATE TABLE"));
     demo.await_check(|said| said.is_ok());
     demo.sql("demo", "TABLE survived").unwrap();
+}
+
+#[test]
+fn the_printed_lines_lead_through_a_failover() {
+    let demo = Checkout::new("lines", &format!("HOWDAH_IMAGE={}", image()));
+    demo.up("demo");
+    let said = demo.compose("logs --no-color router").unwrap();
+    // A test has no terminal.
+    let [kill, write, start, list] =
+        printed_commands(&said).map(|it| it.replace("exec ", "exec -T "));
+    let leads = || {
+        let members = demo.run(&format!("{list} -f tsv")).unwrap();
+        let name = kill.rsplit(' ').next().unwrap();
+        let mut rows = members.lines();
+        rows.any(|row| row.contains(name) && row.contains("\tLeader\t"))
+    };
+    assert!(leads(), "{said}");
+    demo.run(&kill).unwrap();
+    assert!(demo.run(&write).unwrap().contains("INSERT 0 1"));
+    demo.run(&start).unwrap();
+    demo.await_check(|said| said.is_ok());
+    assert!(!leads());
+}
+
+#[test]
+fn the_image_takes_no_line_ends_or_modes_from_the_checkout() {
+    let demo = Checkout::new("windows", "");
+    let name = format!("howdah-windows:{}", std::process::id());
+    let build = format!(
+        "source=$(docker create {})
+        docker cp $source:/usr/local/bin/howdah program; docker rm -v $source
+        files='docker/Dockerfile docker/compile.sh docker/docker-*.sh docker/gosu'
+        sed -i 's/$/\\r/' $files; chmod 600 $files
+        BINARY=program QUIET=1 docker/image.sh howdah {name}",
+        image()
+    );
+    demo.run(&build).unwrap();
+    let describe = |image: &str| {
+        let files = "cd /usr/local/bin; stat -c '%n %a %u' *; sha256sum *.sh gosu";
+        try_docker(&["run", "--rm", image, "sh", "-c", files])
+    };
+    let built = describe(&name);
+    try_docker(&["image", "rm", &format!("{name}-root"), &name]).unwrap();
+    assert_eq!(built.unwrap(), describe(&image()).unwrap());
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! Tests each store's demo from its compose file: starts it, reads and writes through the router, kills the leader, and removes it.
 
 use std::io::{Read as _, Write as _};
-use std::net::TcpStream;
+use std::net::{TcpListener, TcpStream};
 use std::process::Command;
 
 use howdah::clock;
@@ -14,6 +14,8 @@ use testkit::safety::Rule;
 use crate::client::{self, SILENCE};
 use crate::cluster::{Node, TIMEOUT, await_healthy, await_quorum, primary};
 use crate::docker::{Container, docker, setting, wait_until};
+use crate::hosts::shell;
+use crate::manual::printed_commands;
 use crate::port::free_port;
 
 /// One running demo. Dropping it removes its containers and volumes.
@@ -25,22 +27,24 @@ struct Demo {
 }
 
 impl Demo {
-    /// Starts the demo and waits until it reports that it is healthy.
-    fn start(flavour: &'static str) -> Demo {
+    fn new(flavour: &'static str) -> Demo {
         let run =
             setting("HOWDAH_TEST_RUN").unwrap_or_else(|| format!("run{}", std::process::id()));
-        let demo = Demo {
+        Demo {
             flavour,
             project: format!("{run}-demo-{flavour}"),
             folder: TempDir::new().unwrap(),
             ports: [(); 3].map(|()| free_port()),
-        };
-        println!("{}", demo.script("up"));
-        demo
+        }
     }
 
     /// Runs `docker/demo.sh` and returns its output.
     fn script(&self, action: &str) -> String {
+        self.try_script(action)
+            .unwrap_or_else(|said| panic!("demo.sh {action}: {said}"))
+    }
+
+    fn try_script(&self, action: &str) -> Result<String, String> {
         let [primary, replica, statistics] = self.ports.map(|port| port.to_string());
         let output = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/docker/demo.sh"))
             .args([action, self.flavour])
@@ -54,8 +58,11 @@ impl Demo {
             .unwrap();
         let said = [output.stdout, output.stderr].concat();
         let said = String::from_utf8_lossy(&said).into_owned();
-        assert!(output.status.success(), "demo.sh {action}: {said}");
-        said
+        if output.status.success() {
+            Ok(said)
+        } else {
+            Err(said)
+        }
     }
 
     /// The container of a service.
@@ -114,7 +121,8 @@ impl Drop for Demo {
 
 /// Kills the leader's container under load, and starts it again.
 fn fails_over(flavour: &'static str) {
-    let demo = Demo::start(flavour);
+    let demo = Demo::new(flavour);
+    println!("{}", demo.script("up"));
     let members = demo.members();
     let old = primary(&members).clone();
     await_quorum(&members);
@@ -157,6 +165,42 @@ fn fails_over(flavour: &'static str) {
     assert_one_steady_writer(&acks);
     let lost = missing(&acks, primary(&members));
     Rule::Kept.check(|| assert_eq!(lost, Vec::<u64>::new(), "acknowledged and lost"));
+}
+
+#[test]
+fn the_printed_lines_lead_through_a_failover() {
+    let demo = Demo::new("production");
+    let other = TcpListener::bind(("127.0.0.1", demo.ports[2])).unwrap();
+    let refusal = demo.try_script("check").unwrap_err();
+    assert!(
+        refusal.contains("set HOWDAH_STATS_PORT") && refusal.lines().count() == 1,
+        "{refusal}"
+    );
+    drop(other);
+
+    let said = demo.script("up");
+    assert!(said.lines().count() < 40, "{said}");
+    // The demo's own router is no other program.
+    assert_eq!(demo.script("check"), "");
+    let [kill, write, start, list] = printed_commands(&said);
+    let readme = std::fs::read_to_string("README.md").unwrap();
+    let (_, statement) = write.split_once("@localhost").unwrap();
+    assert!(readme.contains(statement), "README.md lacks {statement}");
+
+    let leader = || {
+        let members = shell(&format!("{list} -f tsv")).unwrap();
+        let row = members.lines().find(|it| it.contains("\tLeader\t"));
+        row.and_then(|it| it.split('\t').nth(1).map(str::to_owned))
+    };
+    let old = leader().unwrap();
+    assert!(kill.contains(&old), "{kill}");
+    shell(&kill).unwrap();
+    assert!(shell(&write).unwrap().contains("INSERT 0 1"));
+    shell(&start).unwrap();
+    wait_until("the former leader is a standby", TIMEOUT, || {
+        shell(&list).is_ok_and(|it| it.matches("streaming").count() == 2)
+    });
+    assert_ne!(leader().unwrap(), old);
 }
 
 #[test]

@@ -22,6 +22,14 @@ pub(crate) fn commands(page: &str, heading: &str) -> Vec<String> {
         .collect()
 }
 
+/// The first commands that a demo prints when it has started: to kill its leader, write, start that member again, and list the members.
+pub(crate) fn printed_commands(output: &str) -> [String; 4] {
+    let mut commands = output
+        .lines()
+        .filter_map(|line| Some(line[line.find("  docker ")?..].trim().to_owned()));
+    [(); 4].map(|()| commands.next().unwrap_or_else(|| panic!("{output}")))
+}
+
 /// One compose file from the manual.
 pub(crate) struct Example {
     folder: TempDir,

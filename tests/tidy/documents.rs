@@ -290,6 +290,26 @@ fn the_headline_figures_are_those_of_their_page() {
     }
 }
 
+/// Podman drops an image's health check, so `compose.yaml` repeats it.
+#[test]
+fn the_demo_has_the_health_check_of_the_image() {
+    let recipe = texts("docker/Dockerfile").remove(0).1;
+    let line = recipe
+        .lines()
+        .find_map(|it| it.strip_prefix("HEALTHCHECK "));
+    let (options, command) = line.unwrap().split_once(" CMD [").unwrap();
+    let options: Vec<String> = (options.split(' '))
+        .map(|it| it[2..].replace('-', "_").replace('=', ": "))
+        .collect();
+    let wanted = format!(
+        "healthcheck: {{test: [CMD, {}, {}}}",
+        command.replace('"', ""),
+        options.join(", ")
+    );
+    let file = texts("compose.yaml").remove(0).1;
+    assert!(file.contains(&wanted), "compose.yaml lacks {wanted}");
+}
+
 /// The documentation must not name files that have moved. A path may leave out the leading `src/`.
 #[test]
 fn files_that_are_named_exist() {

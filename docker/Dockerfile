@@ -11,23 +11,27 @@ RUN set -eu; \
     groupadd --system --gid 999 postgres; \
     useradd --system --uid 999 --gid 999 --home-dir /var/lib/postgresql --shell /bin/sh postgres; \
     export DEBIAN_FRONTEND=noninteractive; \
+    # Init scripts may be compressed (xz, zstd), and volumes created by the official `postgres` image need its locale, en_US.UTF-8.
+    needed="postgresql-$PG_MAJOR libnss-wrapper ca-certificates locales libcap2-bin pgbackrest pgbouncer xz-utils zstd"; \
+    # The most popular extensions, if this Debian release has them for this major version. Newer releases have separate packages for JIT, and for
+    # the older names of time zones, which Java and browsers still send.
+    optional() { \
+        for package in tzdata-legacy $(printf "postgresql-$PG_MAJOR-%s " jit pgvector cron pgaudit repack wal2json hypopg); do \
+            [ -z "$(apt-cache madison "$package")" ] || echo "$package"; \
+        done; \
+    }; \
     # Debian 11 has ended. Its mirrors list packages that they have dropped, and Debian's archive takes them over.
     if grep -qx VERSION_CODENAME=bullseye /etc/os-release \
-        && ! { apt-get update -qq && apt-get install -y -qq --no-install-recommends --download-only "postgresql-$PG_MAJOR"; }; then \
+        && ! { apt-get update -qq && apt-get install -y -qq --no-install-recommends --download-only $needed $(optional); }; then \
         sed -Ei 's,//(deb|security)\.,//archive.,' /etc/apt/sources.list; \
         echo 'Acquire::Check-Valid-Until "false";' >/etc/apt/apt.conf.d/archived; \
     fi; \
     apt-get update -qq; \
     apt-get install -y -qq --no-install-recommends postgresql-common >/dev/null; \
     sed -i 's/^#\?create_main_cluster.*/create_main_cluster = false/' /etc/postgresql-common/createcluster.conf; \
-    # Init scripts may be compressed (xz, zstd), and volumes created by the official `postgres` image need its locale, en_US.UTF-8.
-    apt-get install -y -qq --no-install-recommends "postgresql-$PG_MAJOR" libnss-wrapper ca-certificates locales libcap2-bin pgbackrest pgbouncer xz-utils zstd >/dev/null; \
+    apt-get install -y -qq --no-install-recommends $needed >/dev/null; \
     localedef -i en_US -c -f UTF-8 en_US.UTF-8; \
-    # Install the most popular extensions, if this Debian release has them for this major version. Newer releases have separate packages for JIT,
-    # and for the older names of time zones, which Java and browsers still send.
-    for package in tzdata-legacy $(printf "postgresql-$PG_MAJOR-%s " jit pgvector cron pgaudit repack wal2json hypopg); do \
-        [ -z "$(apt-cache madison "$package")" ] || echo "$package"; \
-    done | xargs apt-get install -y -qq --no-install-recommends >/dev/null; \
+    optional | xargs apt-get install -y -qq --no-install-recommends >/dev/null; \
     # Unpack pg_partman instead of installing it. Its package depends on Python, for scripts that the extension does not need.
     if apt-cache show "postgresql-$PG_MAJOR-partman" >/dev/null 2>&1; then \
         cd /tmp; \

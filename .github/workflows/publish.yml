@@ -50,6 +50,9 @@ jobs:
         runner: [ubuntu-24.04, ubuntu-24.04-arm]
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 90
+    outputs:
+      amd64: ${{ steps.build.outputs.amd64 }}
+      arm64: ${{ steps.build.outputs.arm64 }}
     env:
       REGISTRY_USER: ${{ vars.REGISTRY_USER || github.actor }}
       REGISTRY_TOKEN: ${{ secrets.REGISTRY_TOKEN || secrets.GITHUB_TOKEN }}
@@ -58,7 +61,8 @@ jobs:
         with:
           ref: refs/tags/${{ needs.release.outputs.tag }}
       - run: echo "$REGISTRY_TOKEN" | docker login --username "$REGISTRY_USER" --password-stdin "${IMAGE%%/*}"
-      - run: .ci/publish build "$IMAGE"
+      - id: build
+        run: .ci/publish build "$IMAGE"
 
   join:
     needs: [release, build]
@@ -75,4 +79,5 @@ jobs:
       - run: echo "$REGISTRY_TOKEN" | docker login --username "$REGISTRY_USER" --password-stdin "${IMAGE%%/*}"
       - run: .ci/publish join "$IMAGE"
         env:
+          BUILT: ${{ needs.build.outputs.amd64 }} ${{ needs.build.outputs.arm64 }}
           NEWEST: ${{ needs.release.outputs.tag == needs.release.outputs.newest }}

@@ -24,6 +24,10 @@ struct Outcome {
 }
 
 fn publish(arguments: &str, published: &str, broken: Option<&str>) -> Outcome {
+    run(&format!(".ci/publish {arguments}"), published, broken)
+}
+
+fn run(commands: &str, published: &str, broken: Option<&str>) -> Outcome {
     let folder = TempDir::new().unwrap();
     let files = [
         (".ci/publish", include_str!("../../.ci/publish")),
@@ -41,7 +45,7 @@ fn publish(arguments: &str, published: &str, broken: Option<&str>) -> Outcome {
     let script = format!(
         "git init -q; git -c user.name=test -c user.email=test@example.org commit -q --allow-empty -m first
         for tag in v1.9.0 v1.10.0 v1.11.0 v2.0.0-rc1; do git tag $tag; done
-        : >calls; PATH=$PWD/bin:$PATH .ci/publish {arguments}"
+        : >calls; PATH=$PWD/bin:$PATH; export GITHUB_OUTPUT=outputs; {commands}"
     );
     let output = Command::new("sh")
         .args(["-ec", &script])
@@ -98,4 +102,16 @@ fn an_image_that_fails_holds_back_no_other() {
     assert!(!joined.is_success);
     assert_eq!(count(&joined, "manifest push --purge h:pg13"), 0);
     assert_eq!(count(&joined, "manifest push --purge h:latest"), 2);
+}
+
+#[test]
+fn a_tag_never_joins_the_images_of_two_runs() {
+    let commands = ".ci/publish build h
+        sed -i s/amd64/arm64/ bin/docker
+        BROKEN='build h:pg18-1' .ci/publish build h || true
+        BUILT=$(cut -d= -f2 outputs | xargs) .ci/publish join h";
+    let joined = run(commands, "", None);
+    assert!(!joined.is_success);
+    assert!(!joined.calls.contains("manifest push --purge h:pg18\n"));
+    assert!(joined.calls.contains("manifest push --purge h:pg17\n"));
 }

@@ -82,7 +82,7 @@ services:
       - -c
       - |
         # After a reboot the router may start before any member leads.
-        leader=LEADER standby=howdah1
+        leader="howdah1   # or whichever member leads" standby=howdah1
         for member in howdah1 howdah2 howdah3; do
           if env -u PATRONI_MEMBERS PATRONI_RESTAPI_LISTEN=$$member:8008 howdah healthcheck leader 2>/dev/null; then leader=$$member; else standby=$$member; fi
         done
@@ -95,7 +95,7 @@ services:
         In another terminal, kill the leader, write again, and bring it back as a standby:
           docker compose kill $$leader
           docker compose exec router psql postgres://$$DEMO_USER:$$DEMO_PASSWORD@localhost:5000/$$DEMO_USER -c \"CREATE TABLE IF NOT EXISTS survived (); INSERT INTO survived DEFAULT VALUES\"
-          docker compose start $$leader
+          docker compose start $${leader%% *}
 
         See which member leads:
           docker compose exec $$standby patronictl list

@@ -1,4 +1,4 @@
-#!/bin/sh
+#!/bin/bash
 # demo-images.sh FLAVOUR TAG: builds the images of a demo, Howdah's under TAG. It prints a line for each step, and the log of a step that fails.
 #
 # Howdah is a debug build, which has its checks on and compiles in a fraction of the time of a release build.
@@ -40,8 +40,16 @@ servers() {
 }
 
 # The servers' images are mostly downloaded, so they are built while the compiler runs.
+# Each step is a process group, so that it can be ended with all that it has started.
+set -m
 step servers "Installing PostgreSQL $major in an image" servers &
 installing=$!
-step compile "Compiling Howdah, which takes some minutes the first time" compile || { wait; exit 1; }
+step compile "Compiling Howdah, which takes some minutes the first time" compile &
+compiling=$!
+set +m
+trap 'kill -- "-$installing" "-$compiling" 2>/dev/null || true' EXIT
+# A failed compilation lets this step end, because it may be installing a package on this machine.
 wait "$installing"
+wait "$compiling"
+trap - EXIT
 step image "Building the image $tag" env BINARY=target/debug/howdah docker/image.sh howdah "$tag"

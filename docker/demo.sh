@@ -8,8 +8,9 @@ action=${1:-up}
 flavour=${2:-production}
 file=compose/$flavour.yml
 [ "$flavour" != production ] || file=compose.yaml
-secrets=${DEMO_SECRETS:-target/demo.env}
 project=${DEMO_PROJECT:-howdah-demo}
+secrets=${DEMO_SECRETS:-target/demo.$project.env}
+[ "$project" != howdah-demo ] || secrets=${DEMO_SECRETS:-target/demo.env}
 if [ ! -e "$file" ]; then
     echo "demo: there is no demo of $flavour; these there are: production $(cd compose && ls -- *.yml | sed 's/\.yml$//' | paste -sd' ' -)" >&2
     exit 64
@@ -56,9 +57,12 @@ password() { od -An -N12 -tx1 /dev/urandom | tr -d ' \n'; }
 
 # Volumes are shared by the whole machine, but each checkout has its own passwords. Do not start another checkout's demo with these.
 if [ ! -e "$secrets" ] && [ -n "$(docker volume ls -q --filter "label=com.docker.compose.project=$project")" ]; then
-    echo "demo: a demo of another checkout is on this machine (project $project), and its passwords are there." >&2
-    echo "demo: run 'make demo-down' in that checkout first, or choose another DEMO_PROJECT and HOWDAH_{PRIMARY,REPLICA,STATS}_PORT" >&2
-    exit 1
+    # Version 0.2.0 kept the passwords of all projects in one file.
+    if [ -n "${DEMO_SECRETS:-}" ] || ! cp -p target/demo.env "$secrets" 2>/dev/null; then
+        echo "demo: a demo of another checkout is on this machine (project $project), and its passwords are there." >&2
+        echo "demo: run 'make demo-down' in that checkout first, or choose another DEMO_PROJECT and HOWDAH_{PRIMARY,REPLICA,STATS}_PORT" >&2
+        exit 1
+    fi
 fi
 [ "$action" = down ] || check_ports
 [ "$action" != check ] || exit 0
@@ -80,9 +84,9 @@ fi
 
 echo "Starting the cluster"
 if ! said=$(compose up -d 2>&1); then
+    compose logs --tail 20 >&2 || true
     printf '%s\n' "$said" >&2
-    compose logs --tail 20 >&2
-    echo "demo: Compose could not start the cluster; its output and the containers' logs are above" >&2
+    echo "demo: Compose could not start the cluster; the containers' logs and its own output are above. 'make demo-down' removes what has started." >&2
     exit 1
 fi
 
@@ -120,7 +124,8 @@ done
 echo
 docker exec "$first" patronictl list
 leader=$(container "howdah$leader") standby=$(container "howdah$standby")
-. "$(realpath "$secrets")"
+# Compose prefers a variable of the shell to the file.
+[ -n "${PATRONI_APPLICATION_PASSWORD:-}" ] || . "$(realpath "$secrets")"
 cat <<TEXT
 
 Connect (the router follows the primary):

@@ -19,7 +19,6 @@ mod health;
 pub(crate) mod instance;
 mod job;
 mod jobs;
-pub(crate) use jobs::import::trial as import_trial;
 mod leadership;
 mod observe;
 mod peers;
@@ -184,6 +183,3 @@ impl Signals {
 
 /// How long a turn waits for the few small files that it reads and writes itself (`blocking_worker`).
 const FILE_IO_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// The file in the data directory that caches the dynamic configuration (spec/configuration.md §2.3).
-pub(crate) const DYNAMIC_CACHE_FILE: &str = "patroni.dynamic.json";

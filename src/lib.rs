@@ -1,45 +1,37 @@
-//! Howdah: PostgreSQL high availability as one binary that is a container's PID 1. The modules are in reading order, and ARCHITECTURE.md is the map.
+//! Howdah: PostgreSQL high availability as one binary that is a container's PID 1. This crate wires the others together, and
+//! ARCHITECTURE.md is the map.
 
-#![cfg_attr(
-    not(feature = "all-stores"),
-    allow(
-        dead_code,
-        unused_imports,
-        unused_macros,
-        reason = "one store alone does not need all that stores share"
-    )
-)]
-
-/// The limit on threads for blocking calls, which are created on demand. The C library resolves names on them, and a silent name server blocks
-/// one for up to 20 s. Several lookups a second of a lost member's name must leave threads for disk access and for other names.
-pub const BLOCKING_THREADS: usize = 512;
-
-use howdah_core::{backoff, origin, percent};
+use howdah_config::tls;
+use howdah_core::{backoff, percent};
 pub use howdah_core::{
     cluster, ha, holdings, lease, moving, slots, stanza, tunables, types, verdict, wal,
 };
 use howdah_member::mutex;
 pub use howdah_member::{clock, histogram, timestamps};
+pub use howdah_support::threads::BLOCKING_THREADS;
+pub use {
+    howdah_api as api, howdah_clients as clients, howdah_config as config, howdah_init as init,
+    howdah_peers as peers, howdah_stores as stores, howdah_support as support, howdah_view as view,
+};
 
-pub mod support;
+pub mod backup {
+    //! The crate `howdah_backup`.
 
-pub mod config;
-pub mod init;
-mod tls;
+    pub use howdah_backup::*;
+    #[doc(hidden)]
+    pub use restore::choice as restoring;
+}
 
-pub mod backup;
-pub mod stores;
-pub mod view;
+pub mod postgres {
+    //! The crate `howdah_postgres`.
 
-pub mod peers;
-pub mod postgres;
-
-pub mod api;
-pub mod clients;
-
-pub mod host;
+    #[doc(hidden)]
+    pub use howdah_moving::{self as moving, loader};
+    pub use howdah_postgres::*;
+}
 
 pub mod commands;
+pub mod host;
 
 // The paths under which releases offered these modules.
 #[doc(hidden)]
@@ -54,30 +46,3 @@ pub use {
     },
     view::{node, production, readings, restart, topology, upgrade},
 };
-
-#[cfg(test)]
-mod tests {
-    use std::sync::mpsc::channel;
-    use std::time::Duration;
-
-    #[test]
-    fn name_servers_that_say_nothing_hold_up_no_disk() {
-        let mut builder = tokio::runtime::Builder::new_current_thread();
-        builder
-            .enable_all()
-            .max_blocking_threads(super::BLOCKING_THREADS);
-        let runtime = builder.build().unwrap();
-        let (answer, silence) = channel::<()>();
-        let silence = std::sync::Arc::new(std::sync::Mutex::new(silence));
-        // Two members are asked twice a second, and each lookup takes 20 s.
-        for _ in 0..80 {
-            let silence = silence.clone();
-            runtime.spawn_blocking(move || silence.lock().unwrap().recv());
-        }
-        let write = runtime.spawn_blocking(|| "written");
-        let written =
-            runtime.block_on(async { tokio::time::timeout(Duration::from_secs(10), write).await });
-        drop(answer);
-        assert_eq!(written.expect("a thread is free").unwrap(), "written");
-    }
-}

@@ -16,14 +16,14 @@ use super::{Settings, VerifyClient};
 
 /// A CIDR network.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Network {
+pub struct Network {
     address: IpAddr,
     prefix: u8,
 }
 
 impl Network {
     /// Parses a network such as `10.0.0.0/8`. Host bits are tolerated, and a plain address is a network of one host.
-    pub(crate) fn parse(text: &str) -> Option<Network> {
+    pub fn parse(text: &str) -> Option<Network> {
         let (address, prefix) = match text.split_once('/') {
             Some((address, prefix)) => (address, Some(prefix)),
             None => (text, None),
@@ -43,7 +43,7 @@ impl Network {
         })
     }
 
-    pub(crate) fn contains(&self, peer: IpAddr) -> bool {
+    pub fn contains(&self, peer: IpAddr) -> bool {
         let common = |a: u128, b: u128, width: u8| {
             let drop = u32::from(width - self.prefix);
             a.checked_shr(drop).unwrap_or(0) == b.checked_shr(drop).unwrap_or(0)
@@ -95,12 +95,12 @@ async fn resolve(host: &str) -> Vec<Network> {
 
 /// A refusal: the status and the text of spec §3.2.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Refused(pub(crate) u16, pub(crate) &'static str);
+pub struct Refused(pub u16, pub(crate) &'static str);
 
 /// What is known about the caller.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Caller {
-    pub(crate) address: IpAddr,
+pub struct Caller {
+    pub address: IpAddr,
     pub(crate) has_certificate: bool,
     /// The connection comes from this host: from a loopback address, or from the address at which it arrived.
     pub(crate) is_local: bool,
@@ -110,8 +110,8 @@ pub(crate) struct Caller {
 
 /// The rules in force.
 #[derive(Debug)]
-pub(crate) struct Rules {
-    pub(crate) allowed: Vec<Network>,
+pub struct Rules {
+    pub allowed: Vec<Network>,
     allowlist_given: bool,
     include_members: bool,
     certificate_wanted: bool,
@@ -123,7 +123,7 @@ pub(crate) struct Rules {
 }
 
 impl Rules {
-    pub(crate) async fn new(settings: &Settings) -> Rules {
+    pub async fn new(settings: &Settings) -> Rules {
         let expected = settings
             .authentication
             .as_ref()
@@ -203,7 +203,7 @@ impl Rules {
     }
 
     /// Checks whether a guarded call may proceed. `allowed_members` selects the members that are allowed if `allowlist_include_members` is on.
-    pub(crate) async fn check(
+    pub async fn check(
         &self,
         caller: Caller,
         headers: &HeaderMap,
@@ -261,7 +261,7 @@ fn carries(headers: &HeaderMap, expected: Option<&str>) -> bool {
 
 /// The members that may call in addition to the allowlist, if `allowlist_include_members` is on.
 #[derive(Debug)]
-pub(crate) enum AllowedMembers {
+pub enum AllowedMembers {
     /// The members in the current snapshot, and those of these clusters. On a coordinator, these are the worker groups.
     Members(BTreeMap<u32, Cluster>),
     /// The members of the failsafe topology. A leader calls them while the store is unavailable (spec/ha.md §24 row 23).
@@ -370,7 +370,7 @@ mod tests {
         };
         let open = Rules::new(&settings).await;
         assert_eq!(check(&open, "10.1.2.3", None).await, Ok(()));
-        settings.tls = Some(crate::api::TlsSettings {
+        settings.tls = Some(crate::TlsSettings {
             certfile: "/node.pem".to_owned(),
             keyfile: None,
             keyfile_password: None,

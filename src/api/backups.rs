@@ -17,7 +17,7 @@ use crate::backup::inventory::{BackupInfo, Kind};
 use crate::backup::inventory::{Inventory, Part};
 use crate::backup::replica::Task;
 use crate::backup::report::{BackupRequest, Backups, Report, RequestOutcome, Restoration};
-use crate::backup::restoring::RestoreSpec;
+use crate::backup::restore::choice::RestoreSpec;
 use crate::clock;
 use crate::config::restore::{LATEST, TARGETS, Target, is_timeline};
 use crate::support::causes;

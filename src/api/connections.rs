@@ -184,7 +184,7 @@ impl Connections {
 
 /// The state of one connection, shared between its task, its requests and the table.
 #[derive(Debug)]
-pub(crate) struct ConnectionState {
+pub struct ConnectionState {
     number: u64,
     pub(super) timeouts: ClientTimeouts,
     connections: Arc<Connections>,
@@ -249,7 +249,7 @@ impl ConnectionState {
     }
 
     /// Marks the request as a long call until the guard is dropped, so that it is not cut off.
-    pub(crate) fn busy(self: &Arc<Self>) -> Busy {
+    pub fn busy(self: &Arc<Self>) -> Busy {
         let before = self.place().phase;
         self.enter(Phase::LongCall);
         Busy(self.clone(), before)
@@ -284,7 +284,7 @@ impl Drop for Answering {
 }
 
 /// See [`ConnectionState::busy`].
-pub(crate) struct Busy(Arc<ConnectionState>, Phase);
+pub struct Busy(Arc<ConnectionState>, Phase);
 
 impl Drop for Busy {
     fn drop(&mut self) {
@@ -310,7 +310,7 @@ mod tests {
     }
 
     fn timeouts() -> ClientTimeouts {
-        crate::api::Settings::default().client_timeouts()
+        crate::Settings::default().client_timeouts()
     }
 
     fn are_open(marks: &[&Arc<ConnectionState>]) -> Vec<bool> {

@@ -16,9 +16,9 @@ use tokio::sync::oneshot;
 use crate::clock;
 use crate::cluster::wire;
 use crate::config::value;
-use crate::moving;
 use crate::stores::{Document, Expect, Refusal, Write};
 use crate::view::node::Command;
+use howdah_core::moving;
 
 use super::actions::Answer;
 use super::{Api, BodyRequirement, error_page, read_object};

@@ -10,7 +10,18 @@
     reason = "an answer that ends a handler early is its error; boxing it would only cost"
 )]
 
-pub(crate) mod access;
+use howdah_backup as backup;
+use howdah_clients as clients;
+use howdah_config as config;
+use howdah_core::{cluster, holdings, percent, types, verdict};
+use howdah_init as init;
+use howdah_member::{clock, histogram, mutex, timestamps};
+use howdah_peers as peers;
+use howdah_stores as stores;
+use howdah_support as support;
+use howdah_view as view;
+
+pub mod access;
 mod actions;
 mod backups;
 mod ciphers;
@@ -62,12 +73,9 @@ use serde_json::{Map, Value};
 use tokio::sync::{Semaphore, SemaphorePermit, mpsc, oneshot, watch};
 
 use crate::clients::router::counters::RouterCounters;
-use crate::clock;
 use crate::cluster::{CONTRACT_VERSION, Cluster};
 pub use crate::config::VerifyClient;
-use crate::holdings;
 use crate::mutex::lock;
-use crate::peers;
 use crate::peers::roll_call;
 use crate::stores::{Freshness, Store};
 use crate::support::json_text;
@@ -262,7 +270,7 @@ struct CachedStatus {
     body: Bytes,
 }
 
-pub(crate) struct Api {
+pub struct Api {
     view: ViewReceiver,
     departures: heartbeat::DisconnectNotifier,
     commands: CommandSender,
@@ -433,7 +441,7 @@ impl Api {
         groups.map_or_else(|_| BTreeMap::new(), Result::unwrap_or_default)
     }
 
-    pub(crate) async fn answer(
+    pub async fn answer(
         &self,
         request: hyper::Request<Incoming>,
         caller: Caller,
@@ -793,7 +801,7 @@ async fn patroni(State(api): State<Arc<Api>>, uri: Uri) -> Response<Body> {
     }
     if uri.query() == Some(roll_call::HOLDINGS) {
         let mut document = status::document(&view, clock::now());
-        let own = holdings::wire::render(&roll_call::own(&view, api.store.get()));
+        let own = holdings::wire::render(&status::holdings(&view, api.store.get()));
         document.insert(roll_call::HOLDINGS.to_owned(), own);
         return api.json(&document);
     }
@@ -908,4 +916,4 @@ async fn read_object(
 }
 
 #[cfg(test)]
-pub(crate) mod tests;
+pub mod tests;

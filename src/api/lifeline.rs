@@ -140,12 +140,12 @@ mod tests {
     use tokio::sync::{mpsc, watch};
 
     use super::*;
-    use crate::api::{Settings, TlsSettings, VerifyClient, bind};
     use crate::clock;
     use crate::peers::lifeline::End;
     use crate::peers::{Client, ClientSettings};
     use crate::types::MemberName;
     use crate::view::node::NodeView;
+    use crate::{Settings, TlsSettings, VerifyClient, bind};
 
     /// Runs a leader that holds its key in session 7. This process plays its agent.
     async fn outlives_the_agent(tls: Option<TlsSettings>) {
@@ -163,7 +163,7 @@ mod tests {
         let bound = bound.await.unwrap();
         let address = *bound.address().borrow();
         let serving = tokio::spawn(bound.serve());
-        let (lifelines, anchor) = Lifelines::with_anchor();
+        let (lifelines, anchor) = Lifelines::with_anchor().unwrap();
         let agent = tokio::spawn(async move {
             while let Some(command) = commands.recv().await {
                 if let Command::Lifelines { session, reply } = command {

@@ -8,8 +8,8 @@ use axum::extract::{Extension, Request, State};
 use serde_json::{Value, json};
 
 use crate::clock;
-use crate::moving::Wish;
-use crate::view::moving::MoveRequest;
+use howdah_core::moving::Wish;
+use howdah_moving::report::MoveRequest;
 
 use super::actions::Answer;
 use super::{Api, BodyRequirement, Context, ask_through, read_object};

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use crate::config::{BasicAuth, Secret, VerifyClient};
 use crate::stores::Store;
-use crate::tls::pem::Fingerprint;
 use crate::{config, peers};
+use howdah_config::tls::pem::Fingerprint;
 
 use super::connections::{CLIENT_TIMEOUT, ClientTimeouts, IDLE_TIMEOUT};
 use super::{MAX_CONNECTIONS, REQUEST_TIMEOUT};

@@ -182,3 +182,23 @@ fn pending_reasons(reasons: &BTreeMap<String, PendingChange>) -> Value {
     });
     wire::pending_restart_object(&shown.collect()).into()
 }
+
+/// What this member holds, by its view and its store.
+#[must_use]
+pub fn holdings(
+    view: &NodeView,
+    store: Option<&crate::stores::Store>,
+) -> crate::holdings::Holdings {
+    let mut holdings = view.holdings.clone();
+    holdings.store = store.and_then(|it| it.copy()).or(holdings.store);
+    if let Some(status) = &view.postgres
+        && let Some(timeline) = status.timeline
+    {
+        let lsn = match status.xlog {
+            Xlog::Primary { location } => location,
+            Xlog::Standby { replayed, .. } => replayed,
+        };
+        holdings.note_running(timeline, lsn, status.replaying);
+    }
+    holdings
+}

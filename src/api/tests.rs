@@ -1,12 +1,13 @@
 //! The server over loopback: the harness, and the routes that report on a member.
 
 mod connections;
+mod fixed_store;
 mod listening;
 mod operations;
 mod refusals;
 
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -17,166 +18,10 @@ use tokio::task::JoinHandle;
 use super::*;
 use crate::cluster::{ConfigDocument, FailoverRequest, Leader, Member, Schedule};
 use crate::config::Secret;
-use crate::stores::{DcsError, Document, Expect, Lease, Refusal, Write};
+use crate::stores::{Document, Expect};
 use crate::types::{MemberName, Revision, WallTime};
 use crate::view::node::{Command, RestartOutcome, Snapshot, ViewSender};
-
-/// What a store does when it is asked.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Answers {
-    Well,
-    Refuses,
-    Never,
-}
-
-/// A store with one snapshot, writes applied to it.
-pub(crate) struct FixedStore {
-    pub(crate) cluster: Mutex<Cluster>,
-    pub(crate) groups: Mutex<BTreeMap<u32, Cluster>>,
-    pub(crate) written: Mutex<Vec<(Document, String, Expect)>>,
-    loads: AtomicUsize,
-    /// Its reference count shows how many requests are waiting for a store that never answers.
-    asking: Arc<()>,
-    answers: Answers,
-    changes: watch::Sender<u64>,
-}
-
-impl FixedStore {
-    pub(crate) fn new(cluster: Cluster) -> Arc<FixedStore> {
-        Arc::new(FixedStore {
-            cluster: Mutex::new(cluster),
-            groups: Mutex::default(),
-            written: Mutex::default(),
-            loads: AtomicUsize::new(0),
-            asking: Arc::default(),
-            answers: Answers::Well,
-            changes: watch::channel(0).0,
-        })
-    }
-
-    fn that(answers: Answers) -> Arc<FixedStore> {
-        let store = FixedStore::new(Cluster::default());
-        let mut store = Arc::into_inner(store).unwrap();
-        store.answers = answers;
-        Arc::new(store)
-    }
-
-    fn error() -> DcsError {
-        DcsError {
-            store: "fixed".into(),
-            detail: "unplugged".into(),
-            refuses: false,
-        }
-    }
-}
-
-#[async_trait::async_trait]
-impl crate::stores::Dcs for FixedStore {
-    fn store(&self) -> &'static str {
-        "fixed"
-    }
-
-    async fn load(&self, _: Freshness) -> Result<Cluster, DcsError> {
-        self.loads.fetch_add(1, Ordering::SeqCst);
-        match self.answers {
-            Answers::Well => Ok(self.cluster.lock().unwrap().clone()),
-            Answers::Refuses => Err(FixedStore::error()),
-            Answers::Never => {
-                let _asking = self.asking.clone();
-                std::future::pending().await
-            }
-        }
-    }
-
-    async fn load_groups(&self) -> Result<BTreeMap<u32, Cluster>, DcsError> {
-        Ok(self.groups.lock().unwrap().clone())
-    }
-
-    fn changes(&self) -> watch::Receiver<u64> {
-        self.changes.subscribe()
-    }
-
-    async fn acquire(&self) -> Write<Lease> {
-        Write::Refused(Refusal::Precondition)
-    }
-
-    async fn adopt(&self, _: &Leader) -> Write<Lease> {
-        Write::Refused(Refusal::Precondition)
-    }
-
-    async fn take_over(&self, _: &Leader) -> Write<Lease> {
-        Write::Refused(Refusal::Precondition)
-    }
-
-    async fn take(&self) -> Write<Lease> {
-        Write::Refused(Refusal::Precondition)
-    }
-
-    async fn renew(&self, _: &Lease) -> Write {
-        Write::Refused(Refusal::Precondition)
-    }
-
-    async fn release(&self, _: Lease) -> Write {
-        Write::Refused(Refusal::Precondition)
-    }
-
-    async fn hand_over(&self, lease: Lease, _: &Member) -> (Write, Option<Lease>) {
-        (Write::Refused(Refusal::Precondition), Some(lease))
-    }
-
-    async fn put_member(&self, _: &str) -> Write {
-        Write::Done(())
-    }
-
-    async fn delete_member(&self) -> Write {
-        Write::Done(())
-    }
-
-    async fn put(&self, document: Document, value: &str, expect: Expect) -> Write<Revision> {
-        if self.answers != Answers::Well {
-            return Write::Unknown(FixedStore::error());
-        }
-        let mut cluster = self.cluster.lock().unwrap();
-        let current = match document {
-            Document::Config => cluster.config_revision,
-            Document::Failover => cluster.failover_revision,
-            _ => None,
-        };
-        if matches!(expect, Expect::At(revision) if Some(revision) != current) {
-            return Write::Refused(Refusal::Precondition);
-        }
-        self.written
-            .lock()
-            .unwrap()
-            .push((document, value.to_owned(), expect));
-        let revision = Revision(current.map_or(1, |revision| revision.0 + 1));
-        match document {
-            Document::Config => {
-                cluster.config = crate::cluster::wire::parse_config(value)
-                    .map(|data| ConfigDocument { data, revision });
-                cluster.config_revision = Some(revision);
-            }
-            Document::Failover => {
-                cluster.failover = crate::cluster::wire::parse_failover(value, revision);
-                cluster.failover_revision = Some(revision);
-            }
-            _ => {}
-        }
-        Write::Done(revision)
-    }
-
-    async fn delete(&self, _: Document, _: Expect) -> Write {
-        Write::Done(())
-    }
-
-    async fn delete_cluster(&self) -> Write {
-        Write::Done(())
-    }
-
-    fn set_timings(&self, _: Duration, _: Duration) {}
-}
-
-impl crate::stores::Backend for FixedStore {}
+use fixed_store::{Answers, FixedStore};
 
 fn name(text: &str) -> MemberName {
     MemberName::new(text).unwrap()

@@ -8,8 +8,8 @@ use rustls::server::WebPkiClientVerifier;
 use tokio_rustls::TlsAcceptor;
 
 use crate::config::Secret;
-use crate::tls::pem::{Fingerprint, Pem, TlsError};
-use crate::tls::self_signed::SelfSigned;
+use howdah_config::tls::pem::{Fingerprint, Pem, TlsError};
+use howdah_config::tls::self_signed::SelfSigned;
 
 use super::{TlsSettings, VerifyClient, ciphers};
 

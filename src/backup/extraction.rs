@@ -2,7 +2,7 @@
 
 use tokio::sync::oneshot;
 
-use super::restoring::RestoreSpec;
+use crate::restore::choice::RestoreSpec;
 use crate::timestamps::PgTimestamp;
 use crate::types::{Lsn, WallTime};
 

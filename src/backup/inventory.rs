@@ -105,7 +105,7 @@ impl BackupInfo {
 #[cfg(test)]
 impl BackupInfo {
     /// A full backup of the first timeline that took a minute.
-    pub(crate) fn full(label: &str, began: WallTime) -> BackupInfo {
+    pub fn full(label: &str, began: WallTime) -> BackupInfo {
         BackupInfo {
             repository: 1,
             label: label.to_owned(),
@@ -665,7 +665,7 @@ fn segment_bytes<'a>(backups: impl Iterator<Item = &'a Entry>) -> Option<u32> {
 }
 
 /// Parses a time that has a zone.
-pub(crate) fn time(text: &str) -> Option<WallTime> {
+pub fn time(text: &str) -> Option<WallTime> {
     match timestamps::parse(text)? {
         Parsed::Zoned(time) => Some(timestamps::wall(time)),
         Parsed::Local(_) => None,

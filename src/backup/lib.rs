@@ -1,26 +1,36 @@
-//! Backups and the WAL archive. pgBackRest does the work; these modules build its input and parse its output, without any I/O.
+//! Backups, the WAL archive and restores. pgBackRest does the work, and `core/stanza.rs` decides who may archive.
 //!
-//! - `options` builds its configuration and commands.
-//! - `gate` has the files that let only the stanza's owner use those commands.
-//! - `inventory` lists the contents of a repository.
-//! - `planning` decides when a backup is due and how many are kept.
-//! - `restoring` chooses the backup that a restore starts from.
-//! - `replica` describes the backups that a replica makes for the leader.
-//! - `timelines` finds the history that leads to a restore's target.
-//! - `configuration` decides which of its source's settings a restored cluster gets.
-//! - `extraction` describes requests for a part of the data.
-//! - `report` has the state that users see.
+//! | module | purpose |
+//! |---|---|
+//! | [`task`] | what runs beside the loop: backups, trial restores, the stanza's ownership and restores in place |
+//! | [`restore`] | which timeline and backup a restore takes, and its recovery |
+//! | [`repository`] | reads what the repositories hold |
+//! | [`pgbackrest`] | runs the program |
 //!
-//! The agent runs pgBackRest (`host/tasks/backups.rs`).
+//! The other modules do no I/O. They build pgBackRest's input and parse its output. [`Context`] and [`restore::new_cluster::Job`] are all that this
+//! crate gets from the agent.
+
+use howdah_config as config;
+use howdah_core::{backoff, cluster, ha, moving, origin, stanza, types, wal};
+use howdah_member::{clock, timestamps};
+use howdah_peers as peers;
+use howdah_postgres as postgres;
+use howdah_support as support;
 
 pub mod configuration;
+mod context;
 pub mod extraction;
 pub mod gate;
 pub mod inventory;
 pub mod options;
+pub mod pgbackrest;
 pub mod planning;
 pub mod remedies;
 pub mod replica;
 pub mod report;
-pub mod restoring;
+pub mod repository;
+pub mod restore;
+pub mod task;
 pub mod timelines;
+
+pub use context::{Context, FollowedStanza, Host};

@@ -10,24 +10,24 @@ use std::time::Duration;
 
 use tokio::process::Command;
 
-use crate::backup::gate;
-use crate::backup::inventory::{self, BackupInfo, InfoError, Inventory, Kind};
-use crate::backup::options::{self, Address, PROGRAM, WorkDirectory};
-use crate::backup::replica::{self, Files, Server};
 use crate::config::env::inherited;
 use crate::config::restore::Restore;
 use crate::config::{Backup, Secret};
+use crate::gate;
+use crate::inventory::{self, BackupInfo, InfoError, Inventory, Kind};
+use crate::options::{self, Address, PROGRAM, WorkDirectory};
 use crate::postgres::Settings;
 use crate::postgres::process::binaries::{self, ChildKind, ToolError, ToolOutput};
 use crate::postgres::process::output::in_message;
 use crate::postgres::process::pidfile::PidFile;
 use crate::postgres::process::priority;
 use crate::postgres::wal::if_present;
-pub(super) use own_file::OwnFile;
+use crate::replica::{self, Files, Server};
+pub(crate) use own_file::OwnFile;
 
 /// Why a call of pgBackRest failed.
 #[derive(Debug, thiserror::Error)]
-pub(in crate::host) enum ProgramError {
+pub enum ProgramError {
     /// pgBackRest is not installed.
     #[error("this member has no {PROGRAM}, which backups need: install the package pgbackrest")]
     Missing,
@@ -57,7 +57,7 @@ const WRITE_COMMAND_TIMEOUT: Duration = Duration::from_secs(180);
 ///
 /// # Errors
 /// Fails if the file cannot be written.
-pub(in crate::host) fn configure(backup: &Backup, data_dir: &Path) -> io::Result<()> {
+pub fn configure(backup: &Backup, data_dir: &Path) -> io::Result<()> {
     let work = WorkDirectory::of(data_dir);
     // The script is compiled in with the checkout's line ends, and no shell runs those of Windows.
     let script = gate::SCRIPT.1.replace('\r', "");
@@ -72,13 +72,13 @@ pub(in crate::host) fn configure(backup: &Backup, data_dir: &Path) -> io::Result
 ///
 /// # Errors
 /// Fails if the file cannot be written.
-pub(in crate::host) fn configure_source(restore: &Restore, data_dir: &Path) -> io::Result<()> {
+pub(crate) fn configure_source(restore: &Restore, data_dir: &Path) -> io::Result<()> {
     let text = options::source_configuration(restore, data_dir);
     place(&WorkDirectory::of(data_dir).source(), &text)
 }
 
 /// Creates a directory that only its owner can enter, with its parents.
-pub(super) fn create_directory(path: &Path) -> io::Result<()> {
+pub(crate) fn create_directory(path: &Path) -> io::Result<()> {
     (fs::DirBuilder::new().recursive(true).mode(0o700)).create(path)
 }
 
@@ -86,7 +86,7 @@ pub(super) fn create_directory(path: &Path) -> io::Result<()> {
 ///
 /// # Errors
 /// Fails if the file or its directory cannot be written.
-pub(super) fn place(path: &Path, text: &str) -> io::Result<()> {
+pub fn place(path: &Path, text: &str) -> io::Result<()> {
     if fs::read_to_string(path).is_ok_and(|there| there == text) {
         return Ok(());
     }
@@ -101,7 +101,7 @@ pub(super) fn place(path: &Path, text: &str) -> io::Result<()> {
 ///
 /// # Errors
 /// Fails if the file exists and cannot be removed.
-pub(in crate::host) fn forget(data_dir: &Path) -> io::Result<()> {
+pub fn forget(data_dir: &Path) -> io::Result<()> {
     if_present(fs::remove_file(WorkDirectory::of(data_dir).configuration())).map(drop)
 }
 
@@ -109,7 +109,7 @@ pub(in crate::host) fn forget(data_dir: &Path) -> io::Result<()> {
 ///
 /// # Errors
 /// Fails if the file exists and cannot be removed.
-pub(in crate::host) fn forget_source(data_dir: &Path) -> io::Result<()> {
+pub(crate) fn forget_source(data_dir: &Path) -> io::Result<()> {
     if_present(fs::remove_file(WorkDirectory::of(data_dir).source())).map(drop)
 }
 
@@ -117,7 +117,7 @@ pub(in crate::host) fn forget_source(data_dir: &Path) -> io::Result<()> {
 ///
 /// # Errors
 /// Fails if pgBackRest fails or times out, or its output is unusable.
-pub(in crate::host) async fn info(address: &Address) -> Result<Inventory, ProgramError> {
+pub async fn info(address: &Address) -> Result<Inventory, ProgramError> {
     let command = || {
         let mut command = info_command(address);
         command.arg("info");
@@ -134,7 +134,7 @@ pub(in crate::host) async fn info(address: &Address) -> Result<Inventory, Progra
 }
 
 /// Lists a folder of a repository, in JSON.
-pub(super) async fn list(
+pub async fn list(
     address: &Address,
     repository: u32,
     path: &str,
@@ -148,7 +148,7 @@ pub(super) async fn list(
 }
 
 /// Passes a file of a repository to `read`, decrypted.
-pub(super) async fn get<T: Send + 'static>(
+pub async fn get<T: Send + 'static>(
     address: &Address,
     repository: u32,
     path: &str,
@@ -165,7 +165,7 @@ fn not_run(source: io::Error) -> ProgramError {
 }
 
 #[derive(Debug, Clone, Copy)]
-pub(super) enum StanzaChange {
+pub(crate) enum StanzaChange {
     /// For a cluster that the repository does not know yet.
     Create,
     /// For a new major version. The repository keeps what it has, and stores new backups and WAL separately.
@@ -173,7 +173,7 @@ pub(super) enum StanzaChange {
 }
 
 /// Makes the stanza fit the running server. Fails if pgBackRest fails or times out.
-pub(super) async fn change_stanza(
+pub(crate) async fn change_stanza(
     address: &Address,
     settings: &Settings,
     change: StanzaChange,
@@ -191,7 +191,7 @@ pub(super) async fn change_stanza(
 ///
 /// # Errors
 /// Fails if pgBackRest fails or times out.
-pub(super) async fn push(address: &Address, file: &Path) -> Result<(), ProgramError> {
+pub async fn push(address: &Address, file: &Path) -> Result<(), ProgramError> {
     let mut command = command(address);
     // The asynchronous mode takes only files that PostgreSQL has marked as ready.
     command
@@ -208,7 +208,7 @@ pub(super) async fn push(address: &Address, file: &Path) -> Result<(), ProgramEr
 ///
 /// # Errors
 /// Fails if pgBackRest cannot be run or the restore fails.
-pub(in crate::host) async fn restore_beside(
+pub(crate) async fn restore_beside(
     address: &Address,
     made: &BackupInfo,
     dir: &Path,
@@ -229,7 +229,7 @@ pub(in crate::host) async fn restore_beside(
 ///
 /// # Errors
 /// Fails if pgBackRest fails or times out. Releases before 2.41 have no annotations.
-pub(in crate::host) async fn annotate(
+pub(crate) async fn annotate(
     address: &Address,
     made: &BackupInfo,
     name: &str,
@@ -247,10 +247,10 @@ pub(in crate::host) async fn annotate(
 }
 
 /// A number of full backups to keep with which pgBackRest expires nothing.
-pub(super) const KEEP_ALL: u32 = 9_999_999;
+pub(crate) const KEEP_ALL: u32 = 9_999_999;
 
 /// Whether the user's own `PGBACKREST_*` variables decide which backups of this repository expire.
-pub(super) fn has_own_retention(repository: u32) -> bool {
+pub(crate) fn has_own_retention(repository: u32) -> bool {
     let retention = format!("repo{repository}-retention-full");
     given(&retention).is_some() || given(&format!("{retention}-type")).is_some()
 }
@@ -259,7 +259,7 @@ pub(super) fn has_own_retention(repository: u32) -> bool {
 ///
 /// # Errors
 /// Fails if pgBackRest cannot be run or fails.
-pub(super) async fn expire(
+pub(crate) async fn expire(
     address: &Address,
     repository: u32,
     expired: &[&BackupInfo],
@@ -282,10 +282,10 @@ pub(super) async fn expire(
 
 /// The leader's server, as a replica reaches it.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Primary<'a> {
-    pub(super) server: &'a Server,
+pub struct Primary<'a> {
+    pub server: &'a Server,
     /// The key and certificates with which the replica and the leader authenticate each other.
-    pub(super) tls_files: &'a Files,
+    pub(crate) tls_files: &'a Files,
 }
 
 /// Makes a backup in one repository, and expires old ones there except for `kept` full backups and those that depend on them. `primary` is given if
@@ -293,7 +293,7 @@ pub(super) struct Primary<'a> {
 ///
 /// # Errors
 /// Fails if pgBackRest cannot be run or the backup fails.
-pub(super) async fn make(
+pub async fn make(
     address: &Address,
     settings: &Settings,
     repository: u32,
@@ -336,7 +336,7 @@ fn ending_with(parent: u32) -> Command {
 }
 
 /// Runs pgBackRest's TLS server for the replica that has the trusted certificate, until the server fails or the future is dropped.
-pub(super) async fn serve(
+pub async fn serve(
     address: &Address,
     settings: &Settings,
     (listen, port): (&str, u16),
@@ -374,7 +374,7 @@ pub(super) async fn serve(
 ///
 /// # Errors
 /// Fails if `pgbackrest version` fails or times out.
-pub(super) async fn has_server() -> Result<Result<(), String>, ProgramError> {
+pub(crate) async fn has_server() -> Result<Result<(), String>, ProgramError> {
     let mut command = binaries::command("nice", ChildKind::Tool);
     command.args([PROGRAM, "version"]).kill_on_drop(true);
     let said = run(command, Some(READ_COMMAND_TIMEOUT)).await?;
@@ -397,7 +397,7 @@ fn is_recent(version: &str) -> bool {
 ///
 /// # Errors
 /// Fails if pgBackRest fails or times out, or its output is unusable.
-pub(in crate::host) async fn has_tablespaces(
+pub(crate) async fn has_tablespaces(
     address: &Address,
     made: &BackupInfo,
 ) -> Result<bool, ProgramError> {
@@ -415,7 +415,7 @@ fn choose(command: &mut Command, made: &BackupInfo) {
 }
 
 /// The value that the user has given this option through a `PGBACKREST_*` variable.
-pub(super) fn given(option: &str) -> Option<std::ffi::OsString> {
+pub fn given(option: &str) -> Option<std::ffi::OsString> {
     let name = format!("PGBACKREST_{}", option.replace('-', "_").to_uppercase());
     let mut variables = inherited(ChildKind::Tool).into_iter();
     variables.find_map(|(given, value)| (given == *name).then_some(value))
@@ -452,7 +452,7 @@ fn with_niceness(address: &Address, niceness: &str) -> Command {
 }
 
 /// The port and the socket directory of the local server.
-pub(super) fn local_server(settings: &Settings) -> (u16, Option<PathBuf>) {
+pub(crate) fn local_server(settings: &Settings) -> (u16, Option<PathBuf>) {
     let running = PidFile::read(&settings.data_dir);
     let port = running.as_ref().and_then(|file| file.port);
     let socket = running.and_then(|file| file.socket_dir);

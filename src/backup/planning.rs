@@ -183,8 +183,8 @@ pub fn expired(there: &Repository, kept: u32) -> Option<Vec<&BackupInfo>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::backup::inventory::Part;
     use crate::config::{Config, FakeEnvironment};
+    use crate::inventory::Part;
     use crate::types::Timeline;
     use crate::types::history::parse_history;
 
@@ -334,7 +334,7 @@ mod tests {
             is_kept: label == "2F",
             ..BackupInfo::full(label, WallTime(0))
         };
-        let part = crate::backup::inventory::Part {
+        let part = crate::inventory::Part {
             backups: ["1F", "1I", "2F", "2I", "2J", "3F", "4F", "4I"]
                 .map(made)
                 .to_vec(),
@@ -372,7 +372,7 @@ mod tests {
                     ..BackupInfo::full("F", WallTime(0))
                 })
                 .to_vec();
-            let parts = vec![crate::backup::inventory::Part {
+            let parts = vec![crate::inventory::Part {
                 backups,
                 ..Default::default()
             }];

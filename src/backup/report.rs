@@ -8,7 +8,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 use super::inventory::{Inventory, Kind};
 use super::replica::{Progress, Task, TlsIdentity};
-use super::restoring::RestoreSpec;
+use crate::restore::choice::RestoreSpec;
 use crate::timestamps::iso_utc;
 use crate::types::WallTime;
 

@@ -1,37 +1,24 @@
-//! The backup task, which runs beside the loop. The leader makes the backups, and every member reads which ones exist. `crate::backup` decides when a
+//! The backup task, which runs beside the loop. The leader makes the backups, and every member reads which ones exist. [`planning`] decides when a
 //! backup is due and of which kind.
 //!
 //! Nothing here can delay a change of leader: pgBackRest runs at low priority, and a backup is cancelled as soon as this member stops leading.
 
 mod admission;
-mod archived;
-mod archiving;
+mod archiver_status;
 mod delegate;
-pub(in crate::host) mod end_of_archive;
 mod error;
 mod extract;
-pub(in crate::host) mod followed;
-mod gaps;
-pub(in crate::host) mod half_dropped;
-mod histories;
+pub mod followed_stanza;
 mod in_place;
-pub(in crate::host) mod ownership;
-pub(in crate::host) mod program;
-mod recovery;
+pub mod ownership;
 mod removals;
-pub(in crate::host) mod role;
-mod saved_configuration;
-mod scratch;
-pub(in crate::host) mod source;
+pub mod role;
 mod standby;
 mod storage_check;
-pub(in crate::host) mod survey;
 mod tls_identity;
 mod trial;
-mod unmounted;
 mod upkeep;
-mod waiting;
-mod wal_archive;
+mod wal_backlog;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -41,15 +28,15 @@ use howdah_member::dcs::{Dcs, Freshness};
 use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::backoff::Backoff;
-use crate::backup::inventory::{
-    BackupInfo, Inventory, Kind, Part, Repository, TRIAL_FAILED_ANNOTATION, TRIAL_PASSED_ANNOTATION,
-};
-use crate::backup::options::{self, Address};
-use crate::backup::planning;
-use crate::backup::report::{self, BackupRequest, Backups, Report, RequestOutcome};
-use crate::backup::restoring::RestoreSpec;
 use crate::config::backup::Source;
 use crate::config::{Backup, Config};
+use crate::inventory::{
+    BackupInfo, Inventory, Kind, Part, Repository, TRIAL_FAILED_ANNOTATION, TRIAL_PASSED_ANNOTATION,
+};
+use crate::options::{self, Address};
+use crate::planning;
+use crate::report::{self, BackupRequest, Backups, Report, RequestOutcome};
+use crate::restore::choice::RestoreSpec;
 
 use crate::clock;
 use crate::postgres::Settings;
@@ -59,14 +46,16 @@ use crate::stanza::ownership::Standing;
 use crate::support::causes;
 use crate::types::WallTime;
 
-use super::{Context, update_report};
-use crate::host::log_dedup::LogDedup;
+use crate::context::Context;
+use crate::pgbackrest::{self, ProgramError};
+use crate::repository::history_cache::Histories;
+use crate::repository::unmounted::MissingRepositories;
+use crate::repository::{saved_configuration, scan};
 use delegate::Delegate;
 use error::BackupError;
-use histories::Histories;
-use program::ProgramError;
+use howdah_member::agent::log_dedup::LogDedup;
+use howdah_member::task::update_report;
 use role::{is_responsible, is_tester, leadership_changed, responsibility_ended};
-use unmounted::MissingRepositories;
 
 /// How often the repository's contents are read again. Other members or programs may change the repository too.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(600);
@@ -79,11 +68,11 @@ const RETRY_DELAYS: Backoff = Backoff::new(Duration::from_secs(10), Duration::fr
 
 /// Writes pgBackRest's configuration, which must exist before a server that archives starts. If backups are not configured, removes the configuration
 /// instead, so that their secrets do not stay on disk.
-pub(in crate::host) fn configure(config: &Config) {
+pub fn configure(config: &Config) {
     let data_dir = &config.postgresql.data_dir;
     let written = match &config.backup {
-        Some(backup) => program::configure(backup, data_dir),
-        None => program::forget(data_dir),
+        Some(backup) => pgbackrest::configure(backup, data_dir),
+        None => pgbackrest::forget(data_dir),
     };
     let makes_none = |backup: &Backup| backup.from == Source::Leader;
     if config.backup.as_ref().is_none_or(makes_none)
@@ -102,13 +91,13 @@ pub(in crate::host) fn configure(config: &Config) {
 
 /// Prepares a new cluster that is to follow another cluster's archive. Adds `standby_cluster` to its initial dynamic configuration, and writes
 /// pgBackRest's configuration for that archive.
-pub(in crate::host) fn follow_archive(config: &mut Config) {
+pub fn follow_archive(config: &mut Config) {
     let data_dir = &config.postgresql.data_dir;
     let restore = config.bootstrap.restore.as_ref();
     let Some(restore) = restore.filter(|restore| restore.follow) else {
         return;
     };
-    if let Err(error) = program::configure_source(restore, data_dir) {
+    if let Err(error) = pgbackrest::configure_source(restore, data_dir) {
         let path = options::WorkDirectory::of(data_dir).source();
         tracing::error!(
             "cannot write {}, so no archive is followed: {error}",
@@ -125,10 +114,10 @@ pub(in crate::host) fn follow_archive(config: &mut Config) {
 }
 
 /// The name of the replica creation method that restores a backup.
-pub(in crate::host) const REPLICA_METHOD: &str = "backup";
+pub const REPLICA_METHOD: &str = "backup";
 
 /// Starts the task, which ends with the agent. `backup_config` follows reloads of the configuration.
-pub(in crate::host) fn start(
+pub fn start(
     context: Context,
     store: Arc<dyn Dcs>,
     backup_config: watch::Receiver<Option<Arc<Backup>>>,
@@ -307,7 +296,7 @@ impl BackupWorker {
             return left.map_or(longest, |left| longest.min(Duration::from_millis(left)));
         };
         if self.logged.is_new_line(&trouble) {
-            let remedy = crate::backup::remedies::of(&trouble).map(|it| format!(". {it}"));
+            let remedy = crate::remedies::of(&trouble).map(|it| format!(". {it}"));
             tracing::error!("backups: {trouble}{}", remedy.unwrap_or_default());
         }
         self.failed = self.failed.saturating_add(1);
@@ -318,7 +307,7 @@ impl BackupWorker {
     /// `false` if the agent has ended.
     async fn rest(&mut self, pause: Duration) -> bool {
         let mut over = std::pin::pin!(tokio::time::sleep(pause));
-        let was_on_duty = is_responsible(&self.context.view.borrow_and_update(), clock::now());
+        let was_on_duty = is_responsible(&*self.context.view.get_and_update(), clock::now());
         let mut check_archive = clock::beat(Duration::ZERO);
         loop {
             tokio::select! {
@@ -350,9 +339,9 @@ impl BackupWorker {
                     if changed.is_err() {
                         return false;
                     }
-                    let view = self.context.view.borrow_and_update();
-                    let is_unsaved = was_on_duty && self.failed == 0 && view.configuration != self.saved;
-                    if is_unsaved || is_responsible(&view, clock::now()) != was_on_duty {
+                    let view = self.context.view.get_and_update();
+                    let is_unsaved = was_on_duty && self.failed == 0 && view.configuration() != self.saved.as_ref();
+                    if is_unsaved || is_responsible(&*view, clock::now()) != was_on_duty {
                         return true;
                     }
                 }
@@ -379,12 +368,12 @@ impl BackupWorker {
             .flat_map(|part| &part.epochs)
             .flat_map(|epoch| &epoch.gaps);
         report.archive.as_ref().is_some_and(|it| it.waiting > 1)
-            || gaps.any(|gap| gap.cause == crate::backup::timelines::Cause::Pending)
+            || gaps.any(|gap| gap.cause == crate::timelines::Cause::Pending)
     }
 
     /// Publishes the state of WAL archiving, and logs an error if the archive is behind.
     async fn check_archive(&mut self, settings: &Settings) {
-        let archive = archiving::state(settings).await.ok();
+        let archive = archiver_status::state(settings).await.ok();
         let now = clock::wall();
         let is_behind = |archive: &report::Archive| archive.behind(now).is_some();
         match &archive {
@@ -428,9 +417,9 @@ impl BackupWorker {
         settings: &Settings,
     ) -> Result<Inventory, ProgramError> {
         let address = Address::of(backup, &settings.data_dir);
-        let view = self.context.view.borrow().clone();
+        let view = self.context.view.get();
         let mut inventory =
-            survey::survey(&address, &mut self.histories, &role::reader(&view)).await?;
+            scan::survey(&address, &mut self.histories, &role::reader(&*view)).await?;
         self.last_commits
             .fill_in(&address, settings, &mut inventory)
             .await;
@@ -448,15 +437,15 @@ impl BackupWorker {
         }
         let now = clock::wall();
         // Users must not take another cluster's backups for this one's.
-        let (mut own, view) = (inventory.clone(), self.context.view.borrow().clone());
+        let (mut own, view) = (inventory.clone(), self.context.view.get());
         let known = [
-            view.system_id.clone(),
+            view.system_id().cloned(),
             marks::predecessor(&settings.data_dir),
         ];
         let may_be_ours = |part: &Part| part.owner.is_none() || known.contains(&part.owner);
         for there in &mut own.repositories {
-            if role::trust(&view) == Some(Trust::Nothing)
-                || (view.system_id.is_some() && !there.parts.iter().any(may_be_ours))
+            if role::trust(&*view) == Some(Trust::Nothing)
+                || (view.system_id().is_some() && !there.parts.iter().any(may_be_ours))
             {
                 there.parts.clear();
             }
@@ -478,7 +467,7 @@ impl BackupWorker {
             tracing::error!("backups: {text}");
         }
         // Every reading counts, so that a directory is remembered as soon as its stanza has been created or upgraded.
-        let ours = self.context.view.borrow().system_id.clone();
+        let ours = self.context.view.get().system_id().cloned();
         if let Some(ours) = ours {
             let data_dir = &settings.data_dir;
             self.away
@@ -499,14 +488,13 @@ impl BackupWorker {
             report.repository = backup.repository.place.to_string();
             report.stanza = backup.stanza.as_str().to_owned();
         });
-        self.saved
-            .clone_from(&self.context.view.borrow().configuration);
+        self.saved = self.context.view.get().configuration().cloned();
         let inventory = self.read(backup, settings).await?;
         self.consider_trial(backup, settings, &inventory).await;
         let system_id = {
-            let view = self.context.view.borrow();
-            let on_duty = is_responsible(&view, clock::now());
-            view.system_id.clone().filter(|_| on_duty)
+            let view = self.context.view.get();
+            let on_duty = is_responsible(&*view, clock::now());
+            view.system_id().cloned().filter(|_| on_duty)
         };
         let Some(system_id) = system_id else {
             update_report(&self.report, |report| report.archive = None);
@@ -602,7 +590,7 @@ impl BackupWorker {
             None => (TRIAL_PASSED_ANNOTATION, now),
             Some(reason) => (TRIAL_FAILED_ANNOTATION, format!("{now} {reason}")),
         };
-        if let Err(error) = program::annotate(address, made, name, &text).await {
+        if let Err(error) = pgbackrest::annotate(address, made, name, &text).await {
             tracing::warn!(
                 "backups: cannot share the result of the trial restore with the other members: {error}"
             );
@@ -617,7 +605,7 @@ impl BackupWorker {
 
     /// When this member's next trial restore is due, or `None` if it has none to run.
     fn next_trial(&self, backup: &Backup) -> Option<WallTime> {
-        if !is_tester(&self.context.view.borrow(), clock::now()) {
+        if !is_tester(&*self.context.view.get(), clock::now()) {
             return None;
         }
         let report = self.report.borrow();
@@ -634,7 +622,7 @@ impl BackupWorker {
     ) -> Result<Option<in_place::Restored>, BackupError> {
         let address = Address::of(backup, &settings.data_dir);
         self.save_configuration(&address, &inventory).await;
-        let mut trouble = match archiving::check(&address, settings).await {
+        let mut trouble = match archiver_status::check(&address, settings).await {
             Ok(()) => None,
             // A repository that refuses WAL does not stop backups to the others. A restore is refused meanwhile, because that repository would never
             // get the WAL that is still waiting.
@@ -757,7 +745,7 @@ impl BackupWorker {
         let retained = planning::kept(backup, there, kind, clock::wall());
         let expires_singly = upkeep::expires_singly(there);
         let kept = if expires_singly {
-            program::KEEP_ALL
+            pgbackrest::KEEP_ALL
         } else {
             retained
         };
@@ -772,7 +760,7 @@ impl BackupWorker {
         let making = async {
             let making = async {
                 if !delegate.make(spec).await {
-                    program::make(&address, settings, there.number, kind, kept, None).await?;
+                    pgbackrest::make(&address, settings, there.number, kind, kept, None).await?;
                 }
                 match expires_singly {
                     true => upkeep::expire(&address, there.number, retained).await,
@@ -783,7 +771,7 @@ impl BackupWorker {
                 true => making.await,
                 false => tokio::select! {
                     made = making => made,
-                    never = waiting::push(&address, settings) => match never {},
+                    never = wal_backlog::push(&address, settings) => match never {},
                 },
             }
         };

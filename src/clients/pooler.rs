@@ -36,14 +36,14 @@ use console::Console;
 pub use counters::PoolerCounters;
 pub(crate) use counters::SharedCounters;
 use instance::Instance;
-pub(crate) use pause::Primary;
+pub use pause::Primary;
 use pause::{AdminCommand, Pause};
 pub use program::{BECOME_POOLER, prepare_exec};
 pub(crate) use server_limit::ServerLimit;
 use settings::Settings;
 pub(crate) use settings::server_wait;
 use upkeep::Upkeep;
-pub(crate) use upkeep::validate;
+pub use upkeep::validate;
 
 /// The first and the longest delay before PgBouncer is restarted.
 const RESTART_BACKOFF: Backoff = Backoff::millis(500, 30_000);
@@ -54,15 +54,15 @@ const CHECK_INTERVAL: Duration = clock::BEAT.saturating_mul(2);
 
 /// What the router provides for its pooler.
 #[derive(Clone)]
-pub(crate) struct Surroundings {
+pub struct Surroundings {
     /// The address of the router's listener for PgBouncer.
-    pub(crate) server: SocketAddr,
+    pub server: SocketAddr,
     /// What the router knows of the primary.
-    pub(crate) primary: watch::Receiver<Primary>,
+    pub primary: watch::Receiver<Primary>,
     /// Where the pooler's figures go.
-    pub(crate) counters: SharedCounters,
+    pub counters: SharedCounters,
     /// The number of the cluster's members.
-    pub(crate) members: watch::Receiver<usize>,
+    pub members: watch::Receiver<usize>,
     /// Where the limit goes to which the router holds the pooler's server connections.
     pub(crate) server_limit: Arc<ServerLimit>,
     /// Whether the router runs beside an agent, and so has a server's files.
@@ -70,7 +70,7 @@ pub(crate) struct Surroundings {
 }
 
 /// Supervises one PgBouncer.
-pub(crate) struct Pooler {
+pub struct Pooler {
     surroundings: Surroundings,
     upkeep: Upkeep,
     /// The running PgBouncer. It outlives [`Pooler::run`], so that it can be drained.
@@ -79,7 +79,7 @@ pub(crate) struct Pooler {
 
 impl Pooler {
     /// Each signal of `hangups` reloads the configuration.
-    pub(crate) fn new(
+    pub fn new(
         loaded: Loaded,
         surroundings: Surroundings,
         hangups: tokio::signal::unix::Signal,
@@ -94,7 +94,7 @@ impl Pooler {
     }
 
     /// Keeps PgBouncer running. Never returns.
-    pub(crate) async fn run(&mut self) {
+    pub async fn run(&mut self) {
         let (mut wait, mut is_first) = (RESTART_BACKOFF, true);
         loop {
             let started = clock::now();

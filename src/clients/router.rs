@@ -13,7 +13,7 @@ pub mod counters;
 mod cut_off;
 mod follow;
 mod forward;
-pub(crate) mod loopback;
+pub mod loopback;
 mod protocol;
 pub mod report;
 mod routing;
@@ -37,10 +37,10 @@ use rustix::process::{Resource, Signal, getrlimit, set_parent_process_death_sign
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{mpsc, oneshot, watch};
 
-use crate::clients::pooler::{Pooler, Primary, Surroundings};
 use crate::clock;
 use crate::config::{self, Config, Environment, Fault, Faults, HostPort, Loaded, Purpose};
 use crate::peers::{Client, ClientSettings};
+use crate::pooler::{Pooler, Primary, Surroundings};
 use crate::stores::{self, Identity};
 use crate::support::causes;
 use crate::support::listen;
@@ -224,7 +224,7 @@ fn run(
         })?;
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
-        .max_blocking_threads(crate::BLOCKING_THREADS)
+        .max_blocking_threads(crate::support::threads::BLOCKING_THREADS)
         .build()?;
     let store = if seeds.is_empty() {
         let _in_runtime = runtime.enter();

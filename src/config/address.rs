@@ -22,7 +22,7 @@ pub struct HostPort {
 }
 
 /// The host at which this machine reaches its own listener: loopback, if that listens everywhere.
-pub(crate) fn local_host(listen: &str) -> &str {
+pub fn local_host(listen: &str) -> &str {
     match listen {
         "" | "*" | "0.0.0.0" => "127.0.0.1",
         "::" => "::1",

@@ -345,7 +345,7 @@ mod tests {
     use chrono::DateTime;
 
     use super::*;
-    use crate::config::{Config, FakeEnvironment};
+    use crate::{Config, FakeEnvironment};
 
     fn load(more: &[(&str, &str)]) -> Result<Option<Backup>, String> {
         let mut variables = vec![("PATRONI_SCOPE", "demo")];

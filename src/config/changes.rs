@@ -10,7 +10,7 @@ type Document = Map<String, Value>;
 
 /// One value of the dynamic configuration. The path is a list, because a parameter's name may have dots.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) struct Setting {
+pub struct Setting {
     path: Vec<String>,
     value: Value,
 }
@@ -37,7 +37,7 @@ fn settings(document: &Document) -> Vec<Setting> {
 }
 
 /// The settings that `other` lacks, or has with another value.
-pub(crate) fn differing(document: &Document, other: &Document) -> Vec<Setting> {
+pub fn differing(document: &Document, other: &Document) -> Vec<Setting> {
     let mut all = settings(document);
     all.retain(|it| !it.holds_in(other));
     all
@@ -60,7 +60,7 @@ impl Setting {
     }
 
     /// The name and value, if this is one of PostgreSQL's parameters.
-    pub(crate) fn as_parameter(&self) -> Option<(&str, String)> {
+    pub fn as_parameter(&self) -> Option<(&str, String)> {
         match &self.path[..] {
             [top, section, name]
                 if top == "postgresql" && PARAMETER_KEYS.contains(&section.as_str()) =>
@@ -72,7 +72,7 @@ impl Setting {
     }
 
     /// Whether somebody else has changed this setting of the cluster to a third value since the `previous` start.
-    pub(crate) fn overrules(&self, previous: &Document, cluster: &Document) -> bool {
+    pub fn overrules(&self, previous: &Document, cluster: &Document) -> bool {
         !self.holds_in(cluster)
             && self
                 .value_in(previous)
@@ -120,7 +120,7 @@ impl Setting {
     }
 
     /// Makes the change if it is one and is allowed. Returns a description for the log.
-    pub(crate) fn apply(&self, cluster: &mut Document) -> Option<String> {
+    pub fn apply(&self, cluster: &mut Document) -> Option<String> {
         if self.holds_in(cluster) || !self.may_change(cluster) {
             return None;
         }
@@ -200,7 +200,7 @@ pub fn ignored_bootstrap_settings(variables: &Document, cluster: &Document) -> O
 }
 
 /// Says which settings the cluster keeps although their variables are gone since the `previous` start.
-pub(crate) fn outlived_settings(
+pub fn outlived_settings(
     previous: &Document,
     variables: &Document,
     cluster: &Document,

@@ -13,6 +13,9 @@ use crate::tunables::{Scalar, Tunables};
 
 use super::{sites, value};
 
+/// The file in the data directory that caches the dynamic configuration (spec/configuration.md §2.3).
+pub const CACHE_FILE: &str = "patroni.dynamic.json";
+
 /// Keys of `postgresql` that count only in each node's own configuration (§2.4).
 pub const LOCAL_ONLY: [&str; 7] = [
     "connect_address",
@@ -265,7 +268,7 @@ impl Dynamic {
 }
 
 /// Lists the faults that make a document unacceptable, as (key, reason).
-pub(crate) fn check(document: &Map<String, Value>) -> Vec<(String, String)> {
+pub fn check(document: &Map<String, Value>) -> Vec<(String, String)> {
     let mut found = Vec::new();
     for (key, _, _) in timings() {
         if let Some(value) = document.get(key)

@@ -16,7 +16,7 @@ use super::store_table::STORE_SECTIONS;
 use super::variables::{self, Kind, PARAMETER_PREFIX, Variable};
 use super::{Fault, names, other_images, text, value, yaml};
 pub use children::{ChildKind, inherited, is_for_libpq, libpq_variables_of_server};
-pub(crate) use syntax::dict;
+pub use syntax::dict;
 use syntax::parse;
 
 /// The configuration's access to variables, files and facts about the host. Tests use [`FakeEnvironment`].
@@ -186,7 +186,7 @@ impl Environment for ProcessEnvironment {
 }
 
 /// The directories on this host that contain the `postgres` binary.
-pub(crate) fn postgres_dirs() -> Vec<PathBuf> {
+pub fn postgres_dirs() -> Vec<PathBuf> {
     let packaged = ["/usr/lib/postgresql", "/usr"]
         .into_iter()
         .flat_map(|place| {
@@ -264,7 +264,7 @@ impl Environment for FakeEnvironment {
 }
 
 /// The directories of `PATH`.
-pub(crate) fn search_path() -> Vec<PathBuf> {
+pub fn search_path() -> Vec<PathBuf> {
     std::env::var_os("PATH")
         .map(|path| std::env::split_paths(&path).collect())
         .unwrap_or_default()
@@ -489,7 +489,7 @@ fn is_setting(name: &str, text: &str) -> bool {
 
 /// Whether any of these variables is a `PATRONI_*` setting. `PATRONI_EXTENSIONS` does not count: a member without settings keeps its ports closed,
 /// and asking for an extension must not open them.
-pub(crate) fn has_settings(variables: &BTreeMap<String, String>) -> bool {
+pub fn has_settings(variables: &BTreeMap<String, String>) -> bool {
     variables
         .iter()
         .any(|(name, text)| is_setting(name, text) && name != "PATRONI_EXTENSIONS")
@@ -512,10 +512,7 @@ fn at<'a>(map: &'a mut Map<String, Value>, path: &str) -> &'a mut Map<String, Va
 }
 
 /// The map under one key. An empty one takes the place of any other value.
-pub(crate) fn section<'a>(
-    map: &'a mut Map<String, Value>,
-    key: &str,
-) -> &'a mut Map<String, Value> {
+pub fn section<'a>(map: &'a mut Map<String, Value>, key: &str) -> &'a mut Map<String, Value> {
     let slot = map.entry(key).or_insert(Value::Null);
     if !slot.is_object() {
         *slot = Value::Object(Map::new());
@@ -524,7 +521,7 @@ pub(crate) fn section<'a>(
 }
 
 /// Sets one key. A map is merged into an existing map, which keeps what single variables have set before.
-pub(crate) fn put(settings: &mut Map<String, Value>, key: &str, value: Value) {
+pub fn put(settings: &mut Map<String, Value>, key: &str, value: Value) {
     let (map, last) = match key.rsplit_once('.') {
         Some((parent, last)) => (at(settings, parent), last),
         None => (settings, key),
@@ -581,7 +578,7 @@ fn is_service_link(name: &str, text: &str) -> bool {
 }
 
 /// The default of a row as a value.
-pub(crate) fn preset(row: &Variable) -> Option<Value> {
+pub fn preset(row: &Variable) -> Option<Value> {
     match row.preset {
         variables::DefaultValue::Is(text) => parse(row.kind, text).ok(),
         _ => None,
@@ -859,9 +856,6 @@ mod tests {
         let ours = Path::new(DATA_DIR).join("PG_VERSION");
         environment.files.insert(ours, String::new());
         assert_eq!(pgdata(&environment).as_deref(), Some(DATA_DIR));
-        assert_eq!(
-            crate::config::parent_of(Path::new(official)),
-            Path::new(VOLUME)
-        );
+        assert_eq!(crate::parent_of(Path::new(official)), Path::new(VOLUME));
     }
 }

@@ -72,7 +72,7 @@ pub fn read(given: &Value) -> (Vec<Extension>, Vec<String>) {
 
 #[cfg(test)]
 mod tests {
-    use crate::config::{Config, FakeEnvironment};
+    use crate::{Config, FakeEnvironment};
 
     #[test]
     fn asking_for_an_extension_opens_no_port() {

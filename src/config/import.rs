@@ -201,7 +201,7 @@ pub(super) fn section(reader: &mut Reader<'_>) -> Option<Import> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::{Config, FakeEnvironment};
+    use crate::{Config, FakeEnvironment};
 
     fn load(more: &[(&str, &str)]) -> Result<Option<Import>, String> {
         let mut variables = vec![("PATRONI_SCOPE", "demo")];

@@ -49,7 +49,7 @@ pub(crate) struct Sources {
     pub environment: env::ParsedEnvironment,
 }
 
-pub(crate) struct Layers {
+pub struct Layers {
     /// The settings from files and the environment, in their written order and without defaults.
     pub local: Map<String, Value>,
     /// The defaults from the table of variables.

@@ -4,9 +4,13 @@
 //! configuration (the store's `/config`) is [`dynamic::Dynamic`]; `effective` combines both into what PostgreSQL gets.
 //! Nothing here talks to the store or to PostgreSQL.
 
+use howdah_core::{cluster, lease, moving, percent, slots, tunables, types};
+use howdah_member::{clock, mutex, timestamps};
+use howdah_support as support;
+
 pub mod address;
 pub mod backup;
-pub(crate) mod changes;
+pub mod changes;
 pub mod cluster_secret;
 pub mod defaults;
 pub mod dynamic;
@@ -29,13 +33,14 @@ pub mod sample;
 pub mod secrets;
 pub mod sections;
 pub mod server_files;
-pub(crate) mod side_effects;
+pub mod side_effects;
 mod sites;
 mod slips;
 pub mod store_table;
 mod stores;
 pub mod superusers;
 pub mod text;
+pub mod tls;
 mod tuning;
 pub mod user_slots;
 pub mod value;
@@ -148,7 +153,7 @@ pub struct Fault {
 }
 
 impl Fault {
-    pub(crate) fn new(name: &str, reason: impl Into<String>) -> Self {
+    pub fn new(name: &str, reason: impl Into<String>) -> Self {
         Fault {
             name: name.to_owned(),
             reason: reason.into(),
@@ -241,7 +246,7 @@ pub struct Loaded {
 
 /// Where the configuration came from; the environment is read once and kept. Holds secrets.
 #[derive(Clone)]
-pub(crate) struct Source {
+pub struct Source {
     sources: layers::Sources,
     official: official::OfficialImageSettings,
     host: Host,
@@ -273,7 +278,7 @@ impl fmt::Debug for Source {
 
 /// The facts about the host that defaults depend on. They are read once.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Host {
+pub struct Host {
     name: Option<String>,
     address: Option<String>,
     bin_dir: Option<PathBuf>,
@@ -412,7 +417,7 @@ impl Config {
     }
 
     /// A key of the local `postgresql` section, as it was written.
-    pub(crate) fn local_postgresql(&self, name: &str) -> Option<&Value> {
+    pub fn local_postgresql(&self, name: &str) -> Option<&Value> {
         self.local.0.get("postgresql")?.get(name)
     }
 
@@ -537,7 +542,7 @@ impl Config {
         self.api_url_at(&address)
     }
 
-    pub(crate) fn api_url_at(&self, address: &HostPort) -> String {
+    pub fn api_url_at(&self, address: &HostPort) -> String {
         let scheme = if self.restapi.certfile.is_some() {
             "https"
         } else {
@@ -599,7 +604,7 @@ fn data_dir(reading: &env::ParsedEnvironment, host: &Host) -> PathBuf {
 
 /// The directory that holds the data directory and everything that a member keeps beside it. For the layout of the image `postgres` this is the
 /// volume: that image puts the data two levels below it, and the level in between belongs to root.
-pub(crate) fn parent_of(data_dir: &Path) -> PathBuf {
+pub fn parent_of(data_dir: &Path) -> PathBuf {
     if env::is_official_data_dir(data_dir) {
         return PathBuf::from(env::VOLUME);
     }
@@ -700,7 +705,7 @@ fn build(
 }
 
 /// Equal as a setting: `on` and true, `2` and "2" are the same.
-pub(crate) fn same_setting(left: &Value, right: &Value) -> bool {
+pub fn same_setting(left: &Value, right: &Value) -> bool {
     value::same(left, right)
         || (value::parse_bool(left).is_some()
             && value::parse_bool(left) == value::parse_bool(right))

@@ -94,7 +94,7 @@ fn edits(left: &str, right: &str) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::variables;
+    use crate::variables;
 
     /// The cases are variable names that users have actually written.
     #[test]

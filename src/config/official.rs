@@ -157,7 +157,7 @@ pub(crate) fn read(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::FakeEnvironment;
+    use crate::FakeEnvironment;
 
     fn read_with(
         variables: &[(&str, &str)],

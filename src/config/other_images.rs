@@ -44,7 +44,7 @@ pub(super) fn find(variables: &BTreeMap<String, String>) -> Vec<Fault> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::variables;
+    use crate::variables;
 
     #[test]
     fn ours_exist_and_theirs_are_told_where_ours_are_missing() {

@@ -1,4 +1,4 @@
-//! The section `pooler`: PgBouncer beside a router. `crate::clients::pooler` translates this into PgBouncer's configuration.
+//! The section `pooler`: PgBouncer beside a router. `clients/pooler.rs` translates this into PgBouncer's configuration.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -57,14 +57,14 @@ impl Pooler {
 }
 
 /// The file in which a member keeps the password that its pooler last logged in with.
-pub(crate) fn password_file(data_dir: &Path) -> PathBuf {
+pub fn password_file(data_dir: &Path) -> PathBuf {
     data_dir
         .join(super::secrets::COPY_DIR)
         .join("howdah.pooler")
 }
 
 /// The password that this member's pooler last logged in with. During a rotation, it is not the configured one.
-pub(crate) fn password_in_use(data_dir: &Path) -> Option<Secret> {
+pub fn password_in_use(data_dir: &Path) -> Option<Secret> {
     let kept = std::fs::read_to_string(password_file(data_dir)).ok()?;
     (!kept.is_empty()).then(|| Secret::new(kept))
 }
@@ -127,7 +127,7 @@ pub(super) fn section(reader: &mut Reader<'_>) -> Pooler {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::{Config, FakeEnvironment};
+    use crate::{Config, FakeEnvironment};
 
     fn read(variables: &[(&str, &str)]) -> Result<Pooler, String> {
         let common = [

@@ -21,7 +21,7 @@ use super::{HostPort, Purpose, defaults, sample, value};
 pub(super) const KEYS: [&str; 3] = ["members", "secret", "tls"];
 
 /// The map in pg_ident.conf that says which roles the members' certificates open.
-pub(crate) const CERTIFICATE_MAP: &str = "howdah_certificates";
+pub const CERTIFICATE_MAP: &str = "howdah_certificates";
 
 /// The listeners that the mode turns on, and that the value `off` turns off.
 const LISTENERS: [(&str, u16); 3] = [
@@ -404,7 +404,7 @@ fn cluster_defaults() -> [(&'static str, Value); 11] {
 }
 
 /// The mode's defaults that an existing cluster has no setting for, by their keys in the dynamic configuration.
-pub(crate) fn missed_defaults(existing: &Map<String, Value>) -> BTreeMap<String, Value> {
+pub fn missed_defaults(existing: &Map<String, Value>) -> BTreeMap<String, Value> {
     defaults_for(existing)
         .map(|(key, value)| (key.to_owned(), value))
         .collect()
@@ -427,7 +427,7 @@ fn unset_if_empty(local: &mut Map<String, Value>, key: &str) {
 }
 
 /// Whether the rules are the two of the sample configuration. Nobody writes those for this mode, in which the second never applies.
-pub(crate) fn has_sample_rules(local: &Map<String, Value>) -> bool {
+pub fn has_sample_rules(local: &Map<String, Value>) -> bool {
     let user = value::at(local, "postgresql.authentication.replication.username");
     let user = user.map_or_else(|| "replicator".to_owned(), value::text);
     let rules = value::at(local, RULES)
@@ -439,7 +439,7 @@ pub(crate) fn has_sample_rules(local: &Map<String, Value>) -> bool {
 }
 
 /// Whether this data has run in the mode with the sample's rules, and has no mark of newer defaults. A clone has its source's files.
-pub(crate) fn are_sample_rules_in_force(
+pub fn are_sample_rules_in_force(
     data_dir: &Path,
     config_dir: &Path,
     environment: &dyn Environment,
@@ -572,7 +572,7 @@ fn find_self(
 
 #[cfg(test)]
 mod tests {
-    use crate::config::{Config, DcsSection, FakeEnvironment, Loaded, VerifyClient};
+    use crate::{Config, DcsSection, FakeEnvironment, Loaded, VerifyClient};
 
     const MEMBERS: &str = "db1.example.com,db2.example.com,db3.example.com";
     const SECRET: &str = "8d0f6c1be27a4953d8c4f1a7b6e90235c7d1e8f04a6b9c3d52e7f8091a2b3c4d";

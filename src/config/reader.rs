@@ -12,7 +12,7 @@ use super::address::HostPort;
 use super::layers::Layers;
 use super::{Fault, Secret, value};
 
-pub(crate) struct Reader<'a> {
+pub struct Reader<'a> {
     pub layers: &'a Layers,
     /// The keys whose values are invalid and already reported as faults.
     broken: &'a BTreeSet<String>,
@@ -22,7 +22,7 @@ pub(crate) struct Reader<'a> {
 }
 
 impl<'a> Reader<'a> {
-    pub(crate) fn new(layers: &'a Layers, broken: &'a BTreeSet<String>) -> Self {
+    pub fn new(layers: &'a Layers, broken: &'a BTreeSet<String>) -> Self {
         Reader {
             layers,
             broken,
@@ -32,20 +32,20 @@ impl<'a> Reader<'a> {
         }
     }
 
-    pub(crate) fn fault(&mut self, key: &str, reason: impl Into<String>) {
+    pub fn fault(&mut self, key: &str, reason: impl Into<String>) {
         let name = self.layers.name_of(key);
         self.faults.push(Fault::new(&name, reason));
     }
 
     /// Reports a missing setting, unless its value was already reported as invalid. `name` is the variable to set, or the key.
-    pub(crate) fn missing(&mut self, key: &str, name: &str, reason: impl Into<String>) {
+    pub fn missing(&mut self, key: &str, name: &str, reason: impl Into<String>) {
         if !self.broken.contains(key) {
             self.fault(name, reason);
         }
     }
 
     /// The value at a dotted key, defaults included.
-    pub(crate) fn get(&self, key: &str) -> Option<&'a Value> {
+    pub fn get(&self, key: &str) -> Option<&'a Value> {
         let Layers {
             local, defaults, ..
         } = self.layers;
@@ -53,7 +53,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Whether the files or the environment give this key a value other than null.
-    pub(crate) fn is_given(&self, key: &str) -> bool {
+    pub fn is_given(&self, key: &str) -> bool {
         value::at(&self.layers.local, key).is_some()
     }
 
@@ -74,7 +74,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Text; numbers are taken as their text. Empty text counts as absent.
-    pub(crate) fn text(&mut self, key: &str) -> Option<String> {
+    pub fn text(&mut self, key: &str) -> Option<String> {
         match self.get(key)? {
             Value::String(text) if text.is_empty() => None,
             scalar @ (Value::String(_) | Value::Number(_)) => Some(value::text(scalar)),
@@ -82,20 +82,20 @@ impl<'a> Reader<'a> {
         }
     }
 
-    pub(crate) fn secret(&mut self, key: &str) -> Option<Secret> {
+    pub fn secret(&mut self, key: &str) -> Option<Secret> {
         self.text(key).map(Secret::new)
     }
 
-    pub(crate) fn path(&mut self, key: &str) -> Option<PathBuf> {
+    pub fn path(&mut self, key: &str) -> Option<PathBuf> {
         self.text(key).map(PathBuf::from)
     }
 
-    pub(crate) fn boolean(&mut self, key: &str) -> Option<bool> {
+    pub fn boolean(&mut self, key: &str) -> Option<bool> {
         let value = self.get(key)?;
         value::parse_bool(value).or_else(|| self.wrong(key, "a boolean"))
     }
 
-    pub(crate) fn integer(&mut self, key: &str, least: i64, most: i64) -> Option<i64> {
+    pub fn integer(&mut self, key: &str, least: i64, most: i64) -> Option<i64> {
         let given = self.get(key)?;
         match value::parse_int(given, None) {
             Some(number) if (least..=most).contains(&number) => Some(number),
@@ -123,12 +123,12 @@ impl<'a> Reader<'a> {
         T::try_from(self.integer(key, 1, most)?).ok()
     }
 
-    pub(crate) fn port(&mut self, key: &str) -> Option<u16> {
+    pub fn port(&mut self, key: &str) -> Option<u16> {
         self.positive(key, 65_535)
     }
 
     /// A number of seconds, with fraction.
-    pub(crate) fn seconds(&mut self, key: &str) -> Option<Duration> {
+    pub fn seconds(&mut self, key: &str) -> Option<Duration> {
         let given = self.get(key)?;
         match value::parse_real(given, None).map(Duration::try_from_secs_f64) {
             Some(Ok(duration)) => Some(duration),
@@ -137,7 +137,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads one of the given words, ignoring case.
-    pub(crate) fn word<T: Copy>(&mut self, key: &str, words: &[(&str, T)]) -> Option<T> {
+    pub fn word<T: Copy>(&mut self, key: &str, words: &[(&str, T)]) -> Option<T> {
         let given = self.get(key)?;
         let text = value::text(given).to_lowercase();
         let found = words
@@ -151,7 +151,7 @@ impl<'a> Reader<'a> {
     }
 
     /// A list; a single text is split at commas, as `hosts` may be given (§3.7).
-    pub(crate) fn texts(&mut self, key: &str) -> Option<Vec<String>> {
+    pub fn texts(&mut self, key: &str) -> Option<Vec<String>> {
         match self.get(key)? {
             Value::String(text) => Some(
                 text.split(',')
@@ -178,12 +178,12 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads the lines for a file, given as a list or as one text.
-    pub(crate) fn lines(&mut self, key: &str) -> Option<Vec<String>> {
+    pub fn lines(&mut self, key: &str) -> Option<Vec<String>> {
         let given = self.get(key)?;
         value::lines(given).or_else(|| self.wrong(key, "a list of lines"))
     }
 
-    pub(crate) fn map(&mut self, key: &str) -> Option<Map<String, Value>> {
+    pub fn map(&mut self, key: &str) -> Option<Map<String, Value>> {
         match self.get(key)? {
             Value::Object(map) => Some(map.clone()),
             _ => self.wrong(key, "a dictionary"),
@@ -198,13 +198,13 @@ impl<'a> Reader<'a> {
         })
     }
 
-    pub(crate) fn address(&mut self, key: &str) -> Option<HostPort> {
+    pub fn address(&mut self, key: &str) -> Option<HostPort> {
         let text = self.text(key)?;
         self.accept(key, text.parse())
     }
 
     /// Takes the result of parsing a key's value. An error becomes a fault.
-    pub(crate) fn accept<T>(&mut self, key: &str, parsed: Result<T, impl ToString>) -> Option<T> {
+    pub fn accept<T>(&mut self, key: &str, parsed: Result<T, impl ToString>) -> Option<T> {
         parsed.map_err(|why| self.fault(key, why.to_string())).ok()
     }
 }

@@ -190,7 +190,7 @@ fn target(reader: &mut Reader<'_>, key: &str) -> Option<Target> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::{Config, FakeEnvironment};
+    use crate::{Config, FakeEnvironment};
 
     fn load(more: &[(&str, &str)]) -> Result<Restore, String> {
         let mut variables = vec![

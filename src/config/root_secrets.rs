@@ -32,7 +32,7 @@ pub fn root_only_secrets(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::FakeEnvironment;
+    use crate::FakeEnvironment;
 
     #[test]
     fn what_the_successor_cannot_read_is_handed_on() {

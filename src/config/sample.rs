@@ -11,7 +11,7 @@ use super::{Environment, Faults, env, value, variables, yaml};
 use crate::types::PgVersion;
 
 /// The placeholder for a value that only the user knows.
-pub(crate) const FIXME: &str = "#FIXME";
+pub const FIXME: &str = "#FIXME";
 
 /// Sections in the order of the output; other top-level keys are not printed.
 const SECTION_ORDER: [&[&str]; 3] = [
@@ -66,7 +66,7 @@ fn version_of(program: &Path) -> Result<PgVersion, String> {
 }
 
 /// All settings from the environment, as one configuration.
-pub(crate) fn given(environment: &dyn Environment) -> Result<Map<String, Value>, Faults> {
+pub fn given(environment: &dyn Environment) -> Result<Map<String, Value>, Faults> {
     let mut faults = Vec::new();
     let reading = env::read(environment, &mut faults);
     if !faults.is_empty() {
@@ -89,7 +89,7 @@ pub fn render(environment: &dyn Environment, version: PgVersion) -> Result<Strin
 }
 
 /// The text of a configuration in the order of the sample; no trailing newline.
-pub(crate) fn text(config: &Map<String, Value>) -> String {
+pub fn text(config: &Map<String, Value>) -> String {
     let mut text = String::new();
     for key in SECTION_ORDER.concat() {
         let Some(section) = config.get(key) else {
@@ -107,7 +107,7 @@ pub(crate) fn text(config: &Map<String, Value>) -> String {
 }
 
 /// This host's address as it is written before a port.
-pub(crate) fn host_address(environment: &dyn Environment) -> String {
+pub fn host_address(environment: &dyn Environment) -> String {
     match environment.host_address() {
         Some(address) if address.is_ipv6() => format!("[{address}]"),
         Some(address) => address.to_string(),
@@ -115,7 +115,7 @@ pub(crate) fn host_address(environment: &dyn Environment) -> String {
     }
 }
 
-pub(crate) fn template(environment: &dyn Environment, version: PgVersion) -> Map<String, Value> {
+pub fn template(environment: &dyn Environment, version: PgVersion) -> Map<String, Value> {
     let address = host_address(environment);
     let name = environment.host_name().unwrap_or_else(|| FIXME.to_owned());
     let log = |key: &str| {
@@ -252,7 +252,7 @@ fn indented(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::{Config, FakeEnvironment};
+    use crate::{Config, FakeEnvironment};
 
     #[test]
     fn the_sample_is_a_configuration_without_a_flaw() {

@@ -22,7 +22,7 @@ pub const FILE_NAME: &str = "howdah-secrets.json";
 
 /// The subdirectory of the data directory that holds a copy of the file, because the data directory may be a volume of its own. Base backups leave
 /// out this subdirectory's contents, and the server ignores plain files in it.
-pub(crate) const COPY_DIR: &str = "pg_replslot";
+pub const COPY_DIR: &str = "pg_replslot";
 
 /// The key that marks the data as created in throwaway mode.
 const THROWAWAY_KEY: &str = "throwaway";
@@ -304,7 +304,7 @@ fn read(path: &Path) -> Result<Option<Map<String, Value>>, SecretsError> {
 }
 
 /// The replication user's password, if this member generated it.
-pub(crate) fn kept_replication(data_dir: &Path) -> Option<Secret> {
+pub fn kept_replication(data_dir: &Path) -> Option<Secret> {
     let kept = places(data_dir)
         .iter()
         .find_map(|path| read(path).ok().flatten())?;
@@ -342,7 +342,7 @@ pub fn keep_with_data(data_dir: &Path) -> io::Result<()> {
 }
 
 /// 32 letters and digits from the system's random source.
-pub(crate) fn password() -> String {
+pub fn password() -> String {
     rand::rng()
         .sample_iter(Alphanumeric)
         .take(32)
@@ -361,7 +361,7 @@ fn write(path: &Path, passwords: &Map<String, Value>) -> io::Result<()> {
 }
 
 /// Writes a temporary file and renames it, so that a crash leaves no partial file. Assumes that no other process uses the data directory.
-pub(crate) fn place(path: &Path, text: &[u8]) -> io::Result<()> {
+pub fn place(path: &Path, text: &[u8]) -> io::Result<()> {
     let temporary = path.with_extension(format!("json.{}", std::process::id()));
     crate::support::durable::replace(path, &temporary, 0o600, text)
 }
@@ -369,7 +369,7 @@ pub(crate) fn place(path: &Path, text: &[u8]) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::FakeEnvironment;
+    use crate::FakeEnvironment;
 
     fn config(data_dir: &Path, more: &[(&str, &str)]) -> Config {
         let mut variables = vec![

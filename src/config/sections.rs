@@ -261,7 +261,7 @@ fn check_section_types(reader: &mut Reader<'_>, is_client: bool) {
 }
 
 /// Reads everything; `None` when something required is missing (a fault says what).
-pub(crate) fn config(reader: &mut Reader<'_>, source: &Source) -> Option<Config> {
+pub fn config(reader: &mut Reader<'_>, source: &Source) -> Option<Config> {
     let host = &source.host;
     if reader.layers.local.is_empty() && !source.official.is_given() {
         reader

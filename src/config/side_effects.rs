@@ -12,7 +12,7 @@ const RULE_KEYS: [&str; 4] = [
 ];
 
 /// `local` stands for the members' own configuration.
-pub(crate) fn of_change(
+pub fn of_change(
     local: &Config,
     before: &Map<String, Value>,
     after: &Map<String, Value>,

@@ -36,7 +36,7 @@ fn is_text(key: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use crate::config::{Config, FakeEnvironment};
+    use crate::{Config, FakeEnvironment};
 
     const FILE: &str = "name: a\nrestapi: {listen: '127.0.0.1:8008', connect_address: 'a:8008'}\nraft: {self_addr: '127.0.0.1:2222'}\n";
 

@@ -2,10 +2,11 @@
 //!
 //! To add a store:
 //!
-//! 1. Implement `Dcs` and `Backend` in a new module of `dcs`, after `member/dcs/memory.rs`. Override `guarantees_full_ttl` if the store can end
+//! 1. Implement `Dcs` and `Backend` in a new module of `stores`, after `member/dcs/memory.rs`. Override `guarantees_full_ttl` if the store can end
 //!    a lease early, and `lists_silent_members` if its member documents do not expire. `ha/writing/death.rs`, which replaces a leader whose container has
 //!    ended, needs a `Leader::session` that changes when a member restarts.
-//! 2. Give it a feature in `Cargo.toml`. Add that to `all-stores`, and to the lists in the Makefile and `tests/features.sh`.
+//! 2. Give it a feature in `stores/Cargo.toml` and the top-level `Cargo.toml`. Add that to `all-stores` in both, and to the lists in the Makefile and
+//!    `tests/features.sh`.
 //! 3. Add a row below. The compiler then asks for a `DcsSection` and the function that reads it (`config/stores.rs`), and for the call that
 //!    opens it (`stores/open.rs`).
 //! 4. Describe its keys in `config/variables/stores.rs`, which gives them variables and puts them in the manual.
@@ -16,7 +17,7 @@ use AddressKeys::{Host, Hosts, HostsAndPort};
 
 /// Declares [`StoreKind`] and [`STORES`] from the same rows, so that neither can miss a store.
 macro_rules! stores {
-    ($($kind:ident, $section:literal, $feature:literal, $url:expr;)*) => {
+    ($($kind:ident, $section:literal, $url:expr;)*) => {
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
         pub enum StoreKind {
             $($kind),*
@@ -27,7 +28,6 @@ macro_rules! stores {
         pub const STORES: &[StoreRow] = &[$(StoreRow {
             kind: StoreKind::$kind,
             section: $section,
-            is_built: cfg!(feature = $feature),
             url: $url,
         }),*];
 
@@ -37,14 +37,14 @@ macro_rules! stores {
 }
 
 stores! {
-    // kind     section       feature       --dcs-url
-    Consul,     "consul",     "consul",     Some((8500, Host));
-    Etcd,       "etcd",       "etcd",       Some((2379, Host));
-    Etcd3,      "etcd3",      "etcd3",      Some((2379, Host));
-    Exhibitor,  "exhibitor",  "zookeeper",  Some((8181, HostsAndPort));
-    Kubernetes, "kubernetes", "kubernetes", None;
-    Raft,       "raft",       "raft",       None;
-    Zookeeper,  "zookeeper",  "zookeeper",  Some((2181, Hosts));
+    // kind     section       --dcs-url
+    Consul,     "consul",     Some((8500, Host));
+    Etcd,       "etcd",       Some((2379, Host));
+    Etcd3,      "etcd3",      Some((2379, Host));
+    Exhibitor,  "exhibitor",  Some((8181, HostsAndPort));
+    Kubernetes, "kubernetes", None;
+    Raft,       "raft",       None;
+    Zookeeper,  "zookeeper",  Some((2181, Hosts));
 }
 
 #[derive(Debug)]
@@ -52,8 +52,6 @@ pub struct StoreRow {
     pub kind: StoreKind,
     /// The store's top-level key in the configuration, and its scheme in `--dcs-url`.
     pub section: &'static str,
-    /// Whether this binary was compiled with the store. Its section is read either way.
-    pub is_built: bool,
     /// The default port and the keys that take the address, if `patronictl --dcs-url` accepts the store.
     pub url: Option<(u16, AddressKeys)>,
 }

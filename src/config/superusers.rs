@@ -36,7 +36,7 @@ impl Superusers {
 }
 
 /// Whether `password` matches `stored`, a role's `rolpassword`. Returns `None` if that cannot be determined.
-pub(crate) fn is_password(stored: &str, password: &str) -> Option<bool> {
+pub fn is_password(stored: &str, password: &str) -> Option<bool> {
     // SCRAM-SHA-256$<iterations>:<salt>$<StoredKey>:<ServerKey>
     let (parameters, keys) = stored.strip_prefix("SCRAM-SHA-256$")?.split_once('$')?;
     let (iterations, salt) = parameters.split_once(':')?;

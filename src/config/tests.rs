@@ -5,7 +5,7 @@ use std::time::Duration;
 use serde_json::json;
 
 use super::*;
-use crate::config::env::FakeEnvironment;
+use crate::env::FakeEnvironment;
 
 fn load(variables: &[(&str, &str)]) -> Result<Loaded, Faults> {
     Config::load(None, &FakeEnvironment::new(variables))

@@ -2,16 +2,16 @@
 //!
 //! The TLS settings of a store, of the members' API and of PostgreSQL are mapped to these types where they are read.
 
-pub(crate) mod alert;
-pub(crate) mod check;
-pub(crate) mod client;
-pub(crate) mod end_point;
-pub(crate) mod expiry;
-pub(crate) mod issued;
-pub(crate) mod legacy;
-pub(crate) mod libpq;
-pub(crate) mod pem;
-pub(crate) mod self_signed;
-pub(crate) mod system;
+pub mod alert;
+pub mod check;
+pub mod client;
+pub mod end_point;
+pub mod expiry;
+pub mod issued;
+pub mod legacy;
+pub mod libpq;
+pub mod pem;
+pub mod self_signed;
+pub mod system;
 
 pub use pem::TlsError;

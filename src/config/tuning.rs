@@ -56,7 +56,7 @@ pub(super) fn by_memory(megabytes: u64) -> [(&'static str, String); 3] {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::FakeEnvironment;
+    use crate::FakeEnvironment;
 
     #[test]
     fn the_smallest_limit_counts() {

@@ -433,16 +433,16 @@ pub fn emit(value: &Value) -> String {
 }
 
 /// Writes block style. Lists start at their key's column, as PyYAML writes them.
-pub(crate) struct Writer {
-    pub(crate) sorts_keys: bool,
-    pub(crate) key: fn(&str) -> String,
+pub struct Writer {
+    pub sorts_keys: bool,
+    pub key: fn(&str) -> String,
     /// Writes a scalar or an empty collection, within a block of this indentation.
-    pub(crate) scalar: fn(&Value, usize) -> String,
+    pub scalar: fn(&Value, usize) -> String,
 }
 
 impl Writer {
     /// A whole document, with a final newline.
-    pub(crate) fn document(&self, value: &Value) -> String {
+    pub fn document(&self, value: &Value) -> String {
         self.block(value, 0)
             .unwrap_or_else(|| (self.scalar)(value, 0) + "\n")
     }

@@ -4,11 +4,11 @@ use std::io;
 use std::path::Path;
 use std::sync::Mutex;
 
-use super::instance::files::write_into_data;
 use super::{Agent, FILE_IO_TIMEOUT, Host};
 use crate::config::ProcessEnvironment;
 use crate::config::defaults::{FILE, Release};
 use crate::config::production::are_sample_rules_in_force;
+use crate::postgres::files::own_file::write_into_data;
 
 /// Marks the data with this release, unless it has a later one. Blocking.
 pub(super) fn raise_mark(data_dir: &Path, release: Option<Release>) -> io::Result<()> {

@@ -4,10 +4,9 @@
 mod archiving;
 mod copy;
 mod create;
-pub(super) mod import;
+mod import;
 mod launch;
 mod logical_slots;
-mod lost;
 mod meter;
 mod opening;
 mod outdated;

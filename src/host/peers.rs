@@ -25,17 +25,19 @@ pub(super) fn only(client: &Client, to: &Address) -> Client {
     Members::new(client.clone(), &to.scope, to.system_ids.clone()).member(&to.name)
 }
 
+pub(super) struct RestPeers(pub(super) Client);
+
 #[async_trait(?Send)]
-impl Peers for Client {
+impl Peers for RestPeers {
     async fn status(&self, of: &Address, limit: Duration) -> Peer {
-        let members = Members::new(self.clone(), &of.scope, of.system_ids.clone());
+        let members = Members::new(self.0.clone(), &of.scope, of.system_ids.clone());
         let mut replies = members.poll([(of.name.clone(), of.api_url.clone())], limit);
         let reply = replies.recv().await;
         reply.unwrap_or_else(|| Peer::silent(of.name.clone()))
     }
 
     async fn listing(&self, of: &Address, limit: Duration) -> Option<Listing> {
-        let answer = only(self, of)
+        let answer = only(&self.0, of)
             .call(Method::GET, &of.api_url, "cluster", None, limit)
             .await
             .ok()?;
@@ -60,7 +62,7 @@ impl Peers for Client {
     }
 
     async fn ping(&self, to: &Address, limit: Duration) -> bool {
-        Client::ping(self, &to.api_url, limit).await
+        self.0.ping(&to.api_url, limit).await
     }
 
     async fn ask_failsafe(
@@ -70,7 +72,7 @@ impl Peers for Client {
         limit: Duration,
     ) -> Result<Option<Lsn>, FailsafeError> {
         let body = peers::failsafe_text(ping);
-        only(self, to).agrees(&to.api_url, &body, limit).await
+        only(&self.0, to).agrees(&to.api_url, &body, limit).await
     }
 
     async fn release(
@@ -79,7 +81,7 @@ impl Peers for Client {
         release: &FailsafeRelease,
         limit: Duration,
     ) -> Result<(), String> {
-        let (client, body) = (only(self, to), peers::release_text(release));
+        let (client, body) = (only(&self.0, to), peers::release_text(release));
         let call = client.call(Method::DELETE, &to.api_url, "failsafe", Some(&body), limit);
         call.await.map(drop).map_err(|error| error.to_string())
     }
@@ -89,7 +91,7 @@ impl Peers for Client {
     }
 
     async fn ask_to_step_down(&self, to: &Address, limit: Duration) -> Outcome {
-        unleased::ask_to_step_down(only(self, to), to, limit).await
+        unleased::ask_to_step_down(only(&self.0, to), to, limit).await
     }
 
     async fn extend_lease(
@@ -99,7 +101,7 @@ impl Peers for Client {
         edition: u64,
         limit: Duration,
     ) -> Result<Grant, String> {
-        Client::extend_lease(self, api_url, instance, edition, limit).await
+        self.0.extend_lease(api_url, instance, edition, limit).await
     }
 
     async fn find_duplicate(
@@ -113,15 +115,17 @@ impl Peers for Client {
             scope: &at.scope,
             instance,
         };
-        Client::find_duplicate(self, &at.api_url, &me, &at.system_ids, limit).await
+        self.0
+            .find_duplicate(&at.api_url, &me, &at.system_ids, limit)
+            .await
     }
 
     fn connection(&self, to: &Address, every: Option<Duration>) -> Box<dyn Connection> {
-        let client = only(self, to);
-        Box::new(match every {
+        let client = only(&self.0, to);
+        Box::new(RestConnection(match every {
             Some(every) => MonitoredPeer::with_heartbeat_interval(client, &to.api_url, every),
             None => MonitoredPeer::new(client, &to.api_url),
-        })
+        }))
     }
 
     /// Probes PostgreSQL with an SSL request, which it answers even when it is busy (PostgreSQL documentation, "Message Flow").
@@ -157,7 +161,7 @@ impl Peers for Client {
         watching: &dyn Fn(),
         round_trip: &dyn Fn() -> Duration,
     ) -> Result<(), String> {
-        let line = only(self, of).lifeline(&of.api_url, session).await?;
+        let line = only(&self.0, of).lifeline(&of.api_url, session).await?;
         watching();
         match line.end(round_trip).await {
             End::Death => Ok(()),
@@ -166,26 +170,28 @@ impl Peers for Client {
     }
 }
 
+struct RestConnection(MonitoredPeer);
+
 #[async_trait(?Send)]
-impl Connection for MonitoredPeer {
+impl Connection for RestConnection {
     async fn answers(&mut self) -> bool {
-        MonitoredPeer::answers(self).await
+        self.0.answers().await
     }
 
     fn is_taken(&self) -> bool {
-        MonitoredPeer::is_taken(self)
+        self.0.is_taken()
     }
 
     async fn beats(&mut self) -> bool {
-        MonitoredPeer::beats(self).await
+        self.0.beats().await
     }
 
     fn ailment(&self) -> Option<crate::verdict::Ailment> {
-        self.ailment
+        self.0.ailment
     }
 
     fn is_throttled(&self) -> bool {
-        self.is_throttled
+        self.0.is_throttled
     }
 }
 
@@ -234,7 +240,7 @@ mod tests {
         let test = async {
             let client = Client::new(&ClientSettings::default()).unwrap();
             let mut leader_monitor = LeaderMonitor::new(
-                std::rc::Rc::new(client),
+                std::rc::Rc::new(RestPeers(client)),
                 std::rc::Rc::new(crate::host::instance::service::LocalProbe::default()),
                 Default::default(),
             );
@@ -265,7 +271,7 @@ mod tests {
         let test = async {
             let client = Client::new(&ClientSettings::default()).unwrap();
             let mut leader_monitor = LeaderMonitor::new(
-                std::rc::Rc::new(client),
+                std::rc::Rc::new(RestPeers(client)),
                 std::rc::Rc::new(crate::host::instance::service::LocalProbe::default()),
                 Default::default(),
             );

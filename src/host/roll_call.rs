@@ -19,8 +19,9 @@ use crate::config::Config;
 use crate::ha::{Eligibility, Reason, Route, Why};
 use crate::holdings::opening::Hindrance;
 use crate::holdings::{Data, Database, Holdings, Notes, WalEnd};
+use crate::host::leadership::leftover::LocalServer;
 use crate::peers::Client;
-use crate::peers::roll_call::{self, Caller};
+use crate::peers::roll_call::Caller;
 use crate::postgres::directory::{self, left_behind};
 use crate::postgres::upgrade::marks;
 use crate::postgres::wal::records;
@@ -85,7 +86,7 @@ pub(super) async fn begin(
                 .is_clear(Route::RollCall),
             ..Database::default()
         };
-        (directory.holding(database), (&of_data).runs())
+        (directory.holding(database), LocalServer(&of_data).runs())
     })
     .await?;
     publish(view, |it| it.data = data);
@@ -148,8 +149,8 @@ pub(super) async fn watch(roll: Option<Rc<Roll>>, stop: Rc<Notify>) -> Hindrance
 
 /// Stops a server that the agent has left running, as it does in a pause. It would take writes beside the other cluster's primary.
 pub(super) async fn stop_server(settings: &Settings) {
-    if settings.runs()
-        && let Err(error) = settings.stop(STOP_TIMEOUT).await
+    if LocalServer(settings).runs()
+        && let Err(error) = LocalServer(settings).stop(STOP_TIMEOUT).await
     {
         tracing::error!("cannot stop PostgreSQL: {error}");
     }
@@ -203,7 +204,7 @@ impl ListedMembers for Members {
     async fn own(&self) -> Holdings {
         self.read_store().await;
         let view = self.view.borrow().clone();
-        roll_call::own(&view, self.store.get())
+        crate::api::status::holdings(&view, self.store.get())
     }
 
     async fn ask(&self, host: &str, limit: Duration) -> Option<Holdings> {

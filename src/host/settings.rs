@@ -19,11 +19,11 @@ use crate::postgres::ready;
 use crate::types::Role;
 
 use super::instance::effective::Effective;
-use super::instance::files::write_into_data;
 use super::instance::plan::Plan;
 use super::instance::serving::CheckSettings;
 use super::leadership::watchdog;
-use super::{Agent, DYNAMIC_CACHE_FILE, FILE_IO_TIMEOUT, Host};
+use super::{Agent, FILE_IO_TIMEOUT, Host};
+use crate::postgres::files::own_file::write_into_data;
 
 pub(super) fn core_settings(
     config: &Config,
@@ -199,7 +199,7 @@ impl Host {
         }
         self.loaded = loaded;
         let config = &self.loaded.config;
-        super::tasks::backups::configure(config);
+        crate::backup::task::configure(config);
         let backup = config.backup.clone().map(Arc::new);
         self.task_settings
             .backup
@@ -376,12 +376,15 @@ impl Host {
             return;
         }
         let data_dir = self.instance.plan().effective.settings.data_dir.clone();
-        let shown = data_dir.join(DYNAMIC_CACHE_FILE).display().to_string();
+        let shown = data_dir
+            .join(crate::config::dynamic::CACHE_FILE)
+            .display()
+            .to_string();
         let text = Value::Object(self.dynamic.document.clone()).to_string();
         let adopted = Release::adopted(&self.dynamic.document);
         let writing = move || {
             super::defaults::raise_mark(&data_dir, adopted)?;
-            write_into_data(&data_dir, DYNAMIC_CACHE_FILE, &text)
+            write_into_data(&data_dir, crate::config::dynamic::CACHE_FILE, &text)
         };
         let limit = agent.budget(FILE_IO_TIMEOUT);
         let written = self.instance.blocking_worker.run(limit, writing).await;

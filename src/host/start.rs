@@ -58,7 +58,7 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
     if is_apart && loaded.config.may_have_other_members() {
         priority::put_agent_first();
     }
-    tasks::moving::prepare(&mut loaded.config)?;
+    howdah_moving::task::prepare(&mut loaded.config)?;
     // One listener lasts until the agent exits, so that no signal is lost between two listeners.
     let mut signals = super::Signals::new().context("listen for signals")?;
     if let Some(production) = loaded.config.production.clone() {
@@ -114,9 +114,9 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
     if let Some(warning) = loaded.config.open_ports() {
         tracing::warn!("{warning}");
     }
-    tasks::backups::follow_archive(&mut loaded.config);
+    crate::backup::task::follow_archive(&mut loaded.config);
     let config = loaded.config.clone();
-    tasks::backups::configure(&config);
+    crate::backup::task::configure(&config);
 
     let initial =
         cached_dynamic(&config.postgresql.data_dir).unwrap_or_else(|| config.bootstrap.dcs.clone());
@@ -147,7 +147,12 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
         tracing::warn!("{warning}");
     }
     let guarded = crate::init::enforces_earlier_deadline();
-    let leftover = Leftover::of(&effective.settings, dynamic.ttl, dynamic.pause, guarded);
+    let leftover = Leftover::of(
+        leadership::leftover::LocalServer(&effective.settings),
+        dynamic.ttl,
+        dynamic.pause,
+        guarded,
+    );
     tokio::select! {
         cleared = tasks::membership::set_stale_copy_aside(&config) => cleared.context("set an outdated copy of the embedded store aside")?,
         () = signals.stop() => return Ok(End::Clean),
@@ -173,7 +178,7 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
         instance: instance_id,
         began: now,
         store: store.clone(),
-        peers: Rc::new(client.keeping_connections()),
+        peers: Rc::new(super::peers::RestPeers(client.keeping_connections())),
         init: Rc::new(guard.clone()),
         ledger: view.borrow().ledger.clone(),
         responder: responder.clone(),
@@ -281,9 +286,9 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
         former = tasks::membership::start(&config, context.clone()) => former,
         () = signals.stop() => return Ok(End::Clean),
     };
-    let moves = tasks::moving::start(
-        context.clone(),
-        Arc::clone(&store),
+    let moves = howdah_moving::task::start(
+        context.for_moves(),
+        store.clone(),
         &config,
         dynamic.document.clone(),
         pooler_password.clone(),
@@ -313,13 +318,13 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
     ));
     let upgrades = tasks::upgrade::start(context.clone(), configured);
     if let Some(followed) = config.bootstrap.restore.clone().filter(|it| it.follow) {
-        tokio::task::spawn_local(tasks::backups::followed::watch(
+        tokio::task::spawn_local(crate::backup::task::followed_stanza::watch(
             followed,
-            context.clone(),
-            view.clone(),
+            context.for_backups(&view),
         ));
     }
-    let backups = tasks::backups::start(context.clone(), store.clone(), backup_config);
+    let backups =
+        crate::backup::task::start(context.for_backups(&view), store.clone(), backup_config);
     view.send_modify(|view| {
         let mut next = (**view).clone();
         next.live = Some(live);
@@ -444,7 +449,7 @@ fn passwords(config: &mut Config) -> anyhow::Result<config::secrets::Origin> {
 }
 
 fn cached_dynamic(data_dir: &Path) -> Option<serde_json::Map<String, serde_json::Value>> {
-    let path = data_dir.join(super::DYNAMIC_CACHE_FILE);
+    let path = data_dir.join(crate::config::dynamic::CACHE_FILE);
     let text = std::fs::read_to_string(&path).ok()?;
     match serde_json::from_str(&text) {
         Ok(serde_json::Value::Object(map)) => Some(map),

@@ -1,13 +1,14 @@
 //! Tasks that run beside the loop for as long as the agent does. The loop does not wait for them, and they never decide who leads.
+//!
+//! The tasks of backups and of moves are in their own crates.
 
-pub(super) mod backups;
 pub(super) mod certificates;
 pub(super) mod citus;
+mod contexts;
 pub(super) mod copy;
 pub(super) mod custody;
 pub(super) mod live;
 pub(super) mod membership;
-pub(super) mod moving;
 pub(super) mod pooler;
 pub(super) mod prewarm;
 pub(super) mod readings;
@@ -17,8 +18,7 @@ pub(super) mod statistics;
 pub(super) mod upgrade;
 pub(super) mod variables;
 
-use std::sync::Arc;
-
+use howdah_member::task::update_report;
 use tokio::sync::watch;
 
 use crate::peers::Client;
@@ -42,16 +42,4 @@ impl Context {
     fn settings(&self) -> Settings {
         self.settings.borrow().clone()
     }
-}
-
-/// Changes the report that a task publishes for the API. Readers are woken only if it differs afterwards.
-fn update_report<R: Clone + PartialEq>(
-    report: &watch::Sender<Arc<R>>,
-    change: impl FnOnce(&mut R),
-) {
-    report.send_if_modified(|report| {
-        let before = Arc::clone(report);
-        change(Arc::make_mut(report));
-        *report != before
-    });
 }

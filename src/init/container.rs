@@ -75,7 +75,7 @@ impl Container {
     ///
     /// # Errors
     /// Fails if root cannot switch to the user, or cannot give the volume to it.
-    pub(crate) fn prepare(
+    pub fn prepare(
         &self,
         arg0: &OsString,
         args: &[OsString],

@@ -189,20 +189,20 @@ pub struct Lifelines {
     guard: Guard,
 }
 
-#[cfg(test)]
 impl Lifelines {
-    /// Returns lifelines together with the anchor that keeps them open.
-    pub(crate) fn with_anchor() -> (Lifelines, OwnedFd) {
-        let (anchor, entry) = lifeline::pair(rustix::net::SocketType::STREAM).unwrap();
+    /// Returns lifelines that need no init, together with the anchor that keeps them open.
+    ///
+    /// # Errors
+    /// Fails if no socket can be created.
+    pub fn with_anchor() -> io::Result<(Lifelines, OwnedFd)> {
+        let (anchor, entry) = lifeline::pair(rustix::net::SocketType::STREAM)?;
         let lifelines = Lifelines {
             entry: Arc::new(entry),
             guard: Guard::none(),
         };
-        (lifelines, anchor)
+        Ok((lifelines, anchor))
     }
-}
 
-impl Lifelines {
     /// Keeps `line` open until the container ends. The caller must close its own copy, and nothing may be sent on the connection afterwards.
     ///
     /// # Errors

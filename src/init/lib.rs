@@ -8,6 +8,10 @@
 //!
 //! `howdah_core::init` has the decisions. [`run`] describes how the container ends.
 
+use howdah_core::types;
+use howdah_member::clock;
+use howdah_support as support;
+
 mod container;
 mod guard;
 mod lifeline;
@@ -43,9 +47,8 @@ pub use guard::{Guard, Lifelines, enforces_earlier_deadline, is_guarded, watchdo
 pub use howdah_core::init::{EXIT_FENCED, EXIT_LOG_QUEUE_FULL, Limits};
 pub use howdah_member::init::{GuardError, Init};
 pub use process::ProcessId;
-pub(crate) use process::postmaster_of;
+pub use process::postmaster_of;
 
-use crate::clock;
 use crate::types::Moment;
 use lifeline::Anchor;
 use message::{Lines, Message};

@@ -37,7 +37,7 @@ impl ProcessId {
     }
 
     /// Every running process, with the pid of its parent.
-    pub(crate) fn all_with_parents() -> Vec<(ProcessId, i32)> {
+    pub fn all_with_parents() -> Vec<(ProcessId, i32)> {
         let entries = fs::read_dir("/proc").into_iter().flatten();
         entries
             .filter_map(|entry| entry.ok()?.file_name().to_str()?.parse::<i32>().ok())
@@ -129,7 +129,7 @@ pub(super) fn stop_with_children(parent: ProcessId) -> Option<Vec<ProcessId>> {
 /// Finds the running postmaster of a data directory by its lock file. Returns `None` unless that process's working directory is `data_dir`.
 ///
 /// A postmaster changes into its data directory at start, which another program with a reused pid does not.
-pub(crate) fn postmaster_of(data_dir: &Path) -> Option<ProcessId> {
+pub fn postmaster_of(data_dir: &Path) -> Option<ProcessId> {
     let text = fs::read_to_string(data_dir.join("postmaster.pid")).ok()?;
     // A standalone backend writes its pid with a minus sign.
     let pid = text

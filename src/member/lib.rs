@@ -16,6 +16,7 @@ pub mod init;
 pub mod peers;
 pub mod roll_call;
 pub mod routing;
+pub mod task;
 pub mod watchdog;
 
 pub mod histogram;

@@ -15,10 +15,10 @@ use super::tools::Tools;
 use crate::moving::Route;
 use crate::postgres::Settings;
 use crate::postgres::files::locales::Locales;
+use crate::postgres::finding::Finding;
 use crate::postgres::pooler::IS_LOOKUP_DATABASE;
 use crate::postgres::process::binaries;
 use crate::types::PgVersion;
-use crate::view::upgrade::Finding;
 
 /// A route, or `None` for an import while nobody writes.
 pub type Way = Option<Route>;

@@ -100,12 +100,15 @@ pub fn has_unlogged(data_dir: &Path) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::postgres::files::write::tests::settings_in;
 
     #[test]
     fn only_the_settings_of_the_host_are_forgotten() {
         let root = tempfile::tempdir().unwrap();
-        let settings = settings_in(root.path());
+        let settings = Settings {
+            data_dir: root.path().to_owned(),
+            config_dir: root.path().to_owned(),
+            ..Settings::for_tests()
+        };
         let write = |name: &str, text: &str| fs::write(settings.data_dir.join(name), text).unwrap();
         write(
             "postgresql.conf",

@@ -1,37 +1,42 @@
 //! Fills a new cluster with the databases and roles of a running server of this or an older major version. Each database is copied with `pg_dump` in
 //! its directory format.
 //!
-//! The source is checked first (`postgres::moving::check`), because much would otherwise fail after hours of copying, or be left behind in silence.
+//! The source is checked first ([`crate::check`]), because much would otherwise fail after hours of copying, or be left behind in silence.
 
 mod configuration;
-mod moving;
+mod initial_copy;
 mod namesakes;
-pub(crate) mod trial;
+pub mod trial;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, DirBuilder};
 use std::num::NonZero;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
+use std::sync::Arc;
 
 use anyhow::{Context as _, ensure};
+use howdah_member::task::ViewReceiver;
+use serde_json::{Map, Value};
+use tokio::sync::watch;
 
+use crate::check::{Database, Here, Survey};
 use crate::clock;
 use crate::config::import::Import;
+use crate::loader::{Destination, Dump, LINKS_SQL, Loader};
 use crate::moving::Route;
 use crate::postgres::bootstrap::quote_identifier;
-use crate::postgres::loader::{Destination, Dump, LINKS_SQL, Loader};
-use crate::postgres::moving::check::{Database, Here, Survey};
-use crate::postgres::moving::slots::{self, Temporary};
-use crate::postgres::moving::subscription::{Pair, PasswordFile};
-use crate::postgres::moving::tools::Tools;
-use crate::postgres::moving::{Source, publication, roles, texts};
+use crate::postgres::files::params::Parameters;
 use crate::postgres::process::binaries;
 use crate::postgres::{Settings, provision};
+use crate::report::Report;
+use crate::slots::{self, Temporary};
+use crate::subscription::{Pair, PasswordFile};
+use crate::tools::Tools;
 use crate::types::PgVersion;
+use crate::{Source, publication, roles, texts};
 
-use super::JobContext;
-pub(super) use configuration::Findings;
+pub use configuration::Findings;
 
 /// The database that every new cluster has.
 const DEFAULT_DATABASE: &str = "postgres";
@@ -46,13 +51,27 @@ const SUBSCRIBER_LIMITS: [(&str, usize, usize); 4] = [
     ("max_active_replication_origins", 10, 0),
 ];
 
-impl JobContext {
+/// The cluster that a member is about to create.
+pub struct NewCluster<'a> {
+    pub settings: &'a Settings,
+    /// The version of the binaries.
+    pub version: PgVersion,
+    pub is_production: bool,
+    /// The settings of PostgreSQL that are configured.
+    pub parameters: &'a Parameters,
+    /// The initial dynamic configuration. `None` if the store has one.
+    pub initial: Option<&'a Map<String, Value>>,
+    pub view: ViewReceiver,
+    /// What `move status` shows.
+    pub report: Option<watch::Sender<Arc<Report>>>,
+}
+
+impl NewCluster<'_> {
     /// Copies the source's roles and databases into the new server. `inside` describes how to reach the new server.
-    pub(super) async fn import(
-        &self,
-        import: &Import,
-        inside: &Settings,
-    ) -> anyhow::Result<Findings> {
+    ///
+    /// # Errors
+    /// Fails if the check of the source finds an obstacle, or if the copy fails.
+    pub async fn import(&self, import: &Import, inside: &Settings) -> anyhow::Result<Findings> {
         let (begun, record) = (clock::now(), self.new_move());
         ensure!(
             import.follow == record.as_ref().map(|it| it.route)
@@ -87,7 +106,7 @@ impl JobContext {
                     let temporaries =
                         Box::pin(self.copy_all(import, &survey, inside, Some((&source, name))))
                             .await?;
-                    let file = PasswordFile::absent(self.settings());
+                    let file = PasswordFile::absent(self.settings);
                     file.write(&source)?;
                     for (number, (database, slot)) in databases.iter().zip(temporaries).enumerate()
                     {
@@ -139,7 +158,7 @@ impl JobContext {
             settings: inside,
             version: self.version,
             extensions: Some(extensions.into_iter().collect()),
-            is_production: self.plan.effective.is_production,
+            is_production: self.is_production,
             name,
         };
         let tools = Tools::connect(&import.from, inside).await?;

@@ -9,9 +9,10 @@ use anyhow::Context as _;
 
 use super::relations::{self, Relation};
 use super::{SESSION_SQL, pipe, texts};
+use crate::loader;
+use crate::postgres::Settings;
 use crate::postgres::bootstrap::{quote_identifier, quote_literal};
 use crate::postgres::sql::{Session, SqlError};
-use crate::postgres::{Settings, loader};
 
 /// How many sequences one statement reads.
 const SEQUENCE_BATCH: usize = 200;

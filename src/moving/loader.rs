@@ -21,12 +21,12 @@ use self::contents::{Entry, Section};
 use self::guards::Guests;
 use self::plan::{Batch, Rights};
 use self::role::Role;
-use super::bootstrap::quote_identifier;
-use super::process::binaries;
-use super::sql::{Session, SqlError};
-use super::{Settings, provision, session_settings};
 use crate::config::Secret;
 use crate::config::cluster_secret::ClusterSecret;
+use crate::postgres::bootstrap::quote_identifier;
+use crate::postgres::process::binaries;
+use crate::postgres::sql::{Session, SqlError};
+use crate::postgres::{Settings, provision, session_settings};
 use crate::types::PgVersion;
 
 /// Returns [`Dump::links`] on the source.

@@ -1,4 +1,4 @@
-//! What users see of a move beyond its record, and their requests. `host/tasks/moving.rs` fills these in, and `api` defines their wire format.
+//! What users see of a move beyond its record, and their requests. `task.rs` fills these in, and `api` defines their wire format.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,25 +1,4 @@
-//! The statements and tools that move another server, the *source*, into this cluster. [`crate::moving`] decides their order.
-//!
-//! Whatever is changed at the source is recorded there in the same transaction, so it can be undone without this cluster. No code of the source's
-//! ordinary roles runs as a superuser here: their tables are read and written by [`super::loader::delegate`]. At the source they are read with
-//! `COPY table TO`, because planning any query on a table evaluates parts of its indexes' expressions.
-
-pub mod catalog;
-pub mod check;
-pub mod fence;
-pub mod files;
-pub mod large_objects;
-pub mod late;
-pub mod logins;
-pub mod publication;
-pub mod relations;
-pub mod roles;
-pub mod sequences;
-pub mod server_settings;
-pub mod slots;
-pub mod subscription;
-pub mod tools;
-pub mod verify;
+//! The sessions of a move on both of its sides, and the statements that its steps share.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -28,10 +7,10 @@ use anyhow::{Context as _, bail};
 use futures_util::future::BoxFuture;
 use futures_util::{SinkExt as _, StreamExt as _};
 
-use super::files::conninfo::Upstream;
-use super::sql::{Session, SqlError, Target};
-use super::{Credentials, Settings};
 use crate::config::import::Address;
+use crate::postgres::files::conninfo::Upstream;
+use crate::postgres::sql::{Session, SqlError, Target};
+use crate::postgres::{Credentials, Settings};
 use crate::types::Lsn;
 
 /// The beginning of the names of a move's slots and publications, and the name of its schema.
@@ -40,15 +19,15 @@ pub const PREFIX: &str = "howdah_move";
 /// The database from which others are fenced. It does not move.
 pub const CONTROL_DATABASE: &str = "template1";
 
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The pause between two looks at something that clients are waiting for.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Makes both sides print and read a value alike, and makes row security an error instead of a filter. Commits are flushed, so that they are sent at
 /// once, but wait for no standby. Keepalives end the session of a member whose host has died, and with it its slots and locks.
-const SESSION_SQL: &str = "SET datestyle = iso; SET intervalstyle = postgres; SET extra_float_digits = 3; SET timezone = 'UTC'; SET bytea_output = hex; \
+pub(crate) const SESSION_SQL: &str = "SET datestyle = iso; SET intervalstyle = postgres; SET extra_float_digits = 3; SET timezone = 'UTC'; SET bytea_output = hex; \
     SET lc_monetary = 'C'; SET xmloption = content; SET array_nulls = on; SET row_security = off; SET jit = off; SET synchronous_commit = local; \
     SET tcp_keepalives_idle = 30; SET tcp_keepalives_interval = 10; SET tcp_keepalives_count = 3; SET application_name = 'howdah move'";
 
@@ -103,7 +82,7 @@ impl Source {
         })
     }
 
-    fn target(&self, database: &str) -> Target {
+    pub fn target(&self, database: &str) -> Target {
         Target::remote(&self.upstream, database, &self.credentials)
             .named("howdah move")
             .connect_limit(CONNECT_TIMEOUT)
@@ -143,7 +122,7 @@ pub async fn local(settings: &Settings, database: &str) -> anyhow::Result<Sessio
 }
 
 /// Connects on the heap, because the future is large and would otherwise be part of every caller's.
-fn prepared(target: Target) -> BoxFuture<'static, Result<Session, SqlError>> {
+pub(crate) fn prepared(target: Target) -> BoxFuture<'static, Result<Session, SqlError>> {
     Box::pin(async move {
         let session = target.connect().await?;
         session.execute(SESSION_SQL).await?;
@@ -197,7 +176,12 @@ pub async fn await_position(session: &Session, query: &str, wanted: Lsn) -> anyh
 }
 
 /// Copies `origin`, a table or a query in parentheses, into `table`. A table may have a list of columns. Both databases must have the same encoding.
-async fn pipe(from: &Session, origin: &str, to: &Session, table: &str) -> Result<(), SqlError> {
+pub(crate) async fn pipe(
+    from: &Session,
+    origin: &str,
+    to: &Session,
+    table: &str,
+) -> Result<(), SqlError> {
     let encoding = texts(to, "SHOW server_encoding").await?.concat();
     let (out, into) = (
         format!("COPY {origin} TO STDOUT (ENCODING '{encoding}')"),

@@ -19,17 +19,18 @@ use anyhow::{Context as _, bail, ensure};
 use serde_json::{Map, Value, json};
 use tokio::sync::{mpsc, oneshot, watch};
 
-use super::{Context, update_report};
 use crate::clock;
 use crate::cluster::wire;
 use crate::config::{Config, Secret};
+use crate::context::Context;
 use crate::moving::{self, Move, Phase, Route, Step, Wish};
-use crate::postgres::moving::subscription::PasswordFile;
-use crate::postgres::moving::{Broken, LISTS_ALL, Source};
-use crate::stores::{Document, Expect, Freshness, Refusal, Store, Write};
+use crate::report::{MoveRequest, Moves, Report};
+use crate::subscription::PasswordFile;
 use crate::support::causes;
-use crate::view::moving::{MoveRequest, Moves, Report};
-use crate::view::node::{Command, NodeView};
+use crate::{Broken, LISTS_ALL, Source};
+use howdah_member::dcs::{Dcs, Document, Expect, Freshness, Refusal, Write};
+use howdah_member::task::MemberView;
+use howdah_member::task::update_report;
 use run::Run;
 
 /// The delay before a retry after a failure.
@@ -38,7 +39,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 const WRITE_ATTEMPTS: u32 = 5;
 
 /// Makes the initial dynamic configuration that of a move, if one is configured. A cluster is thus closed before it has any data.
-pub(in crate::host) fn prepare(config: &mut Config) -> anyhow::Result<()> {
+pub fn prepare(config: &mut Config) -> anyhow::Result<()> {
     let (Some(import), Some(name)) = (&config.bootstrap.import, config.move_name()) else {
         return Ok(());
     };
@@ -59,9 +60,9 @@ pub(in crate::host) fn prepare(config: &mut Config) -> anyhow::Result<()> {
 }
 
 /// Starts the task, which ends with the agent.
-pub(in crate::host) fn start(
+pub fn start(
     context: Context,
-    store: Store,
+    store: Arc<dyn Dcs>,
     config: &Config,
     initial: Map<String, Value>,
     pooler_password: watch::Receiver<Option<Secret>>,
@@ -98,7 +99,7 @@ pub(in crate::host) fn start(
 
 struct Mover {
     context: Context,
-    store: Store,
+    store: Arc<dyn Dcs>,
     config: Config,
     /// The dynamic configuration with which this member started.
     initial: Map<String, Value>,
@@ -110,16 +111,15 @@ struct Mover {
     report: watch::Sender<Arc<Report>>,
 }
 
-fn has_move(view: &NodeView) -> bool {
-    view.configuration
-        .as_ref()
+fn has_move(view: &dyn MemberView) -> bool {
+    view.configuration()
         .is_some_and(|it| it.contains_key(moving::KEY))
 }
 
 impl Mover {
     async fn run(self, mut requests: mpsc::Receiver<MoveRequest>) {
         let mut view = self.context.view.clone();
-        let leads = |view: &Arc<NodeView>| view.is_leader(clock::now());
+        let leads = |view: &dyn MemberView| view.is_leader(clock::now());
         loop {
             let begins = async { view.wait_for(|it| leads(it) && has_move(it)).await.is_ok() };
             tokio::select! {
@@ -313,7 +313,7 @@ impl Mover {
 
     /// Replaces the record `before`, or removes it.
     async fn write(&self, before: &Move, after: Option<&Move>) -> anyhow::Result<()> {
-        let me = self.context.view.borrow().name.clone();
+        let me = self.context.view.get().name().clone();
         for _ in 0..WRITE_ATTEMPTS {
             let cluster = self.store.load(Freshness::Latest).await?;
             ensure!(
@@ -351,8 +351,7 @@ impl Mover {
     }
 
     fn wake(&self) {
-        // If the queue is full, the loop wakes up anyway.
-        let _full = self.context.commands.try_send(Command::Wake).is_err();
+        self.context.host.wake();
     }
 
     fn doing(&self, activity: Option<String>) {

@@ -14,19 +14,19 @@ const MAX_TICKS: u32 = 10_000;
 const TCP_HEADER_BYTES: usize = 20;
 
 /// Makes the kernel keep the opening segment of each connection that this listener accepts.
-pub(crate) fn keep_openings(listener: impl AsFd) -> io::Result<()> {
+pub fn keep_openings(listener: impl AsFd) -> io::Result<()> {
     option::set(listener.as_fd(), TCP_SAVE_SYN, 1)
 }
 
 /// The present value of the clock with which this end stamps its segments.
-pub(crate) fn clock(connection: impl AsFd) -> io::Result<u32> {
+pub fn clock(connection: impl AsFd) -> io::Result<u32> {
     let mut bytes = [0; 4];
     option::get(connection.as_fd(), TCP_TIMESTAMP, &mut bytes)?;
     Ok(u32::from_ne_bytes(bytes))
 }
 
 /// Whether an accepted connection was opened by the end that reports this [`clock`].
-pub(crate) fn is_opened_by(connection: impl AsFd, clock: u32) -> bool {
+pub fn is_opened_by(connection: impl AsFd, clock: u32) -> bool {
     let mut bytes = [0; 512];
     let length = option::get(connection.as_fd(), TCP_SAVED_SYN, &mut bytes).unwrap_or(0);
     // The kernel uses the lowest bit of the reported value as a flag.

@@ -15,7 +15,7 @@ const MAX_EVENT_BYTES: usize = 4 << 20;
 const HEAD_TERMINATOR: &[u8] = b"\r\n\r\n";
 
 /// An open stream of events from a member.
-pub(crate) struct Events {
+pub struct Events {
     stream: Box<dyn Stream>,
     read: Vec<u8>,
 }
@@ -25,7 +25,7 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the node does not answer, or does not answer with an event stream.
-    pub(crate) async fn events(&self, api_url: &str, endpoint: &str) -> Result<Events, String> {
+    pub async fn events(&self, api_url: &str, endpoint: &str) -> Result<Events, String> {
         let target =
             Target::parse(api_url).ok_or_else(|| format!("{api_url:?} is not an http(s) URL"))?;
         let opening = async {
@@ -73,7 +73,7 @@ impl Client {
 
 impl Events {
     /// Returns the next event's data, or `None` if the member is gone or silent.
-    pub(crate) async fn next(&mut self) -> Option<String> {
+    pub async fn next(&mut self) -> Option<String> {
         loop {
             while let Some(end) = find(&self.read, b"\n\n") {
                 let event: Vec<u8> = self.read.drain(..end + 2).collect();

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 pub use howdah_member::identity::ExpectedIdentity;
-pub(crate) use howdah_member::identity::ReportedIdentity;
+pub use howdah_member::identity::ReportedIdentity;
 use hyper::Method;
 use tokio::sync::mpsc;
 
@@ -16,11 +16,7 @@ use super::Client;
 
 impl Client {
     /// Returns the identity of the server at this address, if it is a member of any cluster.
-    pub(crate) async fn introduction(
-        &self,
-        api_url: &str,
-        limit: Duration,
-    ) -> Option<ReportedIdentity> {
+    pub async fn introduction(&self, api_url: &str, limit: Duration) -> Option<ReportedIdentity> {
         let answer = self.ask(Method::GET, api_url, "patroni", None, limit);
         ReportedIdentity::read(&answer.await.ok()?.body)
     }
@@ -84,8 +80,8 @@ mod tests {
     use tokio::net::TcpListener;
 
     use super::*;
-    use crate::peers::persistent::MonitoredPeer;
-    use crate::peers::{CallError, ClientSettings};
+    use crate::persistent::MonitoredPeer;
+    use crate::{CallError, ClientSettings};
 
     /// Starts a server that answers with this status document and records the requests.
     async fn answering(status: &'static str) -> (String, Arc<Mutex<Vec<String>>>) {

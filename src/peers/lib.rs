@@ -2,14 +2,19 @@
 //!
 //! Every call has its own deadline from connect to the last byte. A call never retries and never decides anything.
 
-pub(crate) mod end_to_end;
-pub(crate) mod events;
+use howdah_config as config;
+use howdah_core::{cluster, ha, holdings, percent, types, verdict};
+use howdah_member::{clock, mutex};
+use howdah_support as support;
+
+pub mod end_to_end;
+pub mod events;
 mod identity;
 mod kept;
-pub(crate) mod lifeline;
-pub(crate) mod persistent;
+pub mod lifeline;
+pub mod persistent;
 pub mod roll_call;
-pub(crate) mod tls;
+pub mod tls;
 
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
@@ -27,20 +32,19 @@ use tokio::sync::mpsc;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-use crate::clock;
 use crate::cluster::wire;
 use crate::config::{BasicAuth, Config, Secret};
 use crate::ha::observation::{Peer, PeerAnswer, Received};
 use crate::support::dial::{self, Unresolved};
-use crate::tls::pem::Fingerprint;
 use crate::types::{Lsn, MemberName, PgState, SystemId, Timeline};
-use crate::view::node::{FailsafePing, FailsafeRelease};
+use howdah_config::tls::pem::Fingerprint;
 
 use crate::support::url::split_authority;
 pub use crate::support::url::{address_of, host_of};
-pub use crate::tls::TlsError;
+pub use howdah_config::tls::TlsError;
 pub use howdah_member::peers::{Duplicate, FailsafeError};
-pub(crate) use identity::ReportedIdentity;
+use howdah_member::peers::{FailsafePing, FailsafeRelease};
+pub use identity::ReportedIdentity;
 pub use identity::{ExpectedIdentity, Members};
 use kept::KeptConnections;
 
@@ -130,7 +134,7 @@ impl ClientSettings {
 }
 
 /// Converts a path to text. Configured paths come from text, so nothing is lost.
-pub(crate) fn path_text(path: &std::path::Path) -> String {
+pub fn path_text(path: &std::path::Path) -> String {
     path.to_string_lossy().into_owned()
 }
 
@@ -459,7 +463,7 @@ impl Client {
     }
 
     /// `POST /lease`: asks the process `instance` to extend the members' lease of this edition.
-    pub(crate) async fn extend_lease(
+    pub async fn extend_lease(
         &self,
         api_url: &str,
         instance: &str,
@@ -557,7 +561,7 @@ pub struct Identity<'a> {
     pub name: &'a MemberName,
     /// The cluster's name.
     pub scope: &'a str,
-    /// [`crate::view::node::NodeView::instance`].
+    /// `NodeView::instance`.
     pub instance: &'a str,
 }
 
@@ -599,7 +603,7 @@ pub fn release_text(release: &FailsafeRelease) -> String {
         .to_string()
 }
 
-/// Carries [`crate::view::node::NodeView::instance`] in answers of `/patroni`.
+/// Carries `NodeView::instance` in answers of `/patroni`.
 pub const INSTANCE_HEADER: &str = "x-howdah-instance";
 
 /// Sets the `Host` and `User-Agent` headers.

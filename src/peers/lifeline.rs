@@ -10,9 +10,9 @@ use tokio::time::timeout;
 use super::{Client, Target};
 
 /// The protocol name in the `Upgrade` header.
-pub(crate) const PROTOCOL: &str = "howdah-lifeline";
+pub const PROTOCOL: &str = "howdah-lifeline";
 /// The leader sends this once the connection would outlive its agent.
-pub(crate) const HELD_MESSAGE: &[u8] = b"held\n";
+pub const HELD_MESSAGE: &[u8] = b"held\n";
 
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a failover waits for a connection to a nearby leader's port. The host of a container that has ended refuses it at once, or not at all.
@@ -24,7 +24,7 @@ const MAX_RESPONSE_BYTES: usize = 4096;
 
 /// How a lifeline ended.
 #[derive(Debug)]
-pub(crate) enum End {
+pub enum End {
     /// Every process of the container has ended.
     Death,
     /// The connection was lost, which proves nothing about the container.
@@ -32,11 +32,11 @@ pub(crate) enum End {
 }
 
 #[derive(Debug)]
-pub(crate) struct Lifeline(TcpStream);
+pub struct Lifeline(TcpStream);
 
 impl Lifeline {
     /// Waits for the connection to end. No data is expected on it.
-    pub(crate) async fn end(mut self, round_trip: impl Fn() -> Duration) -> End {
+    pub async fn end(mut self, round_trip: impl Fn() -> Duration) -> End {
         let leader = self.0.peer_addr();
         match self.0.read(&mut [0]).await {
             Ok(0) => match leader {
@@ -67,7 +67,7 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the member does not answer or offers no lifeline, or if another program has its address.
-    pub(crate) async fn lifeline(&self, api_url: &str, session: &str) -> Result<Lifeline, String> {
+    pub async fn lifeline(&self, api_url: &str, session: &str) -> Result<Lifeline, String> {
         let opening = async {
             let stranger = self.stranger(api_url, OPEN_TIMEOUT).await;
             if let Some(stranger) = stranger.map_err(|error| error.to_string())? {

@@ -26,7 +26,7 @@ const IDENTITY_CHECK_TIMEOUT: Duration = Duration::from_millis(200);
 const IDENTITY_RECHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A peer whose liveness is monitored.
-pub(crate) struct MonitoredPeer {
+pub struct MonitoredPeer {
     client: Client,
     api_url: String,
     target: Option<Target>,
@@ -40,8 +40,8 @@ pub(crate) struct MonitoredPeer {
     /// The interval between heartbeats, if it is not [`BEAT`](crate::clock::BEAT).
     every: Option<Duration>,
     /// What the last heartbeat has said.
-    pub(crate) ailment: Option<Ailment>,
-    pub(crate) is_throttled: bool,
+    pub ailment: Option<Ailment>,
+    pub is_throttled: bool,
 }
 
 /// Who answers at the peer's address.
@@ -63,7 +63,7 @@ enum ConnectionState {
 
 impl MonitoredPeer {
     /// Creates the monitor, which connects on the first check. With an invalid `api_url`, every check fails.
-    pub(crate) fn new(client: Client, api_url: &str) -> MonitoredPeer {
+    pub fn new(client: Client, api_url: &str) -> MonitoredPeer {
         MonitoredPeer {
             client,
             api_url: api_url.to_owned(),
@@ -79,7 +79,7 @@ impl MonitoredPeer {
     }
 
     /// Like [`MonitoredPeer::new`], and asks the peer for a heartbeat at this interval. A peer that cannot do that keeps its usual one.
-    pub(crate) fn with_heartbeat_interval(
+    pub fn with_heartbeat_interval(
         client: Client,
         api_url: &str,
         every: Duration,
@@ -92,7 +92,7 @@ impl MonitoredPeer {
 
     /// Returns whether the peer answers, with any status. The caller must apply a timeout. A connection that the peer has closed is replaced. If
     /// this future is dropped half-way, the next call opens a new connection and checks the peer's identity again.
-    pub(crate) async fn answers(&mut self) -> bool {
+    pub async fn answers(&mut self) -> bool {
         (self.is_taken, self.ailment) = (false, None);
         let met = self.met.take();
         // A connection with heartbeats is not reused, because the data waiting on it may be old.
@@ -153,7 +153,7 @@ impl MonitoredPeer {
     }
 
     /// Whether the last check found another server at the peer's address.
-    pub(crate) fn is_taken(&self) -> bool {
+    pub fn is_taken(&self) -> bool {
         self.is_taken
     }
 
@@ -169,7 +169,7 @@ impl MonitoredPeer {
 
     /// Waits for the next heartbeat of a peer that has just answered. The peer sends one every [`BEAT`](crate::clock::BEAT) by itself.
     /// Returns `false` if it does not send heartbeats, or has stopped.
-    pub(crate) async fn beats(&mut self) -> bool {
+    pub async fn beats(&mut self) -> bool {
         match std::mem::take(&mut self.line) {
             ConnectionState::Beating(mut stream) => {
                 let mut received = Vec::with_capacity(1024);
@@ -248,7 +248,7 @@ mod tests {
     use tokio::net::TcpListener;
 
     use super::*;
-    use crate::peers::ClientSettings;
+    use crate::ClientSettings;
 
     #[tokio::test]
     async fn requests_share_a_kept_connection_and_survive_its_end() {

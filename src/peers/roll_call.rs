@@ -1,4 +1,4 @@
-//! The roll call over the REST API: this member's answer to `GET /patroni?holdings`, and the question to another member (`crate::holdings`).
+//! The roll call over the REST API: the question `GET /patroni?holdings` to another member (`crate::holdings`).
 //!
 //! The question is a parameter of an existing route, so that a release which does not know it still answers with its status.
 
@@ -7,33 +7,14 @@ use std::time::Duration;
 use hyper::Method;
 use serde_json::Value;
 
+use crate::Client;
 use crate::config::{Config, HostPort};
 use crate::ha::{Eligibility, Route};
 use crate::holdings::{Data, Database, Holdings, WalEnd, wire};
-use crate::peers::{self, Client};
-use crate::stores::Store;
 use crate::types::Lsn;
-use crate::view::node::{NodeView, Xlog};
 
 /// The parameter of the request, and the field of the answer.
 pub const HOLDINGS: &str = "holdings";
-
-/// What this member holds, by its view and its store.
-#[must_use]
-pub fn own(view: &NodeView, store: Option<&Store>) -> Holdings {
-    let mut holdings = view.holdings.clone();
-    holdings.store = store.and_then(|it| it.copy()).or(holdings.store);
-    if let Some(status) = &view.postgres
-        && let Some(timeline) = status.timeline
-    {
-        let lsn = match status.xlog {
-            Xlog::Primary { location } => location,
-            Xlog::Standby { replayed, .. } => replayed,
-        };
-        holdings.note_running(timeline, lsn, status.replaying);
-    }
-    holdings
-}
 
 /// Asks the members of the production mode's list. Their APIs are expected on the same port as this member's.
 #[derive(Clone)]
@@ -90,7 +71,7 @@ fn parse(body: &str) -> Option<Holdings> {
 
 /// What the status of a member shows that does not know the question.
 fn of_released(status: &Value, body: &str) -> Holdings {
-    let answer = peers::parse_status(body);
+    let answer = crate::parse_status(body);
     let system_id = status["database_system_identifier"].as_str();
     let end = answer.as_ref().and_then(|it| {
         Some(WalEnd::At(it.timeline?, Lsn(it.lsn.0 - it.unreplayed))).filter(|_| !it.replaying)

@@ -3,10 +3,10 @@
 use rustls::ClientConfig;
 
 use super::{ClientSettings, Verify};
-use crate::tls::client::{self, Identity, Trust};
-use crate::tls::pem::{Pem, TlsError};
+use howdah_config::tls::client::{self, Identity, Trust};
+use howdah_config::tls::pem::{Pem, TlsError};
 
-pub(crate) fn client_config(settings: &ClientSettings) -> Result<ClientConfig, TlsError> {
+pub fn client_config(settings: &ClientSettings) -> Result<ClientConfig, TlsError> {
     let authorities = || match &settings.cacert {
         None => Trust::System,
         Some(file) => Trust::Authorities(Pem::from(file)),

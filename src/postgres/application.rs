@@ -8,7 +8,15 @@ use super::sql::{Session, SqlError, Target};
 use super::{Credentials, Settings};
 use crate::config::superusers::is_password;
 use crate::config::{Application, Secret};
-use crate::view::production::clients::LoginFailure;
+
+#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum LoginFailure {
+    /// pg_hba.conf does not admit the application.
+    NoRule,
+    ReadOnly,
+    Other(String),
+}
 
 const PASSWORD_SQL: &str = "SELECT rolpassword FROM pg_catalog.pg_authid WHERE rolname = $1::text";
 /// A router lets a connection wait for a primary much longer than `check` waits for its facts.
@@ -16,7 +24,7 @@ const LOGIN_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// How a role compares with the configured password.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Role {
+pub enum Role {
     Missing,
     HasPassword,
     HasOtherPassword,
@@ -26,7 +34,7 @@ pub(crate) enum Role {
 
 impl Role {
     /// What to tell an operator, who may have changed the role on purpose.
-    pub(crate) fn advice(self, application: &Application) -> Option<String> {
+    pub fn advice(self, application: &Application) -> Option<String> {
         let role = quote_identifier(&application.username);
         match self {
             Role::Missing => Some(format!(
@@ -67,10 +75,7 @@ async fn read(
 }
 
 /// Compares the role on the local server with the configuration.
-pub(crate) async fn compare(
-    settings: &Settings,
-    application: &Application,
-) -> Result<Role, SqlError> {
+pub async fn compare(settings: &Settings, application: &Application) -> Result<Role, SqlError> {
     let session = Target::local(settings).connect().await?;
     read(
         &session,
@@ -82,7 +87,7 @@ pub(crate) async fn compare(
 }
 
 /// Gives an existing role this password and changes nothing else. Returns how the role compared before.
-pub(crate) async fn set_password(
+pub async fn set_password(
     primary: Target,
     role: &str,
     password: &Secret,
@@ -115,7 +120,7 @@ pub(crate) async fn set_password(
 }
 
 /// Logs in as the application does, with TLS or else without. It counts as shut out only if neither has a rule.
-pub(crate) async fn try_login(
+pub async fn try_login(
     address: &Upstream,
     application: &Application,
     role: Role,

@@ -21,14 +21,14 @@ use super::sql::{SqlError, operating_system_user};
 use crate::config::Secret;
 use crate::config::env::inherited;
 use crate::config::value::{is_truthy, text};
-use crate::postgres::directory::{self, DirectoryError, FillMethod, Removal};
-use crate::postgres::files::options::{self, FORBIDDEN_INITDB, OptionProblem};
-use crate::postgres::files::write::{FileError, ManagedFiles, place_bytes, write_member_passwords};
-use crate::postgres::process::binaries::{self, ChildKind, ToolError};
-use crate::postgres::process::hooks::{self, HookError};
-use crate::postgres::process::output::in_message;
-use crate::postgres::{Credentials, Settings};
+use crate::directory::{self, DirectoryError, FillMethod, Removal};
+use crate::files::options::{self, FORBIDDEN_INITDB, OptionProblem};
+use crate::files::write::{FileError, ManagedFiles, place_bytes, write_member_passwords};
+use crate::process::binaries::{self, ChildKind, ToolError};
+use crate::process::hooks::{self, HookError};
+use crate::process::output::in_message;
 use crate::types::PgVersion;
+use crate::{Credentials, Settings};
 
 /// Why a bootstrap failed.
 #[derive(Debug, thiserror::Error)]
@@ -454,7 +454,7 @@ const NO_LOGGING_SETTINGS: [(&str, &str); 11] = [
 ];
 
 /// A statement that applies [`NO_LOGGING_SETTINGS`] to the session, so that the server does not log or track later statements.
-pub(crate) fn suppress_logging() -> String {
+pub fn suppress_logging() -> String {
     let wanted = NO_LOGGING_SETTINGS.map(|(name, value)| format!("('{name}', '{value}')"));
     // Skip settings that this release does not have. An extension's settings can be set before the extension is loaded.
     format!(
@@ -489,7 +489,7 @@ async fn create_user(
 
 /// Creates a role, or alters it if it exists. The password is hashed here as the server would hash it, so that the clear text appears in nothing that
 /// the server records.
-pub(super) async fn create_role(
+pub async fn create_role(
     client: &Client,
     user: &str,
     password: Option<&str>,
@@ -585,12 +585,12 @@ pub fn grants_for_rewind(user: &str) -> String {
     statements
 }
 
-pub(crate) fn quote_identifier(name: &str) -> String {
+pub fn quote_identifier(name: &str) -> String {
     format!("\"{}\"", name.replace('"', "\"\""))
 }
 
 /// Quotes a string literal. The result is safe whether `standard_conforming_strings` is on or off.
-pub(super) fn quote_literal(text: &str) -> String {
+pub fn quote_literal(text: &str) -> String {
     let escape = if text.contains('\\') { " E" } else { "" };
     format!(
         "{escape}'{}'",
@@ -629,12 +629,7 @@ pub async fn post_bootstrap(
         let user = settings.superuser.username.as_deref().unwrap_or_default();
         write_member_passwords(
             settings,
-            &crate::postgres::files::render::pgpass(
-                &local.host,
-                &local.port,
-                user,
-                password.expose(),
-            ),
+            &crate::files::render::pgpass(&local.host, &local.port, user, password.expose()),
         )?;
         environment.extend(secrets_for_tool(&settings.pgpass, &settings.superuser));
     } else {
@@ -691,7 +686,7 @@ pub fn clean_up(settings: &Settings) -> Result<CleanUp, BootstrapError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::postgres::files::write::tests::settings_in;
+    use crate::files::write::tests::settings_in;
     use serde_json::json;
     use std::time::Duration;
 

@@ -5,13 +5,13 @@ use std::path::Path;
 use tokio::process::Command;
 
 use crate::config::Secret;
-use crate::postgres::directory::major_version;
-use crate::postgres::files::conninfo::{Conninfo, SERVICE, Upstream};
-use crate::postgres::files::render::fits_password_file;
-use crate::postgres::files::write::write_passwords;
-use crate::postgres::session_settings;
-use crate::postgres::{Credentials, Settings};
+use crate::directory::major_version;
+use crate::files::conninfo::{Conninfo, SERVICE, Upstream};
+use crate::files::render::fits_password_file;
+use crate::files::write::write_passwords;
+use crate::session_settings;
 use crate::types::PgVersion;
+use crate::{Credentials, Settings};
 
 /// Timeouts that would end a tool's session while it waits for the tool's other sessions. Each comes with the first release that has it, because a
 /// server rejects unknown settings.
@@ -24,7 +24,7 @@ const SESSION_TIMEOUTS: [(&str, u32); 3] = [
 /// The environment variables that give a tool its password and its client key's password, or the files that hold them, for a connection to another
 /// server. `file` is the password file, which must have been written already.
 #[must_use]
-pub(in crate::postgres) fn secrets_for_tool(
+pub(crate) fn secrets_for_tool(
     file: &Path,
     credentials: &Credentials,
 ) -> Vec<(&'static str, String)> {
@@ -39,7 +39,7 @@ pub(in crate::postgres) fn secrets_for_tool(
 
 /// Writes the client key's password to the service file that [`Conninfo::for_command_line`] refers to, because libpq has no environment variable for
 /// it. The file is next to the password file, and other users cannot read it either. Returns the variable that names the file.
-pub(in crate::postgres) fn service_for_tool(
+pub(crate) fn service_for_tool(
     file: &Path,
     credentials: &Credentials,
 ) -> Option<(&'static str, String)> {
@@ -63,7 +63,7 @@ impl Settings {
     }
 
     /// Settings that turn off those [`SESSION_TIMEOUTS`] that this server has, so that a tool's session is not ended for being idle.
-    pub(in crate::postgres) fn disabled_timeouts(&self) -> Vec<(&'static str, &'static str)> {
+    pub fn disabled_timeouts(&self) -> Vec<(&'static str, &'static str)> {
         let version = major_version(&self.data_dir).unwrap_or(PgVersion(0));
         let limits = SESSION_TIMEOUTS
             .iter()
@@ -97,7 +97,7 @@ mod tests {
     use std::os::unix::fs::PermissionsExt as _;
 
     use super::*;
-    use crate::postgres::files::write::tests::settings_in;
+    use crate::files::write::tests::settings_in;
 
     #[test]
     fn no_secret_is_on_a_command_line() {

@@ -17,13 +17,13 @@ use super::sql::Target;
 use super::{Settings, control};
 use crate::config::Secret;
 use crate::config::value::{is_truthy, text};
-use crate::postgres::directory::clone_locations::CloneLocations;
-use crate::postgres::directory::{self, Contents, DirectoryError, FillMethod, Removal};
-use crate::postgres::files::options::{self, FORBIDDEN_BASEBACKUP, OptionProblem};
-use crate::postgres::files::write::{FileError, write_member_passwords};
-use crate::postgres::process::binaries;
-use crate::postgres::process::hooks;
-use crate::postgres::process::output::in_message;
+use crate::directory::clone_locations::CloneLocations;
+use crate::directory::{self, Contents, DirectoryError, FillMethod, Removal};
+use crate::files::options::{self, FORBIDDEN_BASEBACKUP, OptionProblem};
+use crate::files::write::{FileError, write_member_passwords};
+use crate::process::binaries;
+use crate::process::hooks;
+use crate::process::output::in_message;
 use crate::types::{PgVersion, SystemId};
 
 /// The delay between two attempts of pg_basebackup.
@@ -527,7 +527,7 @@ fn custom_arguments(request: &CloneRequest<'_>, method: &CustomMethod) -> Vec<St
 mod tests {
     use super::*;
     use crate::clock;
-    use crate::postgres::files::write::tests::settings_in;
+    use crate::files::write::tests::settings_in;
     use serde_json::json;
     use std::fs;
 

@@ -7,9 +7,9 @@
 
 use std::time::Duration;
 
-use crate::postgres::Settings;
-use crate::postgres::bootstrap::{quote_identifier, quote_literal};
-use crate::postgres::sql::{Session, SqlError, Target};
+use crate::Settings;
+use crate::bootstrap::{quote_identifier, quote_literal};
+use crate::sql::{Session, SqlError, Target};
 use crate::types::PgVersion;
 
 /// The timeout for examining the indexes of one database, which may have very many.

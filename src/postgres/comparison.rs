@@ -4,14 +4,14 @@ use super::Settings;
 use super::control::{self, ControlData, ControlState};
 use super::files::conninfo::Upstream;
 use super::sql::{Ancestor, Session, SqlError, Target};
-use crate::postgres::wal::content::{Lineage, LocalWal};
-use crate::postgres::wal::history::{history_file, newest_timeline, read_history};
-use crate::postgres::wal::records::{self, End};
-use crate::postgres::wal::upstream::UpstreamWal;
-use crate::postgres::wal::{recovery, recycled};
 pub use crate::types::history::{HistoryEntry, parse_history};
 use crate::types::{Lsn, PgVersion, Timeline};
-pub use crate::wal::comparison::{Content, LocalPosition, Verdict, judge};
+use crate::wal::content::{Lineage, LocalWal};
+use crate::wal::history::{history_file, newest_timeline, read_history};
+use crate::wal::records::{self, End};
+use crate::wal::upstream::UpstreamWal;
+use crate::wal::{recovery, recycled};
+pub use howdah_core::wal::comparison::{Content, LocalPosition, Verdict, judge};
 
 /// The first release that reports on a replication connection whether the server is in recovery.
 const IN_HOT_STANDBY_SINCE: u32 = 14;

@@ -10,8 +10,8 @@ use std::time::Duration;
 use super::Settings;
 use super::process::{Postmaster, Process};
 use super::sql::{Session, SqlError, Target};
-use crate::postgres::files::params::Parameters;
-use crate::postgres::promote::titled;
+use crate::files::params::Parameters;
+use crate::promote::titled;
 use crate::types::PgVersion;
 
 /// The interval between checks. Most promotions are over before the first check.

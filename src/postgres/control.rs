@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use super::Settings;
 pub use crate::ha::observation::ControlState;
-use crate::postgres::process::binaries::{ToolError, run_checked};
-use crate::postgres::process::watch::Watch;
+use crate::process::binaries::{ToolError, run_checked};
+use crate::process::watch::Watch;
 use crate::types::{Lsn, PgVersion, SystemId, Timeline};
 pub(super) use crc32c::crc32c;
 use record::{Kind, RecordHeader};

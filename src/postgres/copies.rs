@@ -4,11 +4,11 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
+use crate::Settings;
 use crate::cluster::Effect;
-use crate::postgres::Settings;
-use crate::postgres::process::start::last_start;
-use crate::postgres::sql::{Session, SqlError, Target};
-use crate::postgres::subscriptions;
+use crate::process::start::last_start;
+use crate::sql::{Session, SqlError, Target};
+use crate::subscriptions;
 use crate::types::PgVersion;
 
 const DATABASES_SQL: &str = "SELECT datname::text FROM pg_catalog.pg_database WHERE datallowconn AND datconnlimit <> -2 ORDER BY 1";

@@ -2,15 +2,15 @@
 //!
 //! Data is deleted only by [`remove`], which takes the reason (safety rule S4).
 
-pub(in crate::postgres) mod clone_locations;
+pub(crate) mod clone_locations;
 pub mod cut;
-pub(in crate::postgres) mod disk;
+pub mod disk;
 pub mod exchange;
 mod filling;
 pub mod former_primary;
 pub mod left_behind;
 pub mod lock;
-pub(crate) mod membership;
+pub mod membership;
 pub mod outside;
 pub mod own_files;
 pub mod promotion;
@@ -24,13 +24,13 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use crate::files::write::FileError;
 use crate::ha::observation::Unusable;
-use crate::postgres::files::write::FileError;
 use crate::types::PgVersion;
 
-pub(in crate::postgres) use filling::fill;
+pub use filling::fill;
 pub use removal::{Removal, remove};
-pub(in crate::postgres) use set_aside::keep_if_served;
+pub(crate) use set_aside::keep_if_served;
 pub use set_aside::{SetAside, check_set_aside, move_aside, remove_diverged, set_aside_diverged};
 
 /// The marker file in a directory that we are still filling. Such a directory is incomplete and may be removed.
@@ -98,7 +98,7 @@ pub struct SupportError {
 /// # Errors
 /// Returns the first directory that cannot be used. The server would not start without it.
 pub fn ensure_support(
-    settings: &crate::postgres::Settings,
+    settings: &crate::Settings,
     stats_temp_directory: Option<&str>,
 ) -> Result<(), SupportError> {
     let data_dir = &settings.data_dir;
@@ -221,7 +221,7 @@ pub fn is_empty(data_dir: &Path) -> Result<bool, DirectoryError> {
     }
 }
 
-pub(in crate::postgres) fn name_of(path: &Path) -> std::borrow::Cow<'_, str> {
+pub(crate) fn name_of(path: &Path) -> std::borrow::Cow<'_, str> {
     path.file_name().unwrap_or_default().to_string_lossy()
 }
 
@@ -232,7 +232,7 @@ fn is_content(name: &str) -> bool {
 
 /// Removes the empty `lost+found` of a new file system. initdb and pg_basebackup refuse to write beside it, and a server that cannot read it
 /// cannot be cloned. fsck makes another when it needs one.
-pub(crate) fn remove_lost_and_found(data_dir: &Path) -> Result<(), DirectoryError> {
+pub fn remove_lost_and_found(data_dir: &Path) -> Result<(), DirectoryError> {
     let path = data_dir.join("lost+found");
     match path.exists() {
         true => disk::remove_dir(&path).map_err(DirectoryError::LostAndFound),
@@ -293,13 +293,13 @@ pub fn mark_complete(data_dir: &Path) -> Result<(), FileError> {
     unmark_incomplete(data_dir)
 }
 
-pub(in crate::postgres) fn unmark_incomplete(data_dir: &Path) -> Result<(), FileError> {
+pub(crate) fn unmark_incomplete(data_dir: &Path) -> Result<(), FileError> {
     filling::clear(data_dir)?;
     disk::remove_file(&data_dir.join(INCOMPLETE_MARKER))
 }
 
 /// Finishes a deletion or a [`move_aside`] that has left the directory empty. initdb refuses a lone marker, and a link without a target.
-pub(in crate::postgres) fn finish_clearing(data_dir: &Path) -> Result<(), FileError> {
+pub(crate) fn finish_clearing(data_dir: &Path) -> Result<(), FileError> {
     let target = behind_link(data_dir);
     if target != data_dir && !target.exists() && with_suffix(&target, ".failed").exists() {
         disk::create_private(&target)?;
@@ -535,7 +535,7 @@ mod tests {
     #[test]
     fn directories_of_the_server_are_made_where_they_are_missing() {
         let root = tempfile::tempdir().unwrap();
-        let mut settings = crate::postgres::files::write::tests::settings_in(root.path());
+        let mut settings = crate::files::write::tests::settings_in(root.path());
         let sockets = root.path().join("run/pg");
         settings.unix_socket_directories = Some(vec![
             sockets.display().to_string(),

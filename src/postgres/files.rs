@@ -7,6 +7,7 @@ pub mod introspect;
 pub mod locales;
 pub mod newer_history;
 pub mod options;
+pub mod own_file;
 pub mod params;
 pub mod promotion_deadline;
 pub mod quantity;

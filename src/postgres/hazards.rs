@@ -1,8 +1,45 @@
-//! Asks the local server for the [hazards](crate::view::production::hazards) that `check` and the log report. It changes nothing.
+//! Asks the local server for the hazards that `check` and the log report. It changes nothing.
+
+use serde::{Deserialize, Serialize};
 
 use super::Settings;
 use super::sql::{Session, SqlError, Target};
-use crate::view::production::hazards::{BrokenDatabase, Hazards};
+
+/// What a server's shared catalogs and statistics show. All names are quoted for SQL.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Hazards {
+    pub unwaiting_subscriptions: Vec<Subscription>,
+    pub unwaiting_sessions: Vec<SessionDefault>,
+    /// How many queries this standby has cancelled because the primary removed rows that they needed. It is zero with `hot_standby_feedback`.
+    pub cancelled_queries: u64,
+    /// The databases that admit no application, other than templates.
+    pub closed_databases: Vec<String>,
+    /// The databases that are about to run out of transaction IDs.
+    pub aged_databases: Vec<String>,
+}
+
+/// A database that fails its clients on one member.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum BrokenDatabase {
+    CannotBeOpened { database: String, error: String },
+    LacksExtension { database: String, extension: String },
+}
+
+/// A subscription whose commits wait for no standby.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Subscription {
+    pub name: String,
+    pub database: String,
+}
+
+/// A role, a database or a role in one database whose commits wait for no standby. With neither, it applies to all roles.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SessionDefault {
+    pub role: Option<String>,
+    pub database: Option<String>,
+}
 
 /// The values of `synchronous_commit` with which a commit waits for no standby.
 const UNWAITING: &str = "('local', 'off', 'false', 'no', '0')";

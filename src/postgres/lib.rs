@@ -7,7 +7,12 @@
 //! This module makes no decisions, reads no settings from the environment, and does not talk to the store. It needs almost no locks, because
 //! its functions are called by the agent's single job and by its observation.
 
-pub(crate) mod application;
+use howdah_config as config;
+use howdah_core::{cluster, ha, lease, percent, slots, types};
+use howdah_member::{clock, mutex, timestamps};
+use howdah_support as support;
+
+pub mod application;
 pub mod bootstrap;
 pub mod buffers;
 pub mod citus;
@@ -21,20 +26,20 @@ pub mod copies;
 pub mod directory;
 pub mod drain;
 pub mod files;
+pub mod finding;
 pub mod hazards;
+pub mod hba;
 pub mod idle;
-pub mod loader;
 pub mod majors;
-pub mod moving;
 pub mod needs;
 pub mod observe;
-pub(crate) mod operations;
+pub mod operations;
 pub mod pooler;
 pub mod process;
 pub mod production;
 pub mod promote;
 #[cfg(test)]
-pub(crate) mod properties;
+mod properties;
 pub mod provision;
 pub mod ready;
 pub mod rewind;
@@ -44,6 +49,7 @@ pub mod single_user;
 pub mod skipped_history;
 pub mod sql;
 pub mod statistics;
+pub mod status;
 pub mod stop;
 pub mod subscriptions;
 #[cfg(test)]
@@ -60,6 +66,13 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use crate::config::Secret;
+
+/// Another cluster's server, and how to log in to it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SourceLogin {
+    pub upstream: files::conninfo::Upstream,
+    pub credentials: Credentials,
+}
 
 /// The configuration that is needed to run this node's PostgreSQL and to write its files.
 ///
@@ -94,7 +107,7 @@ pub struct Settings {
     /// `authentication.rewind`. The superuser is used instead if this is `None`, and before PostgreSQL 11.
     pub rewind: Option<Credentials>,
     /// The source of a physical move, which has a login and TLS settings of its own.
-    pub source: Option<Box<moving::Source>>,
+    pub source: Option<Box<SourceLogin>>,
     /// `postgresql.pgpass`.
     pub pgpass: PathBuf,
     /// The password file that all members of this user share, for scripts. It is kept only if `postgresql.pgpass` is not set.
@@ -126,7 +139,7 @@ impl Settings {
 
     /// The source of a physical move, if it has this address.
     #[must_use]
-    pub fn source_at(&self, server: &files::conninfo::Upstream) -> Option<&moving::Source> {
+    pub fn source_at(&self, server: &files::conninfo::Upstream) -> Option<&SourceLogin> {
         self.source.as_deref().filter(|it| it.upstream == *server)
     }
 
@@ -176,10 +189,11 @@ impl Settings {
     }
 }
 
-#[cfg(test)]
 impl Settings {
-    /// Settings whose data directory and password file do not exist.
-    pub(crate) fn for_tests() -> Settings {
+    /// Settings whose data directory and password file do not exist, for the tests of all crates.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn for_tests() -> Settings {
         Settings {
             data_dir: "/nonexistent/data".into(),
             config_dir: "/nonexistent/data".into(),

@@ -4,9 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
+use crate::Settings;
 use crate::config::env;
-use crate::postgres::Settings;
-use crate::postgres::files::introspect;
+use crate::files::introspect;
 use crate::types::PgVersion;
 
 /// The binary directory of each installed major version, keyed by that major's first release. If a major is installed more than once, the configured

@@ -12,8 +12,9 @@ use super::control::Limits;
 use super::process::pidfile::{self, Found};
 use super::sql::{Session, SqlError, Target};
 use crate::clock;
+use crate::status::{PostgresStatus, Walsender, Xlog};
+use crate::timestamps::PgTimestamp;
 use crate::types::{Lsn, Moment, PgVersion, ReplicationState, Timeline};
-use crate::view::node::{PgTimestamp, PostgresStatus, Walsender, Xlog};
 
 /// The optional parts of a sample, beyond the positions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]

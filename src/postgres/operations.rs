@@ -26,7 +26,7 @@ const REJOIN: &str = "howdah::host::jobs::rejoin";
 const UPGRADE: &str = "howdah::host::jobs::upgrade";
 
 /// What the directory contains, for the agent that holds its lock.
-pub(crate) fn observe(data_dir: &Path) -> Result<Contents, DirectoryError> {
+pub fn observe(data_dir: &Path) -> Result<Contents, DirectoryError> {
     // No job would ever be chosen for the half of a cluster that a failed exchange has left.
     if contents::is_pending(data_dir) {
         contents::resume(data_dir)?;
@@ -35,7 +35,7 @@ pub(crate) fn observe(data_dir: &Path) -> Result<Contents, DirectoryError> {
 }
 
 /// Checks that a server of this version may start, and finishes what the last operation has left to the start. `lock` locks the directory.
-pub(crate) async fn prepare_start(
+pub async fn prepare_start(
     data_dir: &Path,
     version: PgVersion,
     lock: impl Future<Output = std::io::Result<()>>,
@@ -55,7 +55,7 @@ pub(crate) async fn prepare_start(
 }
 
 /// Creates a cluster with `create`. After a failure, `stop` ends its server, and the directory is cleared for the next attempt.
-pub(crate) async fn bootstrap<T>(
+pub async fn bootstrap<T>(
     settings: &Settings,
     create: impl Future<Output = Result<T>>,
     stop: impl Future<Output = Result<()>>,
@@ -77,7 +77,7 @@ pub(crate) async fn bootstrap<T>(
 }
 
 /// Saves what must outlast a stopped server's data, before a clone replaces it. `archive` archives its WAL.
-pub(crate) async fn prepare_replacement(settings: &Settings, archive: impl Future) {
+pub async fn prepare_replacement(settings: &Settings, archive: impl Future) {
     let data_dir = &settings.data_dir;
     // An unfinished copy or rewind has torn WAL segments, which must not be archived.
     if directory::incomplete(data_dir).is_none() {
@@ -90,13 +90,13 @@ pub(crate) async fn prepare_replacement(settings: &Settings, archive: impl Futur
 }
 
 /// Brings a stopped server to a clean shutdown, without letting it remove WAL that pg_rewind may need.
-pub(crate) async fn recover_crash(settings: &Settings) -> Result<()> {
+pub async fn recover_crash(settings: &Settings) -> Result<()> {
     Spool::of(&settings.data_dir).forget_archived()?;
     Ok(single_user::recover(settings, pending()).await?)
 }
 
 /// Rewinds a stopped server, and keeps its own files. The inner result is pg_rewind's.
-pub(crate) async fn rewind(
+pub async fn rewind(
     request: &RewindRequest<'_>,
     progress: &Progress,
 ) -> Result<Result<(), RewindError>> {
@@ -122,7 +122,7 @@ pub(crate) async fn rewind(
 }
 
 /// Replaces the data with what was restored beside it, except for the file with the cluster's settings.
-pub(crate) fn take_restored(data_dir: &Path, settings_file: &str) -> Result<()> {
+pub fn take_restored(data_dir: &Path, settings_file: &str) -> Result<()> {
     let current = data_dir.join(settings_file);
     if current.exists() {
         let restored = Replacement::Restore.staging_path(data_dir);
@@ -145,7 +145,7 @@ impl Drop for RollbackGuard<'_> {
 }
 
 /// Upgrades the stopped leader's data into the prepared directory, which replaces the data directory if `finish` succeeds.
-pub(crate) async fn upgrade(
+pub async fn upgrade(
     settings: &Settings,
     prepared: &Prepared,
     before: &SystemId,
@@ -163,7 +163,7 @@ pub(crate) async fn upgrade(
 
 /// Gives a stopped standby the upgraded data. `link`, or else `clone`, fills the staging directory. Where there can be none, `replace` discards the
 /// old data first.
-pub(crate) async fn follow_upgrade<T>(
+pub async fn follow_upgrade<T>(
     data_dir: &Path,
     link: impl Future<Output = Result<T>>,
     clone: impl Future<Output = Result<T>>,
@@ -190,7 +190,7 @@ pub(crate) async fn follow_upgrade<T>(
 
 /// Replaces a stopped server's data on request. `clone` fills the staging directory, so that the old data stays if the clone fails. Where there can
 /// be no such directory, `replace` discards the old data first.
-pub(crate) async fn reinitialise<T>(
+pub async fn reinitialise<T>(
     data_dir: &Path,
     clone: impl Future<Output = Result<T>>,
     replace: impl Future<Output = Result<T>>,
@@ -219,10 +219,7 @@ fn take_second_copy(data_dir: &Path, removal: Removal) -> Result<()> {
 }
 
 /// Clones a cluster that has undone its upgrade. The upgraded data may be the only copy of the writes since the upgrade, so it stays.
-pub(crate) async fn follow_undo<T>(
-    data_dir: &Path,
-    clone: impl Future<Output = Result<T>>,
-) -> Result<T> {
+pub async fn follow_undo<T>(data_dir: &Path, clone: impl Future<Output = Result<T>>) -> Result<T> {
     if let Err(reason) = begin_second_copy(Replacement::Undo, data_dir) {
         bail!(
             "the upgrade was undone, and the upgraded data cannot be kept beside a clone ({reason}): stop this member, and move or delete its data"

@@ -16,7 +16,7 @@ pub mod pidfile;
 pub mod priority;
 pub mod start;
 pub mod start_log;
-pub(in crate::postgres) mod watch;
+pub mod watch;
 
 use std::fs;
 use std::io;

@@ -1,14 +1,39 @@
 //! Asks the local server for what `patronictl check` judges.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 
 use super::sql::{SqlError, Target};
 use super::{Settings, hazards, pooler};
-use crate::view::production::Server;
-use crate::view::production::access::{Exposure, Rule};
+use crate::hba::exposure::{Exposure, Rule};
+
+/// The facts that come from the running PostgreSQL.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Server {
+    pub ssl: bool,
+    pub access: Exposure,
+    /// `synchronous_commit` waits for standbys.
+    pub commits_wait: bool,
+    /// Which of `fsync`, `full_page_writes` and the like have a value that can damage the data, each with its safe value.
+    #[serde(default)]
+    pub unsafe_settings: BTreeMap<String, String>,
+    /// The bytes of `/dev/shm` that a parallel index build can take.
+    pub index_build_memory: u64,
+    #[serde(default)]
+    pub hazards: hazards::Hazards,
+    /// Poolers get the defaults of an earlier release.
+    #[serde(default)]
+    pub has_older_pooler: bool,
+    /// A primary's unlogged tables, or why they could not be listed. A released version reports neither.
+    #[serde(default)]
+    pub unlogged: Option<Result<Vec<String>, String>>,
+    /// The databases that fail their clients here, or why they could not be checked. A released version reports neither.
+    #[serde(default)]
+    pub broken_databases: Option<Result<Vec<hazards::BrokenDatabase>, String>>,
+}
 
 /// Many databases must not keep the other facts from arriving in time.
 const DATABASES_TIMEOUT: Duration = Duration::from_secs(4);

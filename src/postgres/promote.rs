@@ -10,11 +10,11 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 
-use crate::postgres::Settings;
-use crate::postgres::control::{self, ControlState};
-use crate::postgres::directory::promotion;
-use crate::postgres::files::write::FileError;
-use crate::postgres::process::{self, Postmaster, Process};
+use crate::Settings;
+use crate::control::{self, ControlState};
+use crate::directory::promotion;
+use crate::files::write::FileError;
+use crate::process::{self, Postmaster, Process};
 
 /// How long [`stop_wal_receiver`] waits for the WAL receiver to exit.
 pub const RECEIVER_EXIT_TIMEOUT: Duration = Duration::from_millis(500);

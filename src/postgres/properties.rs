@@ -6,9 +6,9 @@ use rand::{Rng as _, SeedableRng as _};
 use serde_json::Value;
 
 use crate::config::{server_files, yaml};
-use crate::postgres::files::conninfo::{Conninfo, Upstream};
-use crate::postgres::files::params::Parameters;
-use crate::postgres::files::render;
+use crate::files::conninfo::{Conninfo, Upstream};
+use crate::files::params::Parameters;
+use crate::files::render;
 use crate::types::history::{HistoryEntry, parse_history};
 use crate::types::{Lsn, Timeline};
 
@@ -67,7 +67,7 @@ const PIECES: [&str; 48] = [
 ];
 
 /// Runs `check` once for each seed, and names the seed that fails.
-pub(crate) fn for_each_seed(check: impl Fn(&mut SmallRng) + std::panic::RefUnwindSafe) {
+fn for_each_seed(check: impl Fn(&mut SmallRng) + std::panic::RefUnwindSafe) {
     for seed in 0..SEEDS {
         let result = std::panic::catch_unwind(|| check(&mut SmallRng::seed_from_u64(seed)));
         assert!(result.is_ok(), "seed {seed}");

@@ -9,7 +9,7 @@ use super::Settings;
 use super::bootstrap::{BootstrapError, create_role, quote_identifier};
 use super::sql::{Session, SqlError, Target};
 use crate::config::{Application, Secret};
-use crate::postgres::files::write::FileError;
+use crate::files::write::FileError;
 
 /// The SQLSTATE for a database that already exists.
 const DUPLICATE_DATABASE: &str = "42P04";
@@ -173,7 +173,7 @@ fn failed(name: &str, source: SqlError) -> BootstrapError {
 }
 
 /// Opens a superuser session whose commits do not wait for standbys, because there are none yet.
-pub(crate) async fn session(settings: &Settings, database: &str) -> Result<Session, SqlError> {
+pub async fn session(settings: &Settings, database: &str) -> Result<Session, SqlError> {
     let target = Target::local(settings)
         .database(database)
         .statement_limit(None);

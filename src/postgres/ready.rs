@@ -5,12 +5,12 @@
 
 use std::time::Duration;
 
-use crate::postgres::process::Postmaster;
-use crate::postgres::process::pidfile::{PidFile, Status};
-use crate::postgres::process::watch::Watch;
-use crate::postgres::wire;
-pub use crate::postgres::wire::{Address, Ping};
-use crate::postgres::{LocalHost, Settings, local_tcp_host};
+use crate::process::Postmaster;
+use crate::process::pidfile::{PidFile, Status};
+use crate::process::watch::Watch;
+use crate::wire;
+pub use crate::wire::{Address, Ping};
+use crate::{LocalHost, Settings, local_tcp_host};
 
 pub use howdah_member::server::Readiness;
 
@@ -70,7 +70,7 @@ pub fn is_where_configured(settings: &Settings) -> bool {
 
 /// The `listen_addresses` of the last start, if they were on its command line.
 fn listened_on(settings: &Settings) -> Option<Vec<String>> {
-    let options = crate::postgres::process::start::last_start(&settings.data_dir);
+    let options = crate::process::start::last_start(&settings.data_dir);
     let (_, addresses) = (options.into_iter()).find(|(name, _)| name == "listen_addresses")?;
     Some((addresses.split(',').map(|a| a.trim().to_owned())).collect())
 }

@@ -19,14 +19,14 @@ use super::files::conninfo::{Conninfo, Upstream};
 use super::session_settings;
 use super::sql::{SqlError, Target};
 use crate::config::Secret;
+use crate::directory::{self, membership, unusable};
+use crate::files::options::{self, FORBIDDEN_REWIND, OptionProblem};
+use crate::files::write::{FileError, write_member_passwords};
 use crate::ha::observation::Damage;
-use crate::postgres::directory::{self, membership, unusable};
-use crate::postgres::files::options::{self, FORBIDDEN_REWIND, OptionProblem};
-use crate::postgres::files::write::{FileError, write_member_passwords};
-use crate::postgres::process::binaries::{self, ToolError, ToolOutput};
-use crate::postgres::process::output::in_message;
-use crate::postgres::wal::archive;
+use crate::process::binaries::{self, ToolError, ToolOutput};
+use crate::process::output::in_message;
 use crate::types::PgVersion;
+use crate::wal::archive;
 
 /// Makes sure that the source's control file has its current timeline (§10.5). pg_rewind reads the timeline there, and a newly promoted primary
 /// writes it only with its next checkpoint. With superuser credentials, this runs a checkpoint. A rewind user can only check, so the result is
@@ -445,7 +445,7 @@ mod tests {
     use std::fs;
 
     use super::*;
-    use crate::postgres::files::write::tests::settings_in;
+    use crate::files::write::tests::settings_in;
 
     #[test]
     fn a_dry_run_says_how_much_the_directory_grows() {

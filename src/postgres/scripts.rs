@@ -11,8 +11,8 @@ use std::process::ExitStatus;
 use tokio::process::Command;
 
 use crate::config::Secret;
-use crate::postgres::process::binaries::{self, ChildKind, KillOnDrop};
-use crate::postgres::{LocalHost, Settings};
+use crate::process::binaries::{self, ChildKind, KillOnDrop};
+use crate::{LocalHost, Settings};
 
 /// The bash program that runs all scripts in one shell, with the helpers that the `postgres` image provides. What a sourced script sets is visible to
 /// later ones. The first argument is the locale for sorting the scripts, or empty to keep their order. If a sourced script exits the shell with

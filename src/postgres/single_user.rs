@@ -6,12 +6,12 @@ use std::fs;
 use std::io;
 use std::path::Path;
 
-use crate::postgres::Settings;
-use crate::postgres::needs::Needs;
-use crate::postgres::process::binaries::{ToolError, run_until};
-use crate::postgres::process::output::in_message;
-use crate::postgres::process::pidfile;
-use crate::postgres::process::start::last_start;
+use crate::Settings;
+use crate::needs::Needs;
+use crate::process::binaries::{ToolError, run_until};
+use crate::process::output::in_message;
+use crate::process::pidfile;
+use crate::process::start::last_start;
 
 /// Why a run in single-user mode failed.
 #[derive(Debug, thiserror::Error)]

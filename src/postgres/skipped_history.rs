@@ -10,12 +10,12 @@ use std::fs;
 use std::io;
 use std::time::Duration;
 
-use crate::postgres::Settings;
-use crate::postgres::process::binaries::ToolError;
-use crate::postgres::wal::archive;
-use crate::postgres::wal::history::{history_file, newest_timeline, read_history};
-use crate::postgres::wal::spool::Spool;
+use crate::Settings;
+use crate::process::binaries::ToolError;
 use crate::types::{PgVersion, Timeline};
+use crate::wal::archive;
+use crate::wal::history::{history_file, newest_timeline, read_history};
+use crate::wal::spool::Spool;
 
 const PLACEHOLDER: &str = "# This number was given to another promotion.\n";
 /// How long the archiver may take for a placeholder. It looks for work once a minute.
@@ -121,7 +121,7 @@ pub async fn supply(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::postgres::files::write::tests::settings_in;
+    use crate::files::write::tests::settings_in;
 
     #[test]
     fn placeholders_stay_and_are_archived_only_below_a_real_timeline() {

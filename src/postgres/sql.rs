@@ -20,9 +20,9 @@ use super::session_settings;
 use super::tls::{Connector, SslMode, TlsError};
 use super::wire::{Address, Replication, Stream};
 use crate::lease::MAX_ROUND_TRIP;
-use crate::postgres::ready::local_address;
-use crate::postgres::{Credentials, LocalHost, Settings};
+use crate::ready::local_address;
 use crate::types::{Lsn, PgVersion, SystemId, Timeline};
+use crate::{Credentials, LocalHost, Settings};
 
 /// How long a connection may take to be established (spec §2).
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -141,7 +141,7 @@ impl Target {
     }
 
     /// Whether a server answers at any of the addresses within `limit`, whatever it says.
-    pub(super) async fn answers(&self, limit: Duration) -> bool {
+    pub async fn answers(&self, limit: Duration) -> bool {
         let parameters = [("user", "postgres")];
         let pings = self
             .addresses
@@ -604,7 +604,7 @@ impl SqlError {
     }
 
     /// Whether the server rejected the user's authentication on this kind of connection.
-    pub(super) fn is_refusal(&self) -> bool {
+    pub fn is_refusal(&self) -> bool {
         self.code().is_some_and(|code| code.starts_with("28"))
     }
 

@@ -9,16 +9,16 @@ use std::time::Duration;
 use async_trait::async_trait;
 use rustix::process::Signal;
 
+use crate::Settings;
 use crate::clock;
-use crate::postgres::Settings;
-use crate::postgres::control::{self, ControlData, ControlState};
-use crate::postgres::process::activity::{Activity, Work};
-use crate::postgres::process::pidfile::{PidFile, Status};
-use crate::postgres::process::watch::Watch;
-use crate::postgres::process::{self, Postmaster};
-use crate::postgres::promote;
-use crate::postgres::wal::consumers::Consumers;
+use crate::control::{self, ControlData, ControlState};
+use crate::process::activity::{Activity, Work};
+use crate::process::pidfile::{PidFile, Status};
+use crate::process::watch::Watch;
+use crate::process::{self, Postmaster};
+use crate::promote;
 use crate::types::Lsn;
+use crate::wal::consumers::Consumers;
 
 /// PostgreSQL's shutdown mode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

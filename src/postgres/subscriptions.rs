@@ -4,7 +4,7 @@
 
 use tokio_postgres::Row;
 
-use crate::postgres::sql::{Session, SqlError};
+use crate::sql::{Session, SqlError};
 use crate::types::PgVersion;
 
 /// A setting that keeps a server from running its subscriptions, until it is started without it.

@@ -21,12 +21,12 @@ use tokio_postgres::tls::{ChannelBinding, TlsConnect, TlsStream};
 use super::Credentials;
 use super::wire::Replication;
 use crate::config::Secret;
-use crate::tls::check::RelaxedVerifier;
-use crate::tls::legacy::certified_key;
-use crate::tls::libpq::LikeLibpq;
-use crate::tls::pem::{self, Pem};
-use crate::tls::self_signed::server_verifier;
-use crate::tls::{end_point, system};
+use howdah_config::tls::check::RelaxedVerifier;
+use howdah_config::tls::legacy::certified_key;
+use howdah_config::tls::libpq::LikeLibpq;
+use howdah_config::tls::pem::{self, Pem};
+use howdah_config::tls::self_signed::server_verifier;
+use howdah_config::tls::{end_point, system};
 
 /// The `sslrootcert` that stands for the system's authorities.
 const SYSTEM_ROOTS: &str = "system";

@@ -8,7 +8,60 @@ use std::time::UNIX_EPOCH;
 use super::sql::{Session, SqlError, other_clients};
 use super::wal;
 use crate::types::{PgVersion, WallTime};
-use crate::view::readings::{ArchiveBacklog, Room, Slot, Usage, Volume};
+
+/// The file system under one of the member's directories.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Volume {
+    /// `data`, `wal`, `store` or `tablespace_<oid>`.
+    pub name: String,
+    pub bytes: Room,
+    /// `None` on a file system that has no fixed number of them.
+    pub inodes: Option<Room>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Room {
+    /// What is left for a user other than root.
+    pub free: u64,
+    pub total: u64,
+}
+
+/// What a running server reports.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Usage {
+    /// Sessions of clients, including the agent's.
+    pub connections: i64,
+    /// The number of sessions at which ordinary users are refused.
+    pub connection_limit: i64,
+    pub transaction_id_age: i64,
+    /// `None` before PostgreSQL 9.5.
+    pub multixact_id_age: Option<i64>,
+    pub slots: Vec<Slot>,
+    /// The server archives WAL in its current role.
+    pub archives: bool,
+    /// `ssl_cert_file`, if TLS is on.
+    pub certificate: Option<PathBuf>,
+    /// `ssl_ca_file`, if TLS is on.
+    pub authorities: Option<PathBuf>,
+}
+
+/// A replication slot.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Slot {
+    pub name: String,
+    pub retained_bytes: i64,
+    pub is_active: bool,
+    /// PostgreSQL has invalidated the slot, so its consumer cannot continue.
+    pub is_lost: bool,
+}
+
+/// The WAL that waits for the archive.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ArchiveBacklog {
+    pub segments: u64,
+    /// Since when the oldest segment waits.
+    pub since: Option<WallTime>,
+}
 
 /// Queries the server whose data directory is `data_dir`.
 ///

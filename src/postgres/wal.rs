@@ -45,7 +45,7 @@ fn directory_name(version: PgVersion) -> &'static str {
 }
 
 /// The names in a directory, in order.
-pub(crate) fn names(directory: &Path) -> io::Result<Vec<String>> {
+pub fn names(directory: &Path) -> io::Result<Vec<String>> {
     let entries =
         fs::read_dir(directory)?.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()));
     let mut names = entries.collect::<io::Result<Vec<_>>>()?;
@@ -54,7 +54,7 @@ pub(crate) fn names(directory: &Path) -> io::Result<Vec<String>> {
 }
 
 /// Turns the error about a missing file into `None`.
-pub(crate) fn if_present<T>(done: io::Result<T>) -> io::Result<Option<T>> {
+pub fn if_present<T>(done: io::Result<T>) -> io::Result<Option<T>> {
     match done {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         done => done.map(Some),
@@ -62,7 +62,7 @@ pub(crate) fn if_present<T>(done: io::Result<T>) -> io::Result<Option<T>> {
 }
 
 /// Runs file operations on a thread that may block, with a clone of `subject`.
-pub(crate) async fn beside<S: Clone + Send + 'static, T: Send + 'static>(
+pub async fn beside<S: Clone + Send + 'static, T: Send + 'static>(
     subject: &S,
     work: impl FnOnce(&S) -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {

@@ -4,9 +4,17 @@
     not(feature = "all-stores"),
     allow(
         dead_code,
+        unused_imports,
+        unused_macros,
         reason = "one store alone does not need all of the shared code"
     )
 )]
+
+use howdah_config as config;
+use howdah_config::tls;
+use howdah_core::{backoff, cluster, holdings, lease, percent, types};
+use howdah_member::{clock, mutex};
+use howdah_support as support;
 
 mod calls;
 #[cfg(feature = "consul")]
@@ -35,7 +43,7 @@ pub mod zookeeper;
 
 pub use howdah_member::dcs::*;
 pub use open::{open, open_client};
-pub(crate) use store_disk::left_on_disk;
+pub use store_disk::left_on_disk;
 pub use store_disk::{AloneRequest, StoreDisk};
 
 use std::sync::Arc;

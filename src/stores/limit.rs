@@ -44,7 +44,7 @@ impl SizeLimit {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::stores::DcsError;
+    use crate::DcsError;
 
     #[test]
     fn only_what_is_too_large_is_explained() {

@@ -74,7 +74,7 @@ pub fn open_client(config: &Config, identity: &Identity) -> anyhow::Result<Store
         other => {
             let built = crate::config::store_table::STORES
                 .iter()
-                .filter(|row| row.is_built);
+                .filter(|row| is_built(row.kind));
             let built: Vec<&str> = built.map(|row| row.section).collect();
             // `identity` is unused in a build without any store.
             let _ = identity;
@@ -84,5 +84,20 @@ pub fn open_client(config: &Config, identity: &Identity) -> anyhow::Result<Store
                 built.join(", ")
             )
         }
+    }
+}
+
+/// Whether this binary was compiled with the store. Its section is read either way.
+#[cfg(not(feature = "all-stores"))]
+fn is_built(kind: crate::config::store_table::StoreKind) -> bool {
+    use crate::config::store_table::StoreKind;
+
+    match kind {
+        StoreKind::Consul => cfg!(feature = "consul"),
+        StoreKind::Etcd => cfg!(feature = "etcd"),
+        StoreKind::Etcd3 => cfg!(feature = "etcd3"),
+        StoreKind::Kubernetes => cfg!(feature = "kubernetes"),
+        StoreKind::Raft => cfg!(feature = "raft"),
+        StoreKind::Exhibitor | StoreKind::Zookeeper => cfg!(feature = "zookeeper"),
     }
 }

@@ -116,7 +116,7 @@ impl StoreDisk {
     not(feature = "raft"),
     expect(unused_variables, reason = "this build cannot read it")
 )]
-pub(crate) fn left_on_disk(directory: &std::path::Path, base: &str) -> Option<Cluster> {
+pub fn left_on_disk(directory: &std::path::Path, base: &str) -> Option<Cluster> {
     #[cfg(feature = "raft")]
     if let Ok((_, cluster)) = stored::peek(directory, &format!("{base}/")) {
         return Some(cluster);

@@ -24,7 +24,7 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// What a failed lookup means.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Unresolved {
+pub enum Unresolved {
     /// The name server is at fault, and must not make a healthy store unreachable.
     TryKnown,
     /// The container is gone. An attempt at its last address would only end in a timeout.
@@ -35,7 +35,7 @@ pub(crate) enum Unresolved {
 ///
 /// # Errors
 /// Returns the error of the last address tried, or the reason why the name has no address.
-pub(crate) async fn dial(host: &str, port: u16, time_limit: Duration) -> io::Result<TcpStream> {
+pub async fn dial(host: &str, port: u16, time_limit: Duration) -> io::Result<TcpStream> {
     connect(host, port, time_limit, Unresolved::TryKnown).await
 }
 
@@ -43,7 +43,7 @@ pub(crate) async fn dial(host: &str, port: u16, time_limit: Duration) -> io::Res
 ///
 /// # Errors
 /// Returns the error of the last address tried, or the reason why the name has no address.
-pub(crate) async fn connect(
+pub async fn connect(
     host: &str,
     port: u16,
     time_limit: Duration,
@@ -66,7 +66,7 @@ pub(crate) async fn connect(
 ///
 /// # Errors
 /// The name has no address.
-pub(crate) async fn learn(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
+pub async fn learn(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
     let found = look_up(host.to_owned(), port).await?;
     Ok(DNS_CACHE.learn(format!("{host}:{port}"), found))
 }
@@ -75,8 +75,7 @@ pub(crate) async fn learn(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> 
 ///
 /// # Errors
 /// Fails if `address` does not have that form.
-#[cfg(any(feature = "raft", feature = "zookeeper"))]
-pub(crate) fn parts(address: &str) -> io::Result<(&str, u16)> {
+pub fn parts(address: &str) -> io::Result<(&str, u16)> {
     let parts = address.rsplit_once(':');
     parts
         .and_then(|(host, port)| Some((host.trim_matches(['[', ']']), port.parse().ok()?)))

@@ -1,19 +1,23 @@
 //! Small tools that know nothing about clusters: files, sockets, text and the log. They use no other module.
 
+use howdah_core::types;
+use howdah_member::{clock, mutex};
+
 pub mod build;
 pub mod causes;
 pub mod control_groups;
-pub(crate) mod dial;
-pub(crate) mod durable;
+pub mod dial;
+pub mod durable;
 pub mod json_text;
 pub mod killed;
-pub(crate) mod listen;
+pub mod listen;
 pub mod obstacle;
 pub mod prewarm;
 pub mod printable;
-pub(crate) mod private_directory;
+pub mod private_directory;
 pub mod resident;
-pub(crate) mod silent_peers;
+pub mod silent_peers;
 pub mod systemd;
 pub mod telemetry;
+pub mod threads;
 pub mod url;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use rustix::net::{self, AddressFamily, SocketFlags, SocketType, sockopt};
 
 /// This host's addresses, except those that work only on the host or on one link.
-pub(crate) fn own_addresses() -> io::Result<Vec<IpAddr>> {
+pub fn own_addresses() -> io::Result<Vec<IpAddr>> {
     let addresses = nix::ifaddrs::getifaddrs()?.filter_map(|interface| {
         let address = interface.address?;
         let v6 = address.as_sockaddr_in6().map(|it| it.ip());
@@ -18,7 +18,7 @@ pub(crate) fn own_addresses() -> io::Result<Vec<IpAddr>> {
 }
 
 /// Binds `host:port`. An empty host or `*` means all addresses, dual-stack if the kernel supports it.
-pub(crate) fn bind(listen: &str, queue: u32) -> anyhow::Result<TcpListener> {
+pub fn bind(listen: &str, queue: u32) -> anyhow::Result<TcpListener> {
     let (host, port) = listen
         .rsplit_once(':')
         .ok_or_else(|| anyhow::anyhow!("{listen:?} is not host:port"))?;
@@ -45,7 +45,7 @@ pub(crate) fn bind(listen: &str, queue: u32) -> anyhow::Result<TcpListener> {
 }
 
 /// Binds one address and listens on it. Accepted sockets inherit its keep-alive settings.
-pub(crate) fn bind_one(address: SocketAddr, queue: u32) -> io::Result<TcpListener> {
+pub fn bind_one(address: SocketAddr, queue: u32) -> io::Result<TcpListener> {
     let family = if address.is_ipv4() {
         AddressFamily::INET
     } else {

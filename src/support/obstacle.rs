@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use rustix::fs::Access;
 
-use crate::support::causes;
+use crate::causes;
 
 /// The pause between two attempts.
 const RETRY_DELAY: Duration = Duration::from_secs(1);

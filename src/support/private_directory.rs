@@ -8,7 +8,7 @@ use std::path::Path;
 use rustix::process::geteuid;
 
 /// Creates a directory that only this user can access, or checks that an existing one is such a directory.
-pub(crate) fn create(path: &Path) -> io::Result<()> {
+pub fn create(path: &Path) -> io::Result<()> {
     match DirBuilder::new().mode(0o700).create(path) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
         made => return made,

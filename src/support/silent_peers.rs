@@ -11,35 +11,35 @@ use crate::clock;
 use crate::types::Moment;
 
 /// How often the table is to be read.
-pub(crate) const LOOK_INTERVAL: Duration = clock::BEAT.saturating_mul(4);
+pub const LOOK_INTERVAL: Duration = clock::BEAT.saturating_mul(4);
 /// The fewest unanswered retransmissions or probes of a silent host. One or two may be lost on a working link.
 const MIN_ATTEMPTS: u32 = 3;
 
 /// TCP keepalive settings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Keepalive {
-    pub(crate) idle: Duration,
-    pub(crate) interval: Duration,
-    pub(crate) count: u32,
+pub struct Keepalive {
+    pub idle: Duration,
+    pub interval: Duration,
+    pub count: u32,
 }
 
 impl Keepalive {
     /// What the router, the pooler and the server behind them use for their clients.
-    pub(crate) const OF_CLIENTS: Keepalive = Keepalive {
+    pub const OF_CLIENTS: Keepalive = Keepalive {
         idle: Duration::from_secs(10),
         interval: Duration::from_secs(5),
         count: 4,
     };
 
     /// PostgreSQL's names for the three settings.
-    pub(crate) const PARAMETERS: [&str; 3] = [
+    pub const PARAMETERS: [&str; 3] = [
         "tcp_keepalives_idle",
         "tcp_keepalives_interval",
         "tcp_keepalives_count",
     ];
 
     /// The three settings as text, each in seconds or as a count.
-    pub(crate) fn values(self) -> [String; 3] {
+    pub fn values(self) -> [String; 3] {
         [
             self.idle.as_secs(),
             self.interval.as_secs(),
@@ -49,12 +49,12 @@ impl Keepalive {
     }
 
     /// How long a host may be silent.
-    pub(crate) const fn limit(self) -> Duration {
+    pub const fn limit(self) -> Duration {
         (self.idle).saturating_add(self.interval.saturating_mul(self.count))
     }
 
     /// Reads the three settings, each in seconds or as a count. Returns `None` if one is left to the operating system.
-    pub(crate) fn read(idle: i64, interval: i64, count: i64) -> Option<Keepalive> {
+    pub fn read(idle: i64, interval: i64, count: i64) -> Option<Keepalive> {
         let positive = |number: i64| u32::try_from(number).ok().filter(|it| *it > 0);
         Some(Keepalive {
             idle: Duration::from_secs(positive(idle)?.into()),
@@ -66,7 +66,7 @@ impl Keepalive {
 
 /// The clients that have left something unanswered in every look since some moment.
 #[derive(Debug, Default)]
-pub(crate) struct SilentPeers(BTreeMap<SocketAddr, Silence>);
+pub struct SilentPeers(BTreeMap<SocketAddr, Silence>);
 
 #[derive(Debug, Clone, Copy)]
 struct Silence {
@@ -76,7 +76,7 @@ struct Silence {
 
 impl SilentPeers {
     /// Reads the table, and returns the clients of this local port that have been silent for `limit`.
-    pub(crate) async fn look(&mut self, port: u16, limit: Duration) -> Vec<SocketAddr> {
+    pub async fn look(&mut self, port: u16, limit: Duration) -> Vec<SocketAddr> {
         // A kernel without IPv6 lacks the second file.
         let read = || ["tcp", "tcp6"].map(|it| std::fs::read_to_string(format!("/proc/net/{it}")));
         let tables = tokio::task::spawn_blocking(read).await.into_iter();

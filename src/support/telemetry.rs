@@ -5,6 +5,7 @@
 
 mod form;
 mod loggers;
+mod moved;
 mod queue;
 mod repeats;
 mod rotated;
@@ -19,13 +20,13 @@ use chrono::Local;
 use serde_json::{Map, Value};
 use tracing::field::{Field, Visit};
 use tracing::{Event, Level, Subscriber};
-use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{Registry, reload};
 
 use crate::mutex::lock;
 use form::{LineFormat, Record};
+use loggers::Filter;
 pub use queue::Backlog;
 use queue::{Queue, Sink};
 use repeats::{Repeats, Verdict};
@@ -104,7 +105,7 @@ impl Settings {
     }
 
     /// Returns a filter that matches the targets whose level is CRITICAL, a level that `tracing` does not have.
-    fn only_critical(&self) -> anyhow::Result<Targets> {
+    fn only_critical(&self) -> anyhow::Result<Filter> {
         let errors = |name: &str| {
             if severity(name) == LogLevel::Critical {
                 "error"
@@ -116,7 +117,7 @@ impl Settings {
         for (module, wanted) in &self.loggers {
             let _ = write!(filter, ",{module}={}", errors(wanted));
         }
-        Ok(filter.parse()?)
+        Ok(Filter(filter.parse()?))
     }
 
     fn look(&self) -> anyhow::Result<(OutputSettings, Vec<String>)> {
@@ -135,7 +136,7 @@ impl Settings {
         ))
     }
 
-    fn targets(&self) -> anyhow::Result<Targets> {
+    fn targets(&self) -> anyhow::Result<Filter> {
         let mut filter = format!(
             "{},h2=warn,hyper=warn,tonic=warn,tower=warn,openraft=off",
             level(&self.level)
@@ -143,7 +144,7 @@ impl Settings {
         for (module, wanted) in &self.loggers {
             let _ = write!(filter, ",{module}={}", level(wanted));
         }
-        Ok(filter.parse()?)
+        Ok(Filter(filter.parse()?))
     }
 
     fn sink(&self) -> anyhow::Result<Sink> {
@@ -159,14 +160,14 @@ impl Settings {
 /// The format of lines, and the targets whose errors are dropped because their level is CRITICAL.
 struct OutputSettings {
     form: LineFormat,
-    only_critical: Targets,
+    only_critical: Filter,
 }
 
 /// The process's logger, once installed.
 struct Logger {
     settings: RwLock<Settings>,
     look: Arc<RwLock<OutputSettings>>,
-    filter: reload::Handle<Targets, Registry>,
+    filter: reload::Handle<Filter, Registry>,
     queue: Arc<Queue>,
     repeats: Arc<Mutex<Repeats>>,
 }

@@ -1,7 +1,7 @@
 //! Takes the host and the port out of a URL.
 
 /// Splits `host:port`, `[v6]:port`, a bare IPv6 address included.
-pub(crate) fn split_authority(authority: &str) -> Option<(String, Option<u16>)> {
+pub fn split_authority(authority: &str) -> Option<(String, Option<u16>)> {
     if let Some(rest) = authority.strip_prefix('[') {
         let (host, rest) = rest.split_once(']')?;
         let port = match rest.strip_prefix(':') {

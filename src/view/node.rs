@@ -23,16 +23,16 @@ use crate::ha::observation::Received;
 use crate::holdings::Holdings;
 use crate::init::Lifelines;
 use crate::mutex::lock;
+pub use crate::postgres::status::{PostgresStatus, Walsender, Xlog};
+use crate::readings;
+use crate::restart::{RestartConditions, ScheduledRestart};
 use crate::support::telemetry::Backlog;
 pub use crate::timestamps::PgTimestamp;
 use crate::types::{
-    Lsn, MemberName, Moment, PgState, PgVersion, ReplicationState, Role, SystemId, Timeline,
-    WallTime,
+    MemberName, Moment, PgState, ReplicationState, Role, SystemId, Timeline, WallTime,
 };
-use crate::view::moving::Moves;
-use crate::view::readings;
-use crate::view::restart::{RestartConditions, ScheduledRestart};
-use crate::view::upgrade::Upgrades;
+use crate::upgrade::Upgrades;
+use howdah_moving::report::Moves;
 
 pub use howdah_member::node::*;
 pub use howdah_member::peers::{FailsafeOutcome, FailsafePing, FailsafeRelease};
@@ -78,11 +78,11 @@ impl RouterPresence {
     /// A router that is connected is served more often than this.
     const TIMEOUT: Duration = Duration::from_secs(12);
 
-    pub(crate) fn note(&self, now: Moment) {
+    pub fn note(&self, now: Moment) {
         *lock(&self.0) = Some(now);
     }
 
-    pub(crate) fn is_any_connected(&self, now: Moment) -> bool {
+    pub fn is_any_connected(&self, now: Moment) -> bool {
         lock(&self.0).is_some_and(|at| now.since(at) < Self::TIMEOUT)
     }
 }
@@ -207,7 +207,7 @@ pub struct NodeView {
     pub job: Option<RunningJob>,
     /// The last readings of volumes, connections and certificates, for `/metrics`.
     pub readings: readings::Cache,
-    pub volumes: crate::view::space::Volumes,
+    pub volumes: crate::space::Volumes,
     /// PostgreSQL is about to stop as planned, and its sessions are being ended between transactions.
     pub draining: bool,
     /// Set once routers are to end their sessions to this draining server. It has the client ports of the sessions that must stay until the end.
@@ -275,65 +275,6 @@ pub enum SynchronousMode {
     On,
     /// Quorum mode: the `/sync` document lists the voters.
     Quorum,
-}
-
-/// One answered status query (spec §4).
-#[derive(Debug, Clone, PartialEq)]
-pub struct PostgresStatus {
-    /// `server_version_num`.
-    pub server_version: PgVersion,
-    /// When the postmaster started, in microseconds since 1970.
-    pub postmaster_start_time: PgTimestamp,
-    /// The timeline, or `None` if unknown. In recovery it is the one being received or replayed.
-    pub timeline: Option<Timeline>,
-    /// The WAL positions. [`Xlog::Primary`] means that PostgreSQL is really out of recovery and writable.
-    pub xlog: Xlog,
-    /// How a standby receives WAL.
-    pub replication_state: Option<ReplicationState>,
-    /// `pg_stat_replication`, in its order.
-    pub replication: Vec<Walsender>,
-    /// The standby is still replaying WAL that it received before it was started, so it has more WAL than its positions show.
-    pub replaying: bool,
-}
-
-impl PostgresStatus {
-    /// PostgreSQL is out of recovery.
-    #[must_use]
-    pub fn is_writable(&self) -> bool {
-        matches!(self.xlog, Xlog::Primary { .. })
-    }
-}
-
-/// WAL positions by recovery status.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Xlog {
-    /// Out of recovery.
-    Primary {
-        /// Flush position.
-        location: Lsn,
-    },
-    /// In recovery.
-    Standby {
-        /// The written position, falling back to the received and then the replayed one.
-        received: Lsn,
-        replayed: Lsn,
-        /// Commit time of the last replayed transaction.
-        replayed_timestamp: Option<PgTimestamp>,
-        paused: bool,
-        /// `latest_end_lsn` of the WAL receiver: the last position that the upstream reported.
-        latest_end: Option<Lsn>,
-    },
-}
-
-/// One row of `pg_stat_replication`. Columns may be null.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Walsender {
-    pub usename: Option<String>,
-    pub application_name: Option<String>,
-    pub client_addr: Option<String>,
-    pub state: Option<String>,
-    pub sync_state: Option<String>,
-    pub sync_priority: Option<i32>,
 }
 
 impl NodeView {
@@ -436,6 +377,76 @@ impl NodeView {
     }
 }
 
+impl howdah_member::task::MemberView for NodeView {
+    fn name(&self) -> &MemberName {
+        &self.name
+    }
+
+    fn scope(&self) -> &str {
+        &self.scope
+    }
+
+    fn system_id(&self) -> Option<&SystemId> {
+        self.system_id.as_ref()
+    }
+
+    fn is_leader(&self, now: Moment) -> bool {
+        NodeView::is_leader(self, now)
+    }
+
+    fn leader_until(&self) -> Option<Moment> {
+        self.leader_until
+    }
+
+    fn takes_writes(&self, now: Moment) -> bool {
+        NodeView::takes_writes(self, now)
+    }
+
+    fn timeline(&self) -> Option<Timeline> {
+        self.postgres.as_ref()?.timeline
+    }
+
+    fn is_writable(&self) -> bool {
+        self.postgres
+            .as_ref()
+            .is_some_and(PostgresStatus::is_writable)
+    }
+
+    fn is_streaming(&self) -> bool {
+        self.postgres
+            .as_ref()
+            .is_some_and(|it| it.replication_state == Some(ReplicationState::Streaming))
+    }
+
+    fn last_cluster(&self) -> Option<&Arc<Cluster>> {
+        Some(&self.snapshot.as_ref()?.cluster)
+    }
+
+    fn current_cluster(&self, now: Moment) -> Option<&Arc<Cluster>> {
+        NodeView::current_cluster(self, now)
+    }
+
+    fn configuration(&self) -> Option<&Arc<Map<String, Value>>> {
+        self.configuration.as_ref()
+    }
+
+    fn is_paused(&self) -> bool {
+        self.settings.pause
+    }
+
+    fn is_standby_cluster(&self) -> bool {
+        self.settings.standby_cluster
+    }
+
+    fn is_synchronous(&self) -> bool {
+        self.settings.synchronous_mode != SynchronousMode::Off
+    }
+
+    fn loop_wait(&self) -> Duration {
+        self.settings.loop_wait
+    }
+}
+
 /// A request to the agent from a user or a peer. Each one that has a `reply` is answered once. A dropped reply counts as an internal failure.
 #[derive(Debug)]
 pub enum Command {
@@ -487,7 +498,7 @@ pub enum Command {
     Facts {
         /// Whether to log in as the application, which shows in the server's log.
         logs_in: bool,
-        reply: oneshot::Sender<crate::view::production::Facts>,
+        reply: oneshot::Sender<crate::production::Facts>,
     },
     /// End the sessions of these clients if they are idle and not in a transaction.
     EndIdle {
@@ -555,6 +566,7 @@ pub struct CitusEvent {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::types::PgVersion;
 
     #[test]
     fn leadership_and_snapshots_expire_by_the_clock() {

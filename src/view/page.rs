@@ -28,12 +28,12 @@ static CONTENT_POLICY: LazyLock<String> = LazyLock::new(|| {
 
 /// Whether the caller is a browser that wants a page. Probes send no `Accept` header or accept anything. Some HTTP libraries, such as Java's,
 /// ask for HTML, but not for XHTML as well, which every browser does.
-pub(crate) fn is_wanted(headers: &HeaderMap) -> bool {
+pub fn is_wanted(headers: &HeaderMap) -> bool {
     accepts(headers, "text/html") && accepts(headers, "application/xhtml+xml")
 }
 
 /// Whether the caller asks for server-sent events.
-pub(crate) fn wants_events(headers: &HeaderMap) -> bool {
+pub fn wants_events(headers: &HeaderMap) -> bool {
     accepts(headers, "text/event-stream")
 }
 
@@ -45,7 +45,7 @@ fn accepts(headers: &HeaderMap, kind: &str) -> bool {
 }
 
 /// The page, with this status.
-pub(crate) fn answer(status: StatusCode) -> Response<Body> {
+pub fn answer(status: StatusCode) -> Response<Body> {
     let mut response = Response::new(Body::from(PAGE));
     *response.status_mut() = status;
     let headers = response.headers_mut();

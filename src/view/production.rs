@@ -2,7 +2,6 @@
 //!
 //! This module does no I/O. Its facts carry no password and no line of pg_hba.conf, because the API that reports them may be open.
 
-pub mod access;
 pub mod clients;
 pub mod findings;
 pub mod hazards;
@@ -13,6 +12,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::config::defaults::Release;
 use crate::config::{Config, DcsSection, production};
+pub use crate::postgres::hba::exposure as access;
+pub use crate::postgres::production::Server;
 use crate::support::build;
 
 /// The answer to `POST /check`.
@@ -62,31 +63,6 @@ pub struct Facts {
     pub failed_login: Option<clients::FailedLogin>,
     /// What PostgreSQL says, or why it could not be asked.
     pub server: Result<Server, String>,
-}
-
-/// The facts that come from the running PostgreSQL.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Server {
-    pub ssl: bool,
-    pub access: access::Exposure,
-    /// `synchronous_commit` waits for standbys.
-    pub commits_wait: bool,
-    /// Which of `fsync`, `full_page_writes` and the like have a value that can damage the data, each with its safe value.
-    #[serde(default)]
-    pub unsafe_settings: BTreeMap<String, String>,
-    /// The bytes of `/dev/shm` that a parallel index build can take.
-    pub index_build_memory: u64,
-    #[serde(default)]
-    pub hazards: hazards::Hazards,
-    /// Poolers get the defaults of an earlier release.
-    #[serde(default)]
-    pub has_older_pooler: bool,
-    /// A primary's unlogged tables, or why they could not be listed. A released version reports neither.
-    #[serde(default)]
-    pub unlogged: Option<Result<Vec<String>, String>>,
-    /// The databases that fail their clients here, or why they could not be checked. A released version reports neither.
-    #[serde(default)]
-    pub broken_databases: Option<Result<Vec<hazards::BrokenDatabase>, String>>,
 }
 
 impl Facts {

@@ -17,7 +17,7 @@ const TIMEOUT: Duration = Duration::from_millis(300);
 pub struct Volumes(Arc<[PathBuf]>);
 
 impl Volumes {
-    pub(crate) fn of(config: &Config) -> Volumes {
+    pub fn of(config: &Config) -> Volumes {
         let data_dir = &config.postgresql.data_dir;
         let store = match &config.dcs {
             DcsSection::Raft(raft) if raft.self_addr.is_some() => Some(raft.data_dir.clone()),
@@ -32,7 +32,7 @@ impl Volumes {
     }
 
     /// A sentence about the first volume that is full.
-    pub(crate) async fn full(&self) -> Option<String> {
+    pub async fn full(&self) -> Option<String> {
         // A disk that hangs takes one thread, however often it is asked about.
         static MEASURING: Semaphore = Semaphore::const_new(1);
         let (permit, directories) = (MEASURING.try_acquire().ok()?, Arc::clone(&self.0));

@@ -9,10 +9,10 @@ use crate::cluster::{Cluster, Member, PendingChange, Schedule, lag, wire};
 use crate::config::value;
 use crate::ha::explain::{Explanation, of_other};
 use crate::ha::observation::Peer;
+use crate::node::SynchronousMode;
 use crate::support::url;
 use crate::timestamps;
 use crate::types::{Lsn, MemberName, Role, Timeline};
-use crate::view::node::SynchronousMode;
 
 /// A member's role in the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

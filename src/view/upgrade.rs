@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use tokio::sync::{mpsc, oneshot, watch};
 
+pub use crate::postgres::finding::Finding;
 use crate::types::{PgVersion, WallTime};
 
 /// One member's view of major upgrades.
@@ -32,15 +33,6 @@ pub struct Upgrade {
     pub end: Option<Result<Duration, String>>,
     /// What the user has to know about the result, such as extensions that could not be updated.
     pub notes: Vec<String>,
-}
-
-/// A result of the checks before an upgrade.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Finding {
-    /// What was found, and what to do about it.
-    pub text: String,
-    /// Whether the finding prevents the upgrade until it is resolved.
-    pub blocks: bool,
 }
 
 #[derive(Debug)]

@@ -243,7 +243,7 @@ fn programs_inherit_what_one_place_decides() {
     let starters = [
         "src/postgres/process/binaries.rs",
         // These start Howdah itself, and the helper that gives it ownership of its volume.
-        "src/init.rs",
+        "src/init/lib.rs",
         "src/init/container.rs",
         // A child that only sleeps, with an empty environment.
         "src/init/lifeline.rs",
@@ -275,7 +275,7 @@ fn programs_inherit_what_one_place_decides() {
 fn data_is_deleted_in_one_place() {
     let allowed = [
         // Keys and certificates.
-        ("src/host/tasks/backups/tls_identity.rs", 1),
+        ("src/backup/task/tls_identity.rs", 1),
         // Dumps that have been imported.
         ("src/host/jobs/import.rs", 1),
         // PgBouncer's configuration.

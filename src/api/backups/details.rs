@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use axum::http::request::Parts;
 use serde_json::Value;
 
-use crate::api::access::AllowedMembers;
-use crate::api::health::Query;
-use crate::api::{Api, Context};
+use crate::access::AllowedMembers;
 use crate::clock;
+use crate::health::Query;
 use crate::support::causes::{self, WITHHELD};
+use crate::{Api, Context};
 
 /// The failures of work that evaluates users' objects. Any part of PostgreSQL's message for them may be a value from a table.
 const PRIVATE_FAILURES: [&str; 3] = ["/extraction/failed", "/reindex/failed", "/upgrade/failed"];
@@ -35,7 +35,7 @@ fn withheld_from(mut document: Value) -> Value {
 
 impl Api {
     /// Returns the whole document only if the request has `?details=on`, and its caller may also make changes.
-    pub(in crate::api) async fn shown_to(&self, request: &Parts, document: Value) -> Value {
+    pub(crate) async fn shown_to(&self, request: &Parts, document: Value) -> Value {
         let asks = Query::parse(request.uri.query()).get("details") == Some("on");
         let Some(context) = request.extensions.get::<Context>().filter(|_| asks) else {
             return withheld_from(document);

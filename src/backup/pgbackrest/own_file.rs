@@ -11,24 +11,24 @@ use super::{
     ProgramError, READ_COMMAND_TIMEOUT, checked, given, not_run, place, quick, run, with_niceness,
     within,
 };
-use crate::backup::inventory::DECRYPTION_ERRORS;
-use crate::backup::options::{Address, PROGRAM};
 use crate::config::env::inherited;
+use crate::inventory::DECRYPTION_ERRORS;
+use crate::options::{Address, PROGRAM};
 use crate::postgres::process::binaries::{self, ChildKind};
 use crate::postgres::wal::{beside, if_present};
 
 /// An owner that is slow to answer a claim loses its stanza, so a busy server must not delay these commands.
 const NICENESS: &str = "0";
 
-pub(in crate::host) struct OwnFile<'a> {
-    pub(in crate::host) address: &'a Address,
-    pub(in crate::host) repository: u32,
-    pub(in crate::host) name: &'a str,
+pub(crate) struct OwnFile<'a> {
+    pub address: &'a Address,
+    pub repository: u32,
+    pub name: &'a str,
 }
 
 impl OwnFile<'_> {
     /// Reads the file from the archive with this ID, or returns `None` if there is none. A file that cannot be decrypted reads as empty.
-    pub(in crate::host) async fn get(&self, archive: &str) -> Result<Option<String>, ProgramError> {
+    pub(crate) async fn get(&self, archive: &str) -> Result<Option<String>, ProgramError> {
         let mut command = quick(with_niceness(self.address, NICENESS));
         command
             .arg(format!("--repo={}", self.repository))
@@ -48,7 +48,7 @@ impl OwnFile<'_> {
     }
 
     /// Replaces the file in the current archive, in one step.
-    pub(in crate::host) async fn put(&self, text: &str) -> Result<(), ProgramError> {
+    pub(crate) async fn put(&self, text: &str) -> Result<(), ProgramError> {
         let (repository, text) = (self.repository, text.to_owned());
         let outgoing = self
             .address

@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use tokio::task::spawn_blocking;
 
-use crate::backup::options::{Address, WorkDirectory};
+use crate::options::{Address, WorkDirectory};
 use crate::postgres::wal::archive;
 use crate::postgres::wal::commits::{Commit, Reader};
 use crate::postgres::wal::content::LocalWal;
@@ -19,7 +19,7 @@ use crate::types::{Lsn, PgVersion};
 const FETCH_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The archived WAL of one history.
-pub(super) struct ArchivedWal {
+pub(crate) struct ArchivedWal {
     settings: Settings,
     restore_command: String,
     wal: LocalWal,
@@ -31,7 +31,7 @@ pub(super) struct ArchivedWal {
 
 impl ArchivedWal {
     /// `data` is a data directory of the cluster, by which pgBackRest chooses the major version. `work` is the member's own work directory.
-    pub(super) fn open(
+    pub(crate) fn open(
         address: &Address,
         data: &Settings,
         work: &WorkDirectory,
@@ -57,12 +57,12 @@ impl ArchivedWal {
         })
     }
 
-    pub(super) fn wal(&self) -> &LocalWal {
+    pub(crate) fn wal(&self) -> &LocalWal {
         &self.wal
     }
 
     /// The commits that begin in the segment at `segment`.
-    pub(super) async fn commits(&mut self, segment: Lsn) -> anyhow::Result<Vec<Commit>> {
+    pub(crate) async fn commits(&mut self, segment: Lsn) -> anyhow::Result<Vec<Commit>> {
         let needed = [segment, Lsn(segment.0 + self.wal.segment_bytes())];
         while let Some(at) = self.fetched.iter().copied().find(|at| !needed.contains(at)) {
             self.fetched.remove(&at);
@@ -91,7 +91,7 @@ impl ArchivedWal {
     }
 
     /// The last commit that begins within `range`.
-    pub(super) async fn last_commit(
+    pub(crate) async fn last_commit(
         &mut self,
         range: Range<Lsn>,
     ) -> anyhow::Result<Option<Commit>> {

@@ -7,22 +7,22 @@ use crate::cluster::Unarchived;
 use crate::postgres::wal::content::LocalWal;
 use crate::types::{Lsn, WallTime};
 
-use crate::backup::inventory::{BackupInfo, Part};
-use crate::backup::timelines::{Cause, Epoch, Gap};
+use crate::inventory::{BackupInfo, Part};
+use crate::timelines::{Cause, Epoch, Gap};
 
 /// The whole segments of an archive by name, each with the time of its arrival.
-pub(super) type Segments = BTreeMap<String, WallTime>;
+pub(crate) type Segments = BTreeMap<String, WallTime>;
 
 /// The WAL of an epoch, as it would be in `directory`.
 #[must_use]
-pub(super) fn wal_of(part: &Part, epoch: &Epoch, directory: PathBuf) -> LocalWal {
+pub(crate) fn wal_of(part: &Part, epoch: &Epoch, directory: PathBuf) -> LocalWal {
     LocalWal::fetched(directory, part.segment_size(), epoch.lineage())
 }
 
 /// The gaps in an epoch after its first backup, oldest first. `unarchived` is what the primary had published before `segments` were listed, if it
 /// writes to this epoch. Without it, WAL that is missing at the very end cannot be noticed.
 #[must_use]
-pub(super) fn find(
+pub fn find(
     part: &Part,
     epoch: &Epoch,
     segments: &Segments,
@@ -95,7 +95,7 @@ pub(super) fn find(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::backup::timelines::Tree;
+    use crate::timelines::Tree;
     use crate::types::history::parse_history;
     use crate::types::{MemberName, Timeline};
 

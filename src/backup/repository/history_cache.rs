@@ -12,11 +12,11 @@ use crate::types::{Moment, Segment, Timeline, WallTime};
 const CACHE_TTL: Duration = Duration::from_secs(600);
 
 /// Identifies a history file by repository number, archive directory and timeline.
-pub(in crate::host) type File<'a> = (u32, &'a str, Timeline);
+pub(crate) type File<'a> = (u32, &'a str, Timeline);
 
 /// The cached contents of history files.
 #[derive(Debug, Default)]
-pub(in crate::host) struct Histories {
+pub struct Histories {
     files: BTreeMap<(u32, String, Timeline), CacheEntry>,
     /// By repository and archive directory, each with the end of its validity.
     listings: BTreeMap<(u32, String), (Listing, Moment)>,
@@ -26,10 +26,10 @@ pub(in crate::host) struct Histories {
 
 /// The segments of an archive.
 #[derive(Debug, Clone)]
-pub(super) struct Listing {
-    pub(super) segments: std::sync::Arc<super::gaps::Segments>,
+pub(crate) struct Listing {
+    pub segments: std::sync::Arc<super::gaps::Segments>,
     /// What the primary had published before they were listed.
-    pub(super) unarchived: Option<crate::cluster::Unarchived>,
+    pub unarchived: Option<crate::cluster::Unarchived>,
 }
 
 /// A listing that is quicker than this is never cached.
@@ -45,7 +45,7 @@ struct CacheEntry {
 
 impl Histories {
     /// The cached contents of this file, or `None` if it has to be read.
-    pub(super) fn get(
+    pub fn get(
         &self,
         (repository, archive, timeline): File,
         came: Option<WallTime>,
@@ -58,7 +58,7 @@ impl Histories {
     }
 
     /// The last commits of the segments that have been read. Those that could not be read are tried again.
-    pub(super) fn commits(
+    pub fn commits(
         &mut self,
         (repository, archive): (u32, &str),
     ) -> &mut BTreeMap<Segment, LastCommit> {
@@ -70,7 +70,7 @@ impl Histories {
         known
     }
 
-    pub(super) fn listing(
+    pub(crate) fn listing(
         &self,
         (repository, archive): (u32, &str),
         now: Moment,
@@ -80,7 +80,7 @@ impl Histories {
     }
 
     /// Caches a slow listing, so that at most a tenth of the time goes into listing.
-    pub(super) fn put_listing(
+    pub(crate) fn put_listing(
         &mut self,
         (repository, archive): (u32, &str),
         listing: &Listing,
@@ -96,7 +96,7 @@ impl Histories {
     }
 
     /// Caches the contents of a file that was just read.
-    pub(super) fn put(
+    pub fn put(
         &mut self,
         (repository, archive, timeline): File,
         came: Option<WallTime>,

@@ -6,10 +6,10 @@
 use serde_json::{Map, Value};
 use sha2::{Digest as _, Sha256};
 
-use super::program::{self, OwnFile, ProgramError};
-use crate::backup::configuration;
-use crate::backup::inventory::{BackupInfo, CONFIGURATION_ANNOTATION, Inventory, Part};
-use crate::backup::options::Address;
+use crate::configuration;
+use crate::inventory::{BackupInfo, CONFIGURATION_ANNOTATION, Inventory, Part};
+use crate::options::Address;
+use crate::pgbackrest::{self, OwnFile, ProgramError};
 
 const MAX_ANNOTATION_BYTES: usize = 16 << 10;
 /// No encoded configuration begins with this. A release that does not know it takes the configuration from the backup's own files.
@@ -25,7 +25,7 @@ fn file_name(hash: &str) -> String {
 }
 
 /// Records the configuration with the newest backup of each repository, unless it is there already.
-pub(super) async fn save(
+pub(crate) async fn save(
     address: &Address,
     inventory: &Inventory,
     document: &Map<String, Value>,
@@ -48,7 +48,7 @@ pub(super) async fn save(
                 .put(&text)
                 .await?;
             }
-            program::annotate(address, last, CONFIGURATION_ANNOTATION, &annotation).await
+            pgbackrest::annotate(address, last, CONFIGURATION_ANNOTATION, &annotation).await
         };
         if last.configuration.as_ref() != Some(&annotation) {
             saved = saving.await.and(saved);
@@ -58,7 +58,7 @@ pub(super) async fn save(
 }
 
 /// The encoded configuration that is recorded with a backup.
-pub(super) async fn load(
+pub(crate) async fn load(
     address: &Address,
     part: &Part,
     made: &BackupInfo,

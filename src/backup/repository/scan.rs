@@ -3,40 +3,40 @@
 use std::collections::BTreeMap;
 
 use super::gaps;
-use super::histories::{self, Histories};
-use super::program::{self, ProgramError};
+use super::history_cache::{self, Histories};
 use super::wal_archive::{self, WalArchive};
-use crate::backup::inventory::{Inventory, Part};
-use crate::backup::options::Address;
-use crate::backup::timelines::{Epoch, Tree};
 use crate::clock;
 use crate::cluster::Unarchived;
+use crate::inventory::{Inventory, Part};
+use crate::options::Address;
+use crate::pgbackrest::{self, ProgramError};
 use crate::stanza::Record;
 use crate::stanza::branch::{Branch, Foreign};
 use crate::stanza::succession::{self, Evidence};
+use crate::timelines::{Epoch, Tree};
 use crate::types::{SystemId, Timeline};
 use crate::wal::history::{Layout, Lineage};
 
 /// What a running cluster knows better than its archive.
 #[derive(Debug, Clone, Default)]
-pub(in crate::host) struct Reader {
-    pub(super) system_id: Option<SystemId>,
+pub struct Reader {
+    pub system_id: Option<SystemId>,
     /// No higher timeline can be the cluster's. A primary gives its own.
-    pub(super) timeline: Option<Timeline>,
+    pub timeline: Option<Timeline>,
     /// What the primary has published about its archiving.
-    pub(super) unarchived: Option<Unarchived>,
+    pub unarchived: Option<Unarchived>,
 }
 
-/// Like [`program::info`], but also reads the epochs of the cluster's history that lead to those backups, and their gaps.
+/// Like [`pgbackrest::info`], but also reads the epochs of the cluster's history that lead to those backups, and their gaps.
 ///
 /// # Errors
-/// Fails if [`program::info`] does, or if a history cannot be read and no usable repository is left.
-pub(super) async fn survey(
+/// Fails if [`pgbackrest::info`] does, or if a history cannot be read and no usable repository is left.
+pub async fn survey(
     address: &Address,
     known: &mut Histories,
     reader: &Reader,
 ) -> Result<Inventory, ProgramError> {
-    let mut inventory = program::info(address).await?;
+    let mut inventory = pgbackrest::info(address).await?;
     let (mut failure, stranger) = (None, Reader::default());
     for repository in inventory
         .repositories
@@ -88,7 +88,7 @@ async fn read(
     let listing = match known.listing(key, began) {
         Some(listing) => listing,
         None => {
-            let listing = histories::Listing {
+            let listing = history_cache::Listing {
                 segments: archive.segments(&tree).await?.into(),
                 unarchived: reader.unarchived.clone(),
             };

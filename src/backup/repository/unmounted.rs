@@ -10,15 +10,15 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use tokio::task::spawn_blocking;
 
-use crate::backup::inventory::Inventory;
-use crate::backup::options::WorkDirectory;
 use crate::clock;
 use crate::config::Backup;
 use crate::config::backup::Location;
+use crate::inventory::Inventory;
+use crate::options::WorkDirectory;
 use crate::postgres::upgrade::marks;
 use crate::types::{Moment, SystemId};
 
-use super::program;
+use crate::pgbackrest;
 
 /// How long a member waits for a missing directory before it creates a new stanza at that path.
 const MISSING_DIRECTORY_TIMEOUT: Duration = Duration::from_secs(3600);
@@ -46,11 +46,11 @@ type Directories = BTreeMap<u32, KnownDirectory>;
 
 /// The repositories whose directory is missing, and since when.
 #[derive(Debug, Default)]
-pub(super) struct MissingRepositories(BTreeMap<u32, Moment>);
+pub(crate) struct MissingRepositories(BTreeMap<u32, Moment>);
 
 impl MissingRepositories {
     /// Compares the directories with those that this member remembers, and marks the missing ones as unusable in `inventory`.
-    pub(super) async fn look(
+    pub(crate) async fn look(
         &mut self,
         backup: &Backup,
         data_dir: &Path,
@@ -101,7 +101,7 @@ impl MissingRepositories {
     }
 
     /// Whether this member is still waiting for any directory. If so, no stanza may be created, because that acts on all repositories at once.
-    pub(super) fn is_any(&self) -> bool {
+    pub(crate) fn is_any(&self) -> bool {
         let now = clock::now();
         self.0
             .values()
@@ -111,7 +111,7 @@ impl MissingRepositories {
 
 /// The directory of a repository, or `None` if the repository is not a directory or is on another host.
 fn directory(backup: &Backup, number: u32) -> Option<PathBuf> {
-    let option = |name: &str| program::given(&format!("repo{number}-{name}"));
+    let option = |name: &str| pgbackrest::given(&format!("repo{number}-{name}"));
     if option("HOST").is_some() || option("TYPE").is_some_and(|it| it != "posix") {
         return None;
     }
@@ -162,7 +162,7 @@ fn compare(
     }
     if known != before
         && let Ok(text) = serde_json::to_string(&known)
-        && let Err(error) = program::place(file, &text)
+        && let Err(error) = pgbackrest::place(file, &text)
     {
         tracing::warn!("cannot write {}: {error}", file.display());
     }

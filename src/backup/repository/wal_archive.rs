@@ -8,17 +8,17 @@ use anyhow::Context as _;
 use futures_util::future::try_join_all;
 
 use super::gaps::Segments;
-use super::histories::Histories;
-use super::program::{self, OwnFile, ProgramError};
-use crate::backup::inventory::{InfoError, Part, Repository};
-use crate::backup::options::Address;
-use crate::backup::timelines::{self, Epoch, NewestSegment, Tree};
+use super::history_cache::Histories;
 use crate::clock;
+use crate::inventory::{InfoError, Part, Repository};
+use crate::options::Address;
+use crate::pgbackrest::{self, OwnFile, ProgramError};
 use crate::postgres::process::binaries::{self, ChildKind};
 use crate::postgres::wal::commits;
 use crate::postgres::wal::content::{Lineage, LocalWal};
 use crate::stanza::succession::LastCommit;
 use crate::stanza::{Record, wire};
+use crate::timelines::{self, Epoch, NewestSegment, Tree};
 use crate::types::history::{HistoryEntry, parse_history};
 use crate::types::{Segment, Timeline, WallTime};
 
@@ -32,7 +32,7 @@ fn record_file(address: &Address, repository: u32) -> OwnFile<'_> {
 }
 
 /// Reads a repository's record. A damaged one counts as absent, so that the owner replaces it.
-pub(super) async fn read_record(
+pub(crate) async fn read_record(
     address: &Address,
     repository: &Repository,
 ) -> Result<Option<Record>, ProgramError> {
@@ -45,7 +45,7 @@ pub(super) async fn read_record(
     Ok(None)
 }
 
-pub(super) async fn write_record(
+pub(crate) async fn write_record(
     address: &Address,
     repository: u32,
     record: &Record,
@@ -56,14 +56,14 @@ pub(super) async fn write_record(
 }
 
 /// The archive of one major version in one repository. Every method fails if the archive cannot be listed or read.
-pub(super) struct WalArchive<'a> {
+pub(crate) struct WalArchive<'a> {
     address: &'a Address,
     repository: u32,
-    pub(super) id: &'a str,
+    pub id: &'a str,
 }
 
 impl<'a> WalArchive<'a> {
-    pub(super) fn new(address: &'a Address, repository: u32, id: &'a str) -> Self {
+    pub(crate) fn new(address: &'a Address, repository: u32, id: &'a str) -> Self {
         WalArchive {
             address,
             repository,
@@ -72,12 +72,12 @@ impl<'a> WalArchive<'a> {
     }
 
     /// What tells this archive from the others in a cache.
-    pub(super) fn key(&self) -> (u32, &'a str) {
+    pub(crate) fn key(&self) -> (u32, &'a str) {
         (self.repository, self.id)
     }
 
     /// Lists the segments. A large archive is listed folder by folder, because it can have more names than a program may print.
-    pub(super) async fn segments(&self, tree: &Tree) -> Result<Segments, ProgramError> {
+    pub(crate) async fn segments(&self, tree: &Tree) -> Result<Segments, ProgramError> {
         const AT_ONCE: usize = 4;
         /// A folder has at most 4096 segments.
         const SMALL_ARCHIVE_FOLDERS: usize = 24;
@@ -96,7 +96,7 @@ impl<'a> WalArchive<'a> {
     }
 
     /// Reads the epoch of the cluster's history that ends with this timeline.
-    pub(super) async fn history(&self, timeline: Timeline) -> Result<Epoch, ProgramError> {
+    pub(crate) async fn history(&self, timeline: Timeline) -> Result<Epoch, ProgramError> {
         let tree = self.tree().await?;
         let ancestors = self
             .ancestors(timeline, &tree, &mut Histories::default())
@@ -104,12 +104,12 @@ impl<'a> WalArchive<'a> {
         Ok(tree.epoch(timeline, ancestors, None))
     }
 
-    pub(super) async fn tree(&self) -> Result<Tree, ProgramError> {
+    pub(crate) async fn tree(&self) -> Result<Tree, ProgramError> {
         Ok(Tree::read(&self.list(None, &[]).await?).map_err(unreadable)?)
     }
 
     /// The entries of a timeline's history file. There are none if that is missing, or a placeholder.
-    pub(super) async fn ancestors(
+    pub(crate) async fn ancestors(
         &self,
         timeline: Timeline,
         tree: &Tree,
@@ -121,7 +121,7 @@ impl<'a> WalArchive<'a> {
             match (tree.history(timeline), known.get(file, came, clock::now())) {
                 (Some(_), Some(ancestors)) => ancestors,
                 (Some(name), None) => {
-                    let text = program::get(
+                    let text = pgbackrest::get(
                         self.address,
                         self.repository,
                         &self.path(Some(&name)),
@@ -139,7 +139,7 @@ impl<'a> WalArchive<'a> {
     }
 
     /// The newest WAL of an epoch, or `None` if the archive has none.
-    pub(super) async fn newest(&self, of: &Epoch) -> Result<Option<NewestSegment>, ProgramError> {
+    pub(crate) async fn newest(&self, of: &Epoch) -> Result<Option<NewestSegment>, ProgramError> {
         let Some(folder) = &of.newest else {
             return Ok(None);
         };
@@ -147,7 +147,7 @@ impl<'a> WalArchive<'a> {
     }
 
     /// The last whole segment of a timeline.
-    pub(super) async fn last_segment(
+    pub(crate) async fn last_segment(
         &self,
         timeline: Timeline,
         tree: &Tree,
@@ -160,7 +160,7 @@ impl<'a> WalArchive<'a> {
         Ok(all.iter().filter_map(|(name, _)| name.parse().ok()).max())
     }
 
-    pub(super) async fn last_commit(&self, segment: Segment, part: &Part) -> LastCommit {
+    pub(crate) async fn last_commit(&self, segment: Segment, part: &Part) -> LastCommit {
         let reading = async {
             let directory = tempfile::Builder::new()
                 .prefix("wal-")
@@ -214,7 +214,7 @@ impl<'a> WalArchive<'a> {
                 .map(|()| packed)
         };
         let path = self.path(Some(&format!("{}/{file}", &name[..16])));
-        unpacker.stdin(program::get(self.address, self.repository, &path, keep).await??);
+        unpacker.stdin(pgbackrest::get(self.address, self.repository, &path, keep).await??);
         let output =
             binaries::run_into(unpacker, File::create(directory.join(name))?.into()).await?;
         anyhow::ensure!(output.status.success(), "{}", output.complaint());
@@ -222,7 +222,7 @@ impl<'a> WalArchive<'a> {
     }
 
     async fn list(&self, folder: Option<&str>, options: &[&str]) -> Result<String, ProgramError> {
-        program::list(self.address, self.repository, &self.path(folder), options).await
+        pgbackrest::list(self.address, self.repository, &self.path(folder), options).await
     }
 
     /// The path in the repository of an entry of the archive, or of the archive itself.

@@ -1,9 +1,9 @@
 //! Chooses the backup that a restore starts from, and checks that the target can be reached, before hours are spent on copying.
 
-use super::inventory::{BackupInfo, Inventory, Part};
-use super::timelines::{Epoch, Gap, after};
 use crate::config::Backup;
 use crate::config::restore::{CURRENT, Restore, Target};
+use crate::inventory::{BackupInfo, Inventory, Part};
+use crate::timelines::{Epoch, Gap, after};
 use crate::timestamps::{self, iso_utc};
 use crate::types::{Lsn, PgVersion, SystemId, Timeline, WallTime};
 
@@ -420,8 +420,8 @@ pub fn seed<'a>(inventory: &'a Inventory, leader: &Leader, limit: u64) -> Option
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::backup::inventory::Repository;
     use crate::config::{Config, FakeEnvironment};
+    use crate::inventory::Repository;
     use crate::types::history::HistoryEntry;
 
     fn made(label: &str, ended: i64, end: u64) -> BackupInfo {
@@ -648,15 +648,14 @@ mod tests {
         let loaded = Config::load(None, &FakeEnvironment::new(&variables)).unwrap();
         let restore = loaded.config.bootstrap.restore.unwrap();
         let chosen = |gap: Option<u64>| {
-            let mut epoch =
-                crate::backup::timelines::Tree::default().epoch(Timeline(1), Vec::new(), None);
+            let mut epoch = crate::timelines::Tree::default().epoch(Timeline(1), Vec::new(), None);
             epoch.gaps.extend(gap.map(|number| Gap {
                 segment: number.to_string(),
                 start: Lsn(number << 24),
                 end: Lsn((number + 1) << 24),
                 last_arrival: None,
                 last_commit: None,
-                cause: crate::backup::timelines::Cause::Lost,
+                cause: crate::timelines::Cause::Lost,
             }));
             choose(&restore, &part, Some(&epoch), None).map(|made| made.label.as_str())
         };

@@ -2,19 +2,16 @@
 
 use anyhow::{Context as _, bail};
 
-use crate::backup::timelines::NewestSegment;
 use crate::config::restore::Target;
 use crate::postgres::comparison::HistoryEntry;
 use crate::postgres::control::wal_file;
 use crate::postgres::wal::archive;
 use crate::postgres::{Settings, control, directory};
+use crate::timelines::NewestSegment;
 use crate::types::Lsn;
 
 /// Fails if the last recovery of this data directory ended before the WAL segment `newest`.
-pub(in crate::host) async fn check(
-    settings: &Settings,
-    newest: &NewestSegment,
-) -> anyhow::Result<()> {
+pub async fn check(settings: &Settings, newest: &NewestSegment) -> anyhow::Result<()> {
     let (left, segment_size) = end(settings).await?;
     let last = wal_file(left.timeline, left.switch_point, segment_size);
     // Skip the timeline part of the names, because the newest WAL may be on an earlier timeline.
@@ -31,7 +28,7 @@ pub(in crate::host) async fn check(
 
 /// Like [`check`], for an archive that cannot be listed: asks the `restore_command` in `command` for the next two segments. The source cluster may
 /// still be writing, so only a gap is a failure.
-pub(in crate::host) async fn probe(settings: &Settings, command: &str) -> anyhow::Result<()> {
+pub async fn probe(settings: &Settings, command: &str) -> anyhow::Result<()> {
     // A bootstrap method may supply data that needs no recovery.
     let Ok((left, segment_size)) = end(settings).await else {
         return Ok(());
@@ -63,14 +60,11 @@ pub(in crate::host) async fn probe(settings: &Settings, command: &str) -> anyhow
 }
 
 /// Why a recovery has failed for which [`has_missed`] holds.
-pub(in crate::host) const MISSED: &str = "the WAL ended before the target";
+pub(crate) const MISSED: &str = "the WAL ended before the target";
 
 /// Whether the last recovery ran out of WAL before its restore point or transaction. PostgreSQL 12 and earlier report success then, and leave the
 /// target blank in the timeline's history. Other targets are compared with the archive's gaps before the restore.
-pub(in crate::host) async fn has_missed(
-    settings: &Settings,
-    target: &Target,
-) -> anyhow::Result<bool> {
+pub(crate) async fn has_missed(settings: &Settings, target: &Target) -> anyhow::Result<bool> {
     let blank = match target {
         Target::Name(_) => "at restore point \"\"",
         Target::Transaction(_) => "before transaction 0",

@@ -5,21 +5,21 @@
 
 use anyhow::Context as _;
 
-use super::archived::ArchivedWal;
-use crate::backup::inventory::BackupInfo;
-use crate::backup::options::{Address, WorkDirectory};
 use crate::config::restore::{Restore, Target};
+use crate::inventory::BackupInfo;
+use crate::options::{Address, WorkDirectory};
 use crate::postgres::sql::{self, SqlError};
 use crate::postgres::wal::content::{Lineage, LocalWal};
 use crate::postgres::wal::history::newest_history;
 use crate::postgres::{Settings, control, directory};
+use crate::repository::commits::ArchivedWal;
 
 /// Older minor releases do not mark the database as invalid, so the query also looks for its directory in the default tablespace.
 const QUERY: &str = "SELECT datname::text FROM pg_catalog.pg_database WHERE datconnlimit = -2
     OR dattablespace = 1663 AND (pg_catalog.pg_stat_file('base/' || oid::text, true)).size IS NULL ORDER BY 1";
 
 /// A warning for each database of a recovered server that is partly dropped.
-pub(in crate::host) async fn find(restored: &Settings) -> Result<Vec<String>, SqlError> {
+pub(crate) async fn find(restored: &Settings) -> Result<Vec<String>, SqlError> {
     let session = sql::Target::local(restored).connect().await?;
     let rows = session.query(QUERY, &[]).await?;
     let warning = |name: String| {
@@ -31,7 +31,7 @@ pub(in crate::host) async fn find(restored: &Settings) -> Result<Vec<String>, Sq
 }
 
 /// The restore that stops right after the last commit that the data directory `restored` has replayed, or `None` if that changes nothing.
-pub(in crate::host) async fn before_the_drop(
+pub(crate) async fn before_the_drop(
     (address, work): (&Address, &WorkDirectory),
     restored: &Settings,
     backup: &BackupInfo,

@@ -4,25 +4,28 @@ use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail};
 
-use super::JobContext;
-use super::restore::succeeds_source;
-use crate::backup::inventory::{self, Inventory};
-use crate::backup::options::Address;
-use crate::backup::restoring::RestoreSpec;
+use super::new_cluster::NewCluster;
+use super::new_cluster::succeeds_source;
 use crate::clock;
 use crate::config::Backup;
 use crate::config::restore::{LATEST, Restore, Target};
-use crate::host::tasks::backups::program::{self, ProgramError};
+use crate::inventory::{self, Inventory};
+use crate::options::Address;
 use crate::origin::{Origin, Repository, Wishes};
+use crate::pgbackrest::{self, ProgramError};
+use crate::restore::choice::RestoreSpec;
 use crate::types::Role;
 
 /// How long a cluster that is not meant to be restored waits for its repository.
 const LOOK_TIMEOUT: Duration = Duration::from_secs(20);
 
-impl JobContext {
+impl NewCluster<'_> {
     /// Decides for a cluster that is about to be created. Returns the restore from its own backups, or `None` if it is new.
-    pub(super) async fn own_backups(&self) -> anyhow::Result<Option<Restore>> {
-        let Some(backup) = &self.plan.backup else {
+    ///
+    /// # Errors
+    /// Fails if the backups show an earlier cluster that may be neither restored nor left alone.
+    pub async fn own_backups(&self) -> anyhow::Result<Option<Restore>> {
+        let Some(backup) = self.backup else {
             return Ok(None);
         };
         let (stanza, place) = (backup.stanza.as_str(), &backup.repository.place);
@@ -64,7 +67,7 @@ impl JobContext {
     }
 
     fn wishes(&self, backup: &Backup) -> Wishes {
-        let source = self.plan.bootstrap.restore.as_ref();
+        let source = self.restore;
         let is_fresh = |(restore, (config, _)): (&Restore, &(_, _))| {
             restore.target == Target::End
                 && restore.backup.is_none()
@@ -75,13 +78,13 @@ impl JobContext {
             restore_if_lost: backup.restore_if_lost,
             start_anew: backup.start_anew,
             has_source: source.is_some(),
-            is_fresh_copy: source.zip(self.initial.as_deref()).is_some_and(is_fresh),
+            is_fresh_copy: source.zip(self.initial).is_some_and(is_fresh),
         }
     }
 
     /// Whether an earlier cluster has used this cluster's stanza.
-    pub(super) async fn is_stanza_used(&self) -> anyhow::Result<bool> {
-        let Some(backup) = &self.plan.backup else {
+    pub(crate) async fn is_stanza_used(&self) -> anyhow::Result<bool> {
+        let Some(backup) = self.backup else {
             return Ok(false);
         };
         let inventory = self.read_inventory(backup).await?;
@@ -111,12 +114,12 @@ impl JobContext {
     /// Reads the cluster's own repositories. Returns `None` if they cannot be read and a cluster may be created all the same.
     async fn read_inventory(&self, backup: &Backup) -> anyhow::Result<Option<Inventory>> {
         let (address, wishes) = (
-            Address::of(backup, &self.settings().data_dir),
+            Address::of(backup, &self.settings.data_dir),
             self.wishes(backup),
         );
         let read = match wishes.must_know() {
-            true => program::info(&address).await,
-            false => tokio::time::timeout(LOOK_TIMEOUT, program::info(&address))
+            true => pgbackrest::info(&address).await,
+            false => tokio::time::timeout(LOOK_TIMEOUT, pgbackrest::info(&address))
                 .await
                 .unwrap_or(Err(ProgramError::Silent(LOOK_TIMEOUT))),
         };
@@ -150,14 +153,14 @@ impl JobContext {
     }
 
     /// Fails if another member has data. It may have commits that the archive lacks, and would lose them by following a restored cluster.
-    pub(super) fn check_nobody_has_data(&self) -> anyhow::Result<()> {
-        let view = self.view.borrow().clone();
+    pub(crate) fn check_nobody_has_data(&self) -> anyhow::Result<()> {
+        let view = self.view.get();
         let mut members = view
             .current_cluster(clock::now())
             .into_iter()
             .flat_map(|it| it.members.values());
         match members.find(|it| {
-            it.name != view.name && it.role.is_some_and(|role| role != Role::Uninitialized)
+            it.name != *view.name() && it.role.is_some_and(|role| role != Role::Uninitialized)
         }) {
             Some(other) => bail!(
                 "{} has data, which may be newer than the backups: nothing is restored; start this member again once that one is the leader",

@@ -1,58 +1,94 @@
 //! Creates a new cluster from a backup. pgBackRest supplies the files, and the rest is a custom bootstrap (spec/postgres-management.md §7.3).
 
-mod access;
-
 use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, anyhow, bail};
+use howdah_member::task::ViewReceiver;
 use serde_json::{Map, Value, json};
 use tokio::task::spawn_blocking;
 
-use crate::backup::inventory::BackupInfo;
-use crate::backup::options::{Address, WorkDirectory};
-use crate::backup::{gate, restoring};
-use crate::config::Config;
 use crate::config::restore::{Restore, Target};
-use crate::host::DYNAMIC_CACHE_FILE;
-use crate::host::tasks::backups::program;
-use crate::host::tasks::backups::source::{self, Found};
-use crate::host::tasks::backups::survey::Reader;
+use crate::config::{Backup, Config};
+use crate::gate;
+use crate::inventory::BackupInfo;
+use crate::options::{Address, WorkDirectory};
+use crate::pgbackrest;
+use crate::postgres::Settings;
 use crate::postgres::bootstrap;
 use crate::postgres::directory;
+use crate::postgres::files::own_file::write_into_data;
+use crate::postgres::files::params::PendingRestart;
 use crate::postgres::files::write;
-use crate::postgres::operations;
+use crate::postgres::process::Postmaster;
 use crate::postgres::wal::archive;
+use crate::repository::scan::Reader;
+use crate::restore::choice;
+use crate::restore::source::{self, Found};
 use crate::support::causes;
 use crate::types::PgVersion;
 
-use super::JobContext;
-use crate::backup::configuration::{self, Kinship};
 use crate::config::backup::Stanza;
-use crate::config::dynamic::Dynamic;
-use crate::ha::observation::JobEnd;
-use crate::host::instance::effective::Effective;
-use crate::host::instance::files::write_into_data;
-use crate::host::job::Ended;
-use crate::host::tasks::backups::{end_of_archive, half_dropped};
+use crate::config::dynamic::{self, Dynamic};
+use crate::configuration::{self, Kinship};
 use crate::postgres::stop::{self, Mode};
+use crate::restore::{end_of_archive, half_dropped};
 
-/// Where the data of a new cluster came from.
-#[derive(Debug, Clone, Copy)]
-pub(super) enum DataOrigin<'a> {
-    /// A bootstrap method from the configuration.
-    Method,
-    Backup(&'a Recovered<'a>),
+/// The cluster that a member is about to create.
+pub struct NewCluster<'a> {
+    pub scope: &'a str,
+    pub settings: &'a Settings,
+    /// The version of the binaries.
+    pub version: PgVersion,
+    /// Where its own backups go.
+    pub backup: Option<&'a Backup>,
+    /// The restore that is configured.
+    pub restore: Option<&'a Restore>,
+    /// The configuration and the initial dynamic one. `None` if the store has one.
+    pub initial: Option<&'a (Config, Map<String, Value>)>,
+    pub view: ViewReceiver,
+}
+
+/// What a restore needs from the job that creates the cluster.
+#[expect(async_fn_in_trait, reason = "a job stays on its thread")]
+pub trait Job: Sized {
+    fn cluster(&self) -> NewCluster<'_>;
+
+    fn postmaster(&self) -> Option<Postmaster>;
+
+    /// This job with the binaries of another major version.
+    async fn with_binaries_of(&self, major: PgVersion) -> anyhow::Result<Self>;
+
+    /// Replaces a restored pg_hba.conf that this cluster cannot use. Returns whether it did.
+    fn replace_unusable_rules(&self) -> anyhow::Result<bool>;
+
+    /// This job as it runs the restored files, with the dynamic configuration from the backups if there is one.
+    fn with_configuration(&self, recovered: &Recovered<'_>, dynamic: Option<&Dynamic>) -> Self;
+
+    /// Recovers the files as a custom bootstrap with this section, calls [`Recovered::check`], and opens the server.
+    async fn recover(
+        &self,
+        section: &Map<String, Value>,
+        recovered: &Recovered<'_>,
+    ) -> anyhow::Result<PendingRestart>;
+}
+
+/// A cluster that has been restored and runs.
+pub struct Restored {
+    /// The settings that its start has raised to pg_control's values.
+    pub raised: PendingRestart,
+    /// The dynamic configuration that it has from its backups.
+    pub dynamic: Option<Box<Dynamic>>,
 }
 
 /// A recovery from a backup, with what is needed to check its result.
 #[derive(Debug)]
-pub(super) struct Recovered<'a> {
+pub struct Recovered<'a> {
     /// The restore as it was configured.
-    pub(super) restore: &'a Restore,
+    pub restore: &'a Restore,
     /// The backups are this cluster's own.
-    pub(super) is_own: bool,
+    pub is_own: bool,
     source: &'a Address,
     found: &'a Found,
     /// The recovery is the repetition of one that ended within `DROP DATABASE`.
@@ -62,7 +98,7 @@ pub(super) struct Recovered<'a> {
 }
 
 /// Whether the restored cluster takes the place of its source, instead of being a copy beside it.
-pub(super) fn succeeds_source(restore: &Restore, config: &Config) -> bool {
+pub(crate) fn succeeds_source(restore: &Restore, config: &Config) -> bool {
     let group = config.citus.as_ref().map(|it| it.group);
     restore.replaces || restore.stanza == Stanza::of_cluster(&config.scope, group)
 }
@@ -72,254 +108,255 @@ pub(super) fn succeeds_source(restore: &Restore, config: &Config) -> bool {
 #[error("recovery ended in the middle of DROP DATABASE")]
 struct Repeat(Restore);
 
-impl JobContext {
-    /// Replaces the data directory with the files that were restored beside it. The current dynamic configuration is copied over, because a member
-    /// that starts without its store relies on it.
-    pub(super) fn take_restored_files(&self) -> anyhow::Result<()> {
-        // Without the lease, another leader continues with the full history, and this member must follow it with its present data.
-        if self.clearance.has_lost_lease() {
-            bail!("the leader key is not ours any more; the restored files are not used");
+/// Creates the cluster from the backup that suits the target. A target that is known to be unreachable is refused before anything is copied.
+///
+/// # Errors
+/// Fails if no backup leads to the target, or if the copy or the recovery fails.
+pub async fn restore_cluster(job: &impl Job, restore: &Restore) -> anyhow::Result<Restored> {
+    let cluster = job.cluster();
+    let settings = cluster.settings;
+    let data_dir = &settings.data_dir;
+    pgbackrest::configure_source(restore, data_dir)
+        .context("write the configuration for the restore")?;
+    let source = Address::of_source(restore, data_dir);
+    let found = source::find_of_any_major(restore, &source).await?;
+    let memory = UnreachedTarget::of(restore, data_dir, &found.backup);
+    memory.check()?;
+    check_room(data_dir, &source, &found.backup).await?;
+    // A backup from before a major upgrade is restored with the binaries of its own version.
+    let fitting = match found.major {
+        Some(major) if major.first_of_major() != cluster.version.first_of_major() => {
+            Some(job.with_binaries_of(major).await?)
         }
-        operations::take_restored(&self.settings().data_dir, DYNAMIC_CACHE_FILE)
-    }
+        Some(_) | None => None,
+    };
+    restore_found(
+        fitting.as_ref().unwrap_or(job),
+        restore,
+        &source,
+        &memory,
+        &found,
+        None,
+    )
+    .await
+}
 
-    /// Creates the cluster from the backup that suits the target. A target that is known to be unreachable is refused before anything is copied.
-    pub(super) async fn restore_cluster(&self, restore: &Restore) -> anyhow::Result<Ended> {
-        let settings = self.settings();
-        let data_dir = &settings.data_dir;
-        program::configure_source(restore, data_dir)
-            .context("write the configuration for the restore")?;
-        let source = Address::of_source(restore, data_dir);
-        let found = source::find_of_any_major(restore, &source).await?;
-        let memory = UnreachedTarget::of(restore, data_dir, &found.backup);
-        memory.check()?;
-        check_room(data_dir, &source, &found.backup).await?;
-        // A backup from before a major upgrade is restored with the binaries of its own version.
-        let fitting = match found.major {
-            Some(major) if major.first_of_major() != self.version.first_of_major() => {
-                Some(self.with_binaries_for_version(major, "the backup").await?)
-            }
-            Some(_) | None => None,
-        };
-        fitting
-            .as_ref()
-            .unwrap_or(self)
-            .restore_found(restore, &source, &memory, &found, None)
-            .await
+async fn restore_found(
+    job: &impl Job,
+    restore: &Restore,
+    source: &Address,
+    memory: &UnreachedTarget,
+    found: &Found,
+    earlier: Option<Restore>,
+) -> anyhow::Result<Restored> {
+    let cluster = job.cluster();
+    let settings = cluster.settings;
+    let data_dir = &settings.data_dir;
+    let Found { backup, range, .. } = found;
+    tracing::info!(
+        backup = backup.label,
+        "restoring {} from {} up to {}",
+        restore.stanza.as_str(),
+        restore.from.place,
+        restore.target
+    );
+    let command = source.restore(backup, data_dir);
+    for warning in &found.warnings {
+        tracing::warn!("{warning}");
     }
-
-    async fn restore_found(
-        &self,
-        restore: &Restore,
-        source: &Address,
-        memory: &UnreachedTarget,
-        found: &Found,
-        earlier: Option<Restore>,
-    ) -> anyhow::Result<Ended> {
-        let settings = self.settings();
-        let data_dir = &settings.data_dir;
-        let Found { backup, range, .. } = found;
-        tracing::info!(
-            backup = backup.label,
-            "restoring {} from {} up to {}",
-            restore.stanza.as_str(),
-            restore.from.place,
-            restore.target
-        );
-        let command = source.restore(backup, data_dir);
-        for warning in &found.warnings {
-            tracing::warn!("{warning}");
-        }
-        let section = section(
-            earlier.as_ref().unwrap_or(&found.restore),
-            gate::without(&found.barred, &source.restore_command()),
-            command,
-            found.major,
-        );
-        let copying = bootstrap::custom(settings, "restore", &section, &self.plan.scope);
-        if let Err(error) = copying.await {
-            let reason = causes::line(&error.into());
-            // Replace pgBackRest's hint, because following it would overwrite existing files.
-            bail!(match reason.split_once("HINT: try using --delta") {
-                Some((reason, _)) => format!(
-                    "{}; its tablespaces are restored to their original paths, or under PGBACKREST_TABLESPACE_MAP_ALL=/another/directory",
-                    reason.trim_end()
-                ),
-                None => reason,
-            });
-        }
-        // The source's archive settings would write into the source's archive.
-        archive::forget_commands(settings)?;
-        write::copy_to_config_dir(settings)?;
-        let own = self.plan.backup.as_ref();
-        let is_own = own.is_some_and(|own| {
-            own.repository.place == restore.from.place && own.stanza == restore.stanza
+    let section = section(
+        earlier.as_ref().unwrap_or(&found.restore),
+        gate::without(&found.barred, &source.restore_command()),
+        command,
+        found.major,
+    );
+    let copying = bootstrap::custom(settings, "restore", &section, cluster.scope);
+    if let Err(error) = copying.await {
+        let reason = causes::line(&error.into());
+        // Replace pgBackRest's hint, because following it would overwrite existing files.
+        bail!(match reason.split_once("HINT: try using --delta") {
+            Some((reason, _)) => format!(
+                "{}; its tablespaces are restored to their original paths, or under PGBACKREST_TABLESPACE_MAP_ALL=/another/directory",
+                reason.trim_end()
+            ),
+            None => reason,
         });
-        let recovered = Recovered {
-            restore,
-            is_own,
-            source,
-            found,
-            is_repeated: earlier.is_some(),
-            leaves_stanza_alone: !is_own && self.is_stanza_used().await?,
-        };
-        let has_new_rules = self.replace_rules_of_production()?;
-        let (configured, dynamic) = self.with_saved_configuration(&recovered, has_new_rules)?;
-        let finished = configured
-            .finish_custom(&section, DataOrigin::Backup(&recovered))
-            .await;
-        match finished.map_err(anyhow::Error::downcast::<Repeat>) {
-            Ok(raised) => {
-                memory.forget();
-                if let Err(error) = program::forget_source(data_dir) {
-                    tracing::warn!("cannot remove the restore configuration: {error}");
-                }
-                Ok(Ended {
-                    raised: Some(raised),
-                    dynamic,
-                    ..JobEnd::Done.into()
-                })
+    }
+    // The source's archive settings would write into the source's archive.
+    archive::forget_commands(settings)?;
+    write::copy_to_config_dir(settings)?;
+    let is_own = cluster.backup.is_some_and(|own| {
+        own.repository.place == restore.from.place && own.stanza == restore.stanza
+    });
+    let recovered = Recovered {
+        restore,
+        is_own,
+        source,
+        found,
+        is_repeated: earlier.is_some(),
+        leaves_stanza_alone: !is_own && cluster.is_stanza_used().await?,
+    };
+    let has_new_rules = job.replace_unusable_rules()?;
+    let dynamic = saved_configuration(&cluster, &recovered, has_new_rules)?;
+    let configured = job.with_configuration(&recovered, dynamic.as_deref());
+    let finished = configured.recover(&section, &recovered).await;
+    match finished.map_err(anyhow::Error::downcast::<Repeat>) {
+        Ok(raised) => {
+            memory.forget();
+            if let Err(error) = pgbackrest::forget_source(data_dir) {
+                tracing::warn!("cannot remove the restore configuration: {error}");
             }
-            Err(Ok(Repeat(earlier))) => {
-                self.stop_recovered().await?;
+            Ok(Restored { raised, dynamic })
+        }
+        Err(Ok(Repeat(earlier))) => {
+            stop_recovered(job).await?;
+            directory::remove(data_dir, directory::Removal::OwnUnfinished)?;
+            Box::pin(restore_found(
+                job,
+                restore,
+                source,
+                memory,
+                found,
+                Some(earlier),
+            ))
+            .await
+        }
+        Err(Err(error)) if restore.target != Target::End && job.postmaster().is_none() => {
+            if let Some(next) = &found.after_gap {
+                tracing::warn!(backup = backup.label, "{}", causes::line(&error));
                 directory::remove(data_dir, directory::Removal::OwnUnfinished)?;
-                Box::pin(self.restore_found(restore, source, memory, found, Some(earlier))).await
+                check_room(data_dir, source, &next.backup).await?;
+                return Box::pin(restore_found(job, restore, source, memory, next, None)).await;
             }
-            Err(Err(error)) if restore.target != Target::End && self.postmaster().is_none() => {
-                if let Some(next) = &found.after_gap {
-                    tracing::warn!(backup = backup.label, "{}", causes::line(&error));
-                    directory::remove(data_dir, directory::Removal::OwnUnfinished)?;
-                    check_room(data_dir, source, &next.backup).await?;
-                    return Box::pin(self.restore_found(restore, source, memory, next, None)).await;
+            // PostgreSQL recognises a target time only by the first commit after it.
+            let advice = match restore.target {
+                Target::Time(_) => {
+                    "; if nothing was committed after that time, leave the target out"
                 }
-                // PostgreSQL recognises a target time only by the first commit after it.
-                let advice = match restore.target {
-                    Target::Time(_) => {
-                        "; if nothing was committed after that time, leave the target out"
-                    }
-                    Target::End
-                    | Target::Name(_)
-                    | Target::Position(_)
-                    | Target::Transaction(_)
-                    | Target::Backup(_) => "",
-                };
-                let reason = format!(
-                    "{}; {} was not reached: the restorable range is {range}{advice}",
-                    causes::line(&error),
-                    restore.target
-                );
-                memory.keep(&reason);
-                Err(anyhow!(reason))
-            }
-            Err(Err(error)) => Err(error),
-        }
-    }
-
-    /// Stops the server of a recovery whose result is not used.
-    async fn stop_recovered(&self) -> anyhow::Result<()> {
-        if let Some(postmaster) = self.postmaster() {
-            stop::stop(self.settings(), &postmaster, Mode::Immediate, None, &mut ()).await?;
-        }
-        Ok(())
-    }
-
-    /// A copy of this `JobContext` that runs the restored files with the dynamic configuration from the backups, and that configuration.
-    fn with_saved_configuration(
-        &self,
-        recovered: &Recovered<'_>,
-        has_new_rules: bool,
-    ) -> anyhow::Result<(JobContext, Option<Box<Dynamic>>)> {
-        let Recovered {
-            restore,
-            is_own,
-            found,
-            leaves_stanza_alone,
-            ..
-        } = recovered;
-        let mut configured = self.clone();
-        let plan = std::sync::Arc::make_mut(&mut configured.plan);
-        // The hook has run on this data.
-        plan.bootstrap.post_bootstrap.take_if(|_| *is_own);
-        let data_dir = &self.settings().data_dir;
-        let of_backup =
-            || serde_json::from_slice(&fs::read(data_dir.join(DYNAMIC_CACHE_FILE)).ok()?).ok();
-        let saved = found
-            .configuration
-            .as_deref()
-            .and_then(configuration::decode)
-            .or_else(of_backup);
-        let Some((config, initial)) = self.initial.as_deref() else {
-            return Ok((configured, None));
-        };
-        let Some(mut saved) = saved.or_else(|| leaves_stanza_alone.then(|| initial.clone())) else {
-            return Ok((configured, None));
-        };
-        if has_new_rules {
-            configuration::forget_access_rules(&mut saved);
-        }
-        let (kinship, why) = match is_own {
-            true => (
-                Kinship::Same,
-                "a variable overrides them, or they do not outlast a restore",
-            ),
-            false if succeeds_source(restore, config) => (
-                Kinship::Successor,
-                "a variable overrides them, or they belong to the old cluster alone",
-            ),
-            false => (
-                Kinship::Copy,
-                "a copy gets them only with PATRONI_RESTORE_REPLACES=on",
-            ),
-        };
-        let mut document = configuration::of_restored(
-            &saved,
-            initial,
-            &config.bootstrap.from_environment,
-            kinship,
-        );
-        let left_out = configuration::left_out(&saved, &document);
-        if !left_out.is_empty() {
-            tracing::warn!(
-                "these settings of {} are not restored, because {why}: {}",
-                restore.stanza.as_str(),
-                left_out.join(", ")
+                Target::End
+                | Target::Name(_)
+                | Target::Position(_)
+                | Target::Transaction(_)
+                | Target::Backup(_) => "",
+            };
+            let reason = format!(
+                "{}; {} was not reached: the restorable range is {range}{advice}",
+                causes::line(&error),
+                restore.target
             );
+            memory.keep(&reason);
+            Err(anyhow!(reason))
         }
-        if *leaves_stanza_alone {
-            configuration::turn_archive_off(&mut document);
-        }
-        let (dynamic, _) =
-            Dynamic::read(&document).context("use the dynamic configuration from the backups")?;
-        // The next agent starts from this file if the store has not got the configuration by then.
-        write_into_data(
-            data_dir,
-            DYNAMIC_CACHE_FILE,
-            &Value::Object(document).to_string(),
-        )?;
-        let programs = plan.effective.settings.bin_dir.take();
-        plan.effective = Effective::build(config, &dynamic, None).0;
-        plan.effective.settings.bin_dir = programs;
-        Ok((configured, Some(Box::new(dynamic))))
+        Err(Err(error)) => Err(error),
     }
+}
 
+/// Stops the server of a recovery whose result is not used.
+async fn stop_recovered(job: &impl Job) -> anyhow::Result<()> {
+    if let Some(postmaster) = job.postmaster() {
+        stop::stop(
+            job.cluster().settings,
+            &postmaster,
+            Mode::Immediate,
+            None,
+            &mut (),
+        )
+        .await?;
+    }
+    Ok(())
+}
+
+/// The dynamic configuration that the restored cluster gets from the backups, if any.
+fn saved_configuration(
+    cluster: &NewCluster<'_>,
+    recovered: &Recovered<'_>,
+    has_new_rules: bool,
+) -> anyhow::Result<Option<Box<Dynamic>>> {
+    let Recovered {
+        restore,
+        is_own,
+        found,
+        leaves_stanza_alone,
+        ..
+    } = recovered;
+    let data_dir = &cluster.settings.data_dir;
+    let of_backup =
+        || serde_json::from_slice(&fs::read(data_dir.join(dynamic::CACHE_FILE)).ok()?).ok();
+    let saved = found
+        .configuration
+        .as_deref()
+        .and_then(configuration::decode)
+        .or_else(of_backup);
+    let Some((config, initial)) = cluster.initial else {
+        return Ok(None);
+    };
+    let Some(mut saved) = saved.or_else(|| leaves_stanza_alone.then(|| initial.clone())) else {
+        return Ok(None);
+    };
+    if has_new_rules {
+        configuration::forget_access_rules(&mut saved);
+    }
+    let (kinship, why) = match is_own {
+        true => (
+            Kinship::Same,
+            "a variable overrides them, or they do not outlast a restore",
+        ),
+        false if succeeds_source(restore, config) => (
+            Kinship::Successor,
+            "a variable overrides them, or they belong to the old cluster alone",
+        ),
+        false => (
+            Kinship::Copy,
+            "a copy gets them only with PATRONI_RESTORE_REPLACES=on",
+        ),
+    };
+    let mut document =
+        configuration::of_restored(&saved, initial, &config.bootstrap.from_environment, kinship);
+    let left_out = configuration::left_out(&saved, &document);
+    if !left_out.is_empty() {
+        tracing::warn!(
+            "these settings of {} are not restored, because {why}: {}",
+            restore.stanza.as_str(),
+            left_out.join(", ")
+        );
+    }
+    if *leaves_stanza_alone {
+        configuration::turn_archive_off(&mut document);
+    }
+    let (dynamic, _) =
+        Dynamic::read(&document).context("use the dynamic configuration from the backups")?;
+    // The next agent starts from this file if the store has not got the configuration by then.
+    write_into_data(
+        data_dir,
+        dynamic::CACHE_FILE,
+        &Value::Object(document).to_string(),
+    )?;
+    Ok(Some(Box::new(dynamic)))
+}
+
+impl Recovered<'_> {
     /// Checks that the running server, whose recovery has ended, has all that was asked for.
-    pub(super) async fn check_recovery(&self, recovered: &Recovered<'_>) -> anyhow::Result<()> {
+    ///
+    /// # Errors
+    /// Fails if it has not, or if the recovery has to be repeated.
+    pub async fn check(&self, job: &impl Job) -> anyhow::Result<()> {
         let Recovered {
             restore,
             source,
             found,
             ..
-        } = recovered;
-        let settings = self.settings();
+        } = self;
+        let cluster = job.cluster();
+        let settings = cluster.settings;
         if end_of_archive::has_missed(settings, &found.restore.target).await? {
-            self.stop_recovered().await?;
+            stop_recovered(job).await?;
             bail!(end_of_archive::MISSED);
         }
         if let (Target::End, Some(newest)) = (&found.restore.target, &found.newest) {
             end_of_archive::check(settings, newest).await?;
         }
-        if recovered.is_own {
-            self.check_nobody_has_data()?;
+        if self.is_own {
+            cluster.check_nobody_has_data()?;
             if source::find(restore, source, &Reader::default())
                 .await?
                 .newest
@@ -334,7 +371,7 @@ impl JobContext {
         let warnings = half_dropped::find(settings).await?;
         let work = WorkDirectory::of(&settings.data_dir);
         if !warnings.is_empty()
-            && !recovered.is_repeated
+            && !self.is_repeated
             && let Some(earlier) = half_dropped::before_the_drop(
                 (source, &work),
                 settings,
@@ -358,7 +395,7 @@ async fn check_room(data_dir: &Path, source: &Address, backup: &BackupInfo) -> a
     let place = data_dir.to_owned();
     let free = spawn_blocking(move || directory::free_space(&place)).await;
     let free = free?.with_context(|| format!("check the free space for {}", data_dir.display()))?;
-    if free >= backup.size || program::has_tablespaces(source, backup).await? {
+    if free >= backup.size || pgbackrest::has_tablespaces(source, backup).await? {
         return Ok(());
     }
     let (free, needed) = (free >> 20, backup.size.div_ceil(1 << 20));
@@ -376,7 +413,7 @@ fn section(
     command: String,
     major: Option<PgVersion>,
 ) -> Map<String, Value> {
-    let settings = restoring::recovery(restore, restore_command, major);
+    let settings = choice::recovery(restore, restore_command, major);
     let settings = settings.into_iter();
     let recovery = settings.map(|(name, value)| (name.to_owned(), Value::from(value)));
     let mut section = Map::new();

@@ -8,11 +8,12 @@ use tokio::task::spawn_blocking;
 
 use super::scratch::{self, ScratchServer};
 use super::source::Found;
-use super::{end_of_archive, half_dropped, program};
-use crate::backup::options::{Address, CURRENT_TIMELINE_OPTION, WorkDirectory};
-use crate::backup::{gate, restoring};
+use super::{end_of_archive, half_dropped};
 use crate::config::limits;
 use crate::config::restore::{Restore, Target};
+use crate::gate;
+use crate::options::{Address, CURRENT_TIMELINE_OPTION, WorkDirectory};
+use crate::pgbackrest;
 use crate::postgres::Settings;
 use crate::postgres::directory::{self, Removal};
 use crate::postgres::files::write::clean_auto_conf;
@@ -20,13 +21,14 @@ use crate::postgres::process::pidfile;
 use crate::postgres::sql::Session;
 use crate::postgres::wal::archiver;
 use crate::postgres::wal::spool::Spool;
+use crate::restore::choice;
 use crate::support::causes;
 
 /// How long the latest WAL may take to reach the archive before the archive counts as behind.
-pub(super) const ARCHIVE_WAIT_TIMEOUT: Duration = Duration::from_secs(20);
+pub(crate) const ARCHIVE_WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The interval between two checks of whether a file has been archived.
-pub(super) const ARCHIVE_POLL_INTERVAL: Duration = Duration::from_millis(100);
+pub(crate) const ARCHIVE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Reads the settings that the scratch server copies from the running one: the limits, which a dump may need, and those without which it would not
 /// record everything that the running one does.
@@ -34,7 +36,7 @@ const SHARED_SETTINGS_QUERY: &str = "SELECT name || '=' || setting FROM pg_catal
     WHERE name = ANY($1) OR name IN ('track_commit_timestamp', 'wal_level', 'wal_log_hints', 'password_encryption')";
 
 /// The running server's settings for a scratch server, as `name=value`.
-pub(super) async fn shared_settings(session: &Session) -> anyhow::Result<Vec<String>> {
+pub(crate) async fn shared_settings(session: &Session) -> anyhow::Result<Vec<String>> {
     Ok(session
         .query(SHARED_SETTINGS_QUERY, &[&Vec::from_iter(limits::names())])
         .await?
@@ -44,10 +46,7 @@ pub(super) async fn shared_settings(session: &Session) -> anyhow::Result<Vec<Str
 }
 
 /// Switches to a new WAL segment, and waits until everything written so far is archived.
-pub(super) async fn archive_everything(
-    session: &Session,
-    settings: &Settings,
-) -> anyhow::Result<()> {
+pub async fn archive_everything(session: &Session, settings: &Settings) -> anyhow::Result<()> {
     archiver::mark_time(session).await?;
     let spool = Spool::of(&settings.data_dir);
     let catching_up = archiver::catch_up(session, &spool, Duration::MAX);
@@ -61,7 +60,7 @@ pub(super) async fn archive_everything(
 }
 
 /// Fails unless `needed` bytes and a margin are free at `place`.
-pub(super) async fn check_room(place: &Path, needed: u64) -> anyhow::Result<()> {
+pub(crate) async fn check_room(place: &Path, needed: u64) -> anyhow::Result<()> {
     let place = place.to_owned();
     let free = spawn_blocking(move || directory::free_space(&place)).await??;
     let needed = needed + needed / 10 + (64 << 20);
@@ -76,23 +75,23 @@ pub(super) async fn check_room(place: &Path, needed: u64) -> anyhow::Result<()> 
 }
 
 /// One recovery beside the member's own data.
-pub(super) struct Recovery<'a> {
-    pub(super) address: &'a Address,
+pub struct Recovery<'a> {
+    pub address: &'a Address,
     /// The member's own server.
-    pub(super) settings: &'a Settings,
-    pub(super) found: &'a Found,
+    pub settings: &'a Settings,
+    pub found: &'a Found,
     /// Where the data goes.
-    pub(super) data_dir: &'a Path,
+    pub data_dir: &'a Path,
     /// Where the scratch server's socket and configuration go, and the backup's tablespaces.
-    pub(super) work_dir: &'a Path,
+    pub(crate) work_dir: &'a Path,
     /// More settings for the scratch server, as `name=value`.
-    pub(super) options: Vec<String>,
+    pub options: Vec<String>,
 }
 
 impl Recovery<'_> {
     /// Recovers the data, calls `work` with the scratch server and stops that server. `check` sees the files before the recovery. Returns the
     /// result of `work`, and warnings for the user.
-    pub(super) async fn run<T>(
+    pub async fn run<T>(
         &self,
         check: impl Fn() -> anyhow::Result<()>,
         work: impl AsyncFn(&Settings) -> anyhow::Result<T>,
@@ -100,9 +99,9 @@ impl Recovery<'_> {
         let scratch = ScratchServer::prepare(self.work_dir, self.data_dir, self.settings)?;
         let (mut found, mut restore) = (self.found, self.found.restore.clone());
         loop {
-            program::create_directory(self.data_dir)?;
+            pgbackrest::create_directory(self.data_dir)?;
             let (spaces, timeline) = (self.work_dir.join("tablespaces"), [CURRENT_TIMELINE_OPTION]);
-            program::restore_beside(
+            pgbackrest::restore_beside(
                 self.address,
                 &found.backup,
                 self.data_dir,
@@ -142,7 +141,7 @@ impl Recovery<'_> {
         let own = WorkDirectory::of(&self.settings.data_dir);
         clean_auto_conf(&scratch.settings)?;
         tokio::fs::write(data_dir.join("recovery.signal"), "").await?;
-        let recovery = restoring::recovery(
+        let recovery = choice::recovery(
             restore,
             gate::without(&found.barred, &address.restore_command_at(data_dir)),
             None,

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use tokio::process::Command;
 
-use crate::backup::options::PROGRAM;
 use crate::clock;
+use crate::options::PROGRAM;
 use crate::postgres::Settings;
 use crate::postgres::directory;
 use crate::postgres::needs::Needs;
@@ -51,9 +51,9 @@ const SETTING_OVERRIDES: [(u32, &str); 15] = [
 
 /// A scratch server, which may or may not be running.
 #[derive(Debug)]
-pub(super) struct ScratchServer {
+pub(crate) struct ScratchServer {
     /// The settings for connecting to the scratch server.
-    pub(super) settings: Settings,
+    pub settings: Settings,
     /// The directory of the server's socket and configuration.
     dir: PathBuf,
 }
@@ -63,12 +63,12 @@ impl ScratchServer {
     ///
     /// # Errors
     /// Fails if `dir` or a file in it cannot be written.
-    pub(super) fn prepare(
+    pub(crate) fn prepare(
         dir: &Path,
         data_dir: &Path,
         settings: &Settings,
     ) -> io::Result<ScratchServer> {
-        super::program::create_directory(dir)?;
+        crate::pgbackrest::create_directory(dir)?;
         fs::write(access(dir), "local all all trust\n")?;
         fs::write(dir.join(CONFIG_FILE), "")?;
         Ok(ScratchServer {
@@ -86,7 +86,7 @@ impl ScratchServer {
     }
 
     /// Runs the server until it exits, with limits that are as high as the restored data needs. `more` holds additional settings as `name=value`.
-    pub(super) async fn run(&self, more: &[String]) -> Result<ToolOutput, ToolError> {
+    pub(crate) async fn run(&self, more: &[String]) -> Result<ToolOutput, ToolError> {
         let mut needs = Needs::to_recover(&self.settings).await;
         loop {
             let options = [more, &needs.beyond(more)].concat();
@@ -131,7 +131,7 @@ impl ScratchServer {
     }
 
     /// Waits until the server takes writes. Returns a message as the error if the recovery takes too long.
-    pub(super) async fn recovered(&self) -> Result<(), String> {
+    pub(crate) async fn recovered(&self) -> Result<(), String> {
         let until = clock::now() + RECOVERY_TIMEOUT;
         while clock::now() < until {
             if let Ok(session) = Target::local(&self.settings).connect().await
@@ -148,7 +148,7 @@ impl ScratchServer {
 
 /// Rolls back the prepared transactions of a copy that is only read and then removed. Nobody else would end them, and their locks would block the
 /// reading for ever.
-pub(super) async fn roll_back_prepared(scratch: &Settings) -> Result<(), SqlError> {
+pub(crate) async fn roll_back_prepared(scratch: &Settings) -> Result<(), SqlError> {
     const DATABASES_QUERY: &str = "SELECT datname::text FROM pg_catalog.pg_database
         WHERE datallowconn AND datname IN (SELECT database FROM pg_catalog.pg_prepared_xacts)";
     const ROLLBACKS_QUERY: &str =
@@ -170,7 +170,7 @@ fn access(dir: &Path) -> PathBuf {
 }
 
 /// Extracts from the server's log why it exited.
-pub(super) fn exit_reason(output: &ToolOutput) -> String {
+pub(crate) fn exit_reason(output: &ToolOutput) -> String {
     let mut lines = output.stderr.lines().rev();
     let last = lines.find(|line| line.contains("FATAL") || line.contains("PANIC"));
     let last = last.map(|line| line.split_once("FATAL:").map_or(line, |(_, reason)| reason));

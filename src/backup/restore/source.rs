@@ -1,44 +1,44 @@
 //! Chooses the backup for a restore, from any repository that has one from which the target can be reached.
 
-use crate::backup::inventory::{BackupInfo, Inventory, Part, Repository};
-use crate::backup::options::Address;
-use crate::backup::restoring::{self, Unreachable};
-use crate::backup::timelines::{Gap, NewestSegment};
 use crate::config::restore::{CURRENT, Restore, Target};
+use crate::inventory::{BackupInfo, Inventory, Part, Repository};
+use crate::options::Address;
+use crate::restore::choice::{self, Unreachable};
 use crate::stanza::branch::Foreign;
+use crate::timelines::{Gap, NewestSegment};
 use crate::types::{PgVersion, SystemId, Timeline};
 
-use super::histories::Histories;
-use super::program::ProgramError;
-use super::saved_configuration;
-use super::survey::{Reader, survey};
-use super::wal_archive::WalArchive;
+use crate::pgbackrest::ProgramError;
+use crate::repository::history_cache::Histories;
+use crate::repository::saved_configuration;
+use crate::repository::scan::{Reader, survey};
+use crate::repository::wal_archive::WalArchive;
 
 /// The backup with which a restore begins.
 #[derive(Debug)]
-pub(in crate::host) struct Found {
-    pub(in crate::host) backup: BackupInfo,
+pub struct Found {
+    pub backup: BackupInfo,
     /// The backup's major version.
-    pub(in crate::host) major: Option<PgVersion>,
+    pub major: Option<PgVersion>,
     /// The restore, with its target and timeline as they must be passed to PostgreSQL.
-    pub(in crate::host) restore: Restore,
+    pub restore: Restore,
     /// The newest WAL on the way to the target.
-    pub(in crate::host) newest: Option<NewestSegment>,
+    pub newest: Option<NewestSegment>,
     /// The segments that the recovery must not get.
-    pub(in crate::host) barred: Vec<Foreign>,
+    pub barred: Vec<Foreign>,
     /// The range that can be restored, as text for users.
-    pub(in crate::host) range: String,
+    pub(crate) range: String,
     /// The dynamic configuration that is recorded for the target.
-    pub(in crate::host) configuration: Option<String>,
+    pub configuration: Option<String>,
     /// In what way the restored data may be less than was asked for.
-    pub(in crate::host) warnings: Vec<String>,
+    pub warnings: Vec<String>,
     /// The backup to try next if the target is not reached, because it may be beyond a gap in the archive.
-    pub(in crate::host) after_gap: Option<Box<Found>>,
+    pub(crate) after_gap: Option<Box<Found>>,
 }
 
 /// Why no suitable backup was found.
 #[derive(Debug, thiserror::Error)]
-pub(in crate::host) enum SourceError {
+pub enum SourceError {
     #[error(transparent)]
     Program(#[from] ProgramError),
     #[error(transparent)]
@@ -49,7 +49,7 @@ pub(in crate::host) enum SourceError {
 ///
 /// # Errors
 /// Fails if the repositories cannot be read, or the target cannot be reached from any such backup.
-pub(in crate::host) async fn find(
+pub async fn find(
     restore: &Restore,
     address: &Address,
     reader: &Reader,
@@ -79,7 +79,7 @@ pub(in crate::host) async fn find(
 ///
 /// # Errors
 /// Fails if the repositories cannot be read, or the target cannot be reached from any backup.
-pub(in crate::host) async fn find_of_any_major(
+pub(crate) async fn find_of_any_major(
     restore: &Restore,
     address: &Address,
 ) -> Result<Found, SourceError> {
@@ -191,7 +191,7 @@ async fn find_of(
             },
         }
     }
-    let nothing = || restoring::nothing(restore).into();
+    let nothing = || choice::nothing(restore).into();
     found.ok_or_else(|| failure.unwrap_or_else(nothing))
 }
 
@@ -239,15 +239,15 @@ async fn find_in(
             as_named = part.as_named(&epoch);
             part = &as_named;
             epoch.bar(&part.foreign);
-            epoch.gaps = super::gaps::find(part, &epoch, &part.segments, None);
+            epoch.gaps = crate::repository::gaps::find(part, &epoch, &part.segments, None);
             Some(epoch)
         }
         _ if restore.timeline == CURRENT => None,
-        _ if restore.timeline == restoring::ABANDONED_TIMELINE => {
+        _ if restore.timeline == choice::ABANDONED_TIMELINE => {
             let left = part.epochs.iter().rev().nth(1);
             Some(left.ok_or(Unreachable::NotRestored)?.clone())
         }
-        _ => restoring::epoch(restore, part).cloned(),
+        _ => choice::epoch(restore, part).cloned(),
     };
     let newest = match (&archive, epoch.as_ref().or(part.epochs.last())) {
         (Some(archive), Some(epoch)) => archive.newest(epoch).await?,
@@ -257,9 +257,9 @@ async fn find_in(
     let since = epoch.as_ref().and_then(|epoch| epoch.since);
     let latest = newest.as_ref().map(|newest| newest.at).or(since);
     let epoch = epoch.as_ref();
-    let first = restoring::choose(restore, part, epoch, latest)?;
+    let first = choice::choose(restore, part, epoch, latest)?;
     let starts = std::iter::successors(Some((first, None)), |(tried, _)| {
-        restoring::after_gap(restore, part, epoch?, tried).map(|(next, gap)| (next, Some(gap)))
+        choice::after_gap(restore, part, epoch?, tried).map(|(next, gap)| (next, Some(gap)))
     });
     let starts: Vec<_> = starts.collect();
     let last = part
@@ -272,15 +272,15 @@ async fn find_in(
             configuration: saved_configuration::load(address, part, last.unwrap_or(backup)).await?,
             barred: epoch.map_or(&part.foreign, |it| &it.barred).clone(),
             warnings: warnings(backup, gap),
-            restore: restoring::with_pinned_timeline(restore, backup, epoch),
+            restore: choice::with_pinned_timeline(restore, backup, epoch),
             backup: backup.clone(),
             major: part.major,
-            range: restoring::range(part, latest),
+            range: choice::range(part, latest),
             newest: newest.clone(),
             after_gap: found.map(Box::new),
         });
     }
-    found.ok_or_else(|| restoring::nothing(restore).into())
+    found.ok_or_else(|| choice::nothing(restore).into())
 }
 
 /// What users should know about a restore from `backup`. `gap` separates it from a backup that was tried in vain.

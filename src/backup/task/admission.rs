@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use super::BackupWorker;
 use super::error::BackupError;
-use super::program::{self, StanzaChange};
-use crate::backup::inventory::Inventory;
-use crate::backup::options::Address;
 use crate::config::Backup;
+use crate::inventory::Inventory;
+use crate::options::Address;
+use crate::pgbackrest::{self, StanzaChange};
 use crate::postgres::Settings;
 use crate::stanza::ownership::Standing;
 use crate::types::SystemId;
@@ -40,13 +40,13 @@ impl BackupWorker {
         // `stanza-upgrade` and `stanza-create` act on all repositories at once, and change nothing in those that do not need it.
         let is_older = owners().flatten().any(|theirs| theirs != ours);
         if is_older {
-            program::change_stanza(&address, settings, StanzaChange::Upgrade).await?;
+            pgbackrest::change_stanza(&address, settings, StanzaChange::Upgrade).await?;
             tracing::info!("backups: {stanza} continues with another major version");
         }
         // While a repository's directory is missing, `stanza-create` would make a new stanza in its place too.
         let is_new = owners().any(|it| it.is_none()) && !self.away.is_any();
         if is_new {
-            program::change_stanza(&address, settings, StanzaChange::Create).await?;
+            pgbackrest::change_stanza(&address, settings, StanzaChange::Create).await?;
             tracing::info!(
                 "backups: {stanza} has a place in {}",
                 backup.repository.place

@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use super::error::BackupError;
-use super::program;
-use crate::backup::options::{self, Address};
-use crate::backup::report;
 use crate::clock;
+use crate::options::{self, Address};
+use crate::pgbackrest;
 use crate::postgres::sql::Target;
 use crate::postgres::wal::spool::Spool;
 use crate::postgres::{Settings, directory, usage, wal};
+use crate::report;
 use crate::types::WallTime;
 
 /// How long the archiver gets to try a file again. If it is slower, the backup itself waits for it.
@@ -38,9 +38,11 @@ pub(super) async fn check(address: &Address, settings: &Settings) -> Result<(), 
     {
         if session.simple(FAILURES).await? != before {
             // PostgreSQL does not record the reason.
-            return Ok(
-                program::push(address, &wal::directory_of(&settings.data_dir).join(name)).await?,
-            );
+            return Ok(pgbackrest::push(
+                address,
+                &wal::directory_of(&settings.data_dir).join(name),
+            )
+            .await?);
         }
         tokio::time::sleep(RETRY_POLL_INTERVAL).await;
     }

@@ -8,19 +8,19 @@ use hyper::Method;
 use tokio::sync::watch;
 
 use crate::backoff::Backoff;
-use crate::backup::inventory::{Kind, Repository};
-use crate::backup::options::{Address, WorkDirectory};
-use crate::backup::replica::{Progress, Server, Task, TlsIdentity, candidates, listens_on};
 use crate::clock;
 use crate::config::Backup;
 use crate::config::backup::Source;
-use crate::host::tasks::Context;
+use crate::context::Context;
+use crate::inventory::{Kind, Repository};
+use crate::options::{Address, WorkDirectory};
 use crate::peers::{Client, Members};
 use crate::postgres::Settings;
+use crate::replica::{Progress, Server, Task, TlsIdentity, candidates, listens_on};
 
-use super::program;
 use super::standby::LEADER_POLL_TIMEOUT;
 use super::tls_identity::write_tls_files;
+use crate::pgbackrest;
 
 /// The first and the longest interval between two requests for progress. The first is short because the backup may be small.
 const POLL_INTERVALS: Backoff = Backoff::millis(500, 5000);
@@ -78,13 +78,13 @@ impl Delegate {
     }
 
     fn replicas(&self) -> Vec<Replica> {
-        let view = self.context.view.borrow();
+        let view = self.context.view.get();
         let Some(cluster) = view.current_cluster(clock::now()) else {
             return Vec::new();
         };
         let client = self.context.client.clone();
-        let members = Members::new(client, &view.scope, cluster.system_ids());
-        let able = candidates(cluster, &view.name).into_iter();
+        let members = Members::new(client, view.scope(), cluster.system_ids());
+        let able = candidates(cluster, view.name()).into_iter();
         let replicas = able.filter_map(|it| {
             Some(Replica {
                 name: it.name.to_string(),
@@ -111,7 +111,7 @@ impl Delegate {
         let has_ipv6 = tokio::fs::read_to_string("/proc/net/if_inet6").await;
         let has_ipv6 = has_ipv6.is_ok_and(|interfaces| !interfaces.is_empty());
         let listen = listens_on(&settings.listen_addresses, &tls_identity.host, has_ipv6);
-        let serving = program::serve(&address, settings, (listen, backup.port), &files);
+        let serving = pgbackrest::serve(&address, settings, (listen, backup.port), &files);
         let task = self.task(spec, tls_identity);
         // Leaving the `select!` ends the pgBackRest server, and with it whatever the replica is still doing.
         tokio::select! {
@@ -126,11 +126,11 @@ impl Delegate {
 
     fn task(&self, spec: BackupSpec<'_>, tls_identity: &TlsIdentity) -> Task {
         let settings = spec.settings;
-        let (postgresql_port, socket_dir) = program::local_server(settings);
+        let (postgresql_port, socket_dir) = pgbackrest::local_server(settings);
         Task {
             id: format!("{:016x}", rand::random::<u64>()),
             is_new: true,
-            leader: self.context.view.borrow().name.to_string(),
+            leader: self.context.view.get().name().to_string(),
             certificate: tls_identity.certificate.clone(),
             kind: spec.kind,
             repository: spec.there.number,
@@ -200,7 +200,7 @@ async fn await_new(address: &Address, before: &Repository) -> Result<(), String>
     };
     let until = clock::now() + FILE_VISIBILITY_TIMEOUT;
     loop {
-        let there = program::info(address).await;
+        let there = pgbackrest::info(address).await;
         if there.is_ok_and(|it| it.repositories.iter().any(is_new)) {
             return Ok(());
         }

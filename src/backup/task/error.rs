@@ -1,7 +1,7 @@
 //! Why a backup could not be made.
 
-use super::program::ProgramError;
 use crate::config::Backup;
+use crate::pgbackrest::ProgramError;
 use crate::postgres::sql::SqlError;
 use crate::stanza::ownership::Standing;
 use crate::types::SystemId;

@@ -13,25 +13,27 @@ use anyhow::{Context as _, anyhow, bail};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::spawn_blocking;
 
-use super::recovery::{self, Recovery};
+use super::removals;
 use super::role::{self, is_responsible, responsibility_ended};
-use super::survey::Reader;
-use super::{removals, source};
-use crate::backup::extraction::{Destination, Extraction, Progress, Request};
-use crate::backup::options::{Address, WorkDirectory};
-use crate::backup::report::Report;
 use crate::clock;
 use crate::config::Backup;
-use crate::host::tasks::{Context, update_report};
+use crate::context::Context;
+use crate::extraction::{Destination, Extraction, Progress, Request};
+use crate::options::{Address, WorkDirectory};
 use crate::postgres::Settings;
 use crate::postgres::bootstrap::quote_identifier;
 use crate::postgres::directory::{self, Removal};
-use crate::postgres::loader::{self, Dump, LINKS_SQL, Loader};
 use crate::postgres::process::binaries;
 use crate::postgres::sql::{Session, Target};
+use crate::report::Report;
+use crate::repository::scan::Reader;
+use crate::restore::recovery::{self, Recovery};
+use crate::restore::source;
 use crate::stanza::Trust;
 use crate::support::causes;
 use crate::types::PgVersion;
+use howdah_member::task::update_report;
+use howdah_moving::loader::{self, Dump, LINKS_SQL, Loader};
 
 /// The name of the new database or schema until it is complete.
 const UNFINISHED: &str = "howdah_unfinished_extraction";
@@ -50,7 +52,7 @@ pub(super) async fn serve(
         let backup = backup_config
             .borrow()
             .clone()
-            .filter(|_| is_responsible(&context.view.borrow(), clock::now()));
+            .filter(|_| is_responsible(&*context.view.get(), clock::now()));
         let Some(backup) = backup else {
             refuse(
                 request,
@@ -58,15 +60,15 @@ pub(super) async fn serve(
             );
             continue;
         };
-        let view = context.view.borrow().clone();
-        if role::trust(&view) == Some(Trust::Nothing) {
+        let view = context.view.get();
+        if role::trust(&*view) == Some(Trust::Nothing) {
             refuse(
                 request,
                 "the backups belong to another cluster: see patronictl backup list",
             );
             continue;
         }
-        let reader = role::reader(&view);
+        let reader = role::reader(&*view);
         let working = async {
             match request {
                 Request::Extract(extraction, reply) => {
@@ -310,7 +312,7 @@ impl<'a> Task<'a> {
             destination,
             ..
         } = self.extraction;
-        super::scratch::roll_back_prepared(scratch).await?;
+        crate::restore::scratch::roll_back_prepared(scratch).await?;
         let session = connect(scratch, database).await.context("at that moment")?;
         // The owner's event triggers are meant for the original.
         session
@@ -374,7 +376,7 @@ impl<'a> Task<'a> {
         let directory = WorkDirectory::of(&self.settings.data_dir)
             .dir()
             .join("dumps");
-        super::program::create_directory(&directory)?;
+        crate::pgbackrest::create_directory(&directory)?;
         let path = directory.join(format!("{}.dump", self.name));
         fs::File::open(dump)?.sync_all()?;
         crate::support::durable::rename(dump, &path)

@@ -1,23 +1,21 @@
 //! Watches the stanza that this standby cluster follows: which timeline its owner is on, and whether the owner has gone where no standby can follow.
 //! After an upgrade or a fork, the `restore_command` here finds nothing new, just as if that cluster were idle.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use super::REFRESH_INTERVAL;
-use super::histories::Histories;
 use super::ownership::LISTING_INTERVAL;
-use super::program::{self, ProgramError};
-use super::survey::{Reader, survey};
-use super::wal_archive::{self, WalArchive};
-use crate::backup::inventory::Inventory;
-use crate::backup::options::Address;
 use crate::clock;
 use crate::config::restore::Restore;
-use crate::host::tasks::Context;
+use crate::context::{Context, FollowedStanza};
+use crate::inventory::Inventory;
+use crate::options::Address;
+use crate::pgbackrest::{self, ProgramError};
+use crate::repository::history_cache::Histories;
+use crate::repository::scan::{Reader, survey};
+use crate::repository::wal_archive::{self, WalArchive};
 use crate::stanza::branch::Branch;
 use crate::types::{Moment, PgVersion, SystemId, Timeline};
-use crate::view::node::{Command, ViewSender};
 
 /// PostgreSQL asks the archive as often.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -39,44 +37,36 @@ struct Source {
     judged: Option<Moment>,
 }
 
-/// Keeps `NodeView::outdated` and `NodeView::followed_timeline` up to date until the agent ends.
-pub(in crate::host) async fn watch(followed: Restore, mut context: Context, view: ViewSender) {
+/// Keeps the host's [`FollowedStanza`] up to date until the agent ends.
+pub async fn watch(followed: Restore, mut context: Context) {
     let mut source = Source::default();
     while context
         .view
-        .wait_for(|it| it.system_id.is_some())
+        .wait_for(|it| it.system_id().is_some())
         .await
         .is_ok()
     {
-        let (own, address) = (
-            view.borrow().clone(),
-            Address::of_source(&followed, &context.settings().data_dir),
-        );
-        let timeline = own.postgres.as_ref().and_then(|it| it.timeline);
-        match own
-            .system_id
-            .as_ref()
-            .filter(|_| own.settings.standby_cluster)
-        {
+        let (own, known) = (context.view.get(), context.host.followed_stanza());
+        let address = Address::of_source(&followed, &context.settings().data_dir);
+        match own.system_id().filter(|_| own.is_standby_cluster()) {
             // PostgreSQL logs each failure to reach the repository.
-            Some(ours) => drop(source.read(&address, ours, timeline).await),
+            Some(ours) => drop(source.read(&address, ours, own.timeline()).await),
             None => source = Source::default(),
         }
-        let outdated = source.verdict.clone().and_then(Result::err);
-        let head = source
-            .verdict
-            .clone()
-            .and_then(Result::ok)
-            .or(own.followed_timeline);
-        if (&own.outdated, own.followed_timeline) != (&outdated, head) {
-            if let Some(reason) = &outdated {
+        let found = FollowedStanza {
+            timeline: source
+                .verdict
+                .clone()
+                .and_then(Result::ok)
+                .or(known.timeline),
+            outdated: source.verdict.clone().and_then(Result::err),
+        };
+        if found != known {
+            if let Some(reason) = &found.outdated {
                 tracing::error!("{reason}");
             }
-            view.send_modify(|view| {
-                let view = Arc::make_mut(view);
-                (view.outdated, view.followed_timeline) = (outdated, head);
-            });
-            let _is_awake = context.commands.try_send(Command::Wake).is_err();
+            context.host.set_followed_stanza(found);
+            context.host.wake();
         }
         tokio::time::sleep(CHECK_INTERVAL).await;
     }
@@ -96,7 +86,9 @@ impl Source {
             .filter(|(_, at)| now.since(*at) < VERSION_INTERVAL)
         {
             Some(recent) => self.inventory.insert(recent),
-            None => self.inventory.insert((program::info(address).await?, now)),
+            None => self
+                .inventory
+                .insert((pgbackrest::info(address).await?, now)),
         };
         let again = "so this standby cluster gets no more changes: recreate it from the archive";
         if let Some(part) = inventory

@@ -10,14 +10,10 @@ use anyhow::{Context as _, anyhow, bail};
 use tokio::sync::oneshot;
 use tokio::task::spawn_blocking;
 
-use crate::backup::options::{Address, WorkDirectory};
-use crate::backup::report::{RequestOutcome, Restoration};
-use crate::backup::restoring::RestoreSpec;
-use crate::backup::timelines;
 use crate::clock;
 use crate::config::Backup;
 use crate::ha::decision::Data;
-use crate::host::tasks::update_report;
+use crate::options::{Address, WorkDirectory};
 use crate::postgres::bootstrap;
 use crate::postgres::directory::Removal;
 use crate::postgres::directory::exchange::Replacement;
@@ -25,13 +21,18 @@ use crate::postgres::sql::Target;
 use crate::postgres::wal::archive::{self, LastSegment};
 use crate::postgres::wal::{archiver, beside, spool::Spool};
 use crate::postgres::{Settings, control, directory, subscriptions};
+use crate::report::{RequestOutcome, Restoration};
+use crate::restore::choice::RestoreSpec;
 use crate::support::causes;
-use crate::view::node::{Command, RestartOutcome};
+use crate::timelines;
+use howdah_member::node::RestartOutcome;
+use howdah_member::task::update_report;
 
 use super::BackupWorker;
-use super::recovery::{self, ARCHIVE_POLL_INTERVAL, ARCHIVE_WAIT_TIMEOUT, Recovery};
-use super::survey::Reader;
-use super::{role, source};
+use super::role;
+use crate::repository::scan::Reader;
+use crate::restore::recovery::{self, ARCHIVE_POLL_INTERVAL, ARCHIVE_WAIT_TIMEOUT, Recovery};
+use crate::restore::source;
 
 /// Proof that the restored files are beside the data directory and have been recovered to the target.
 #[derive(Debug)]
@@ -54,8 +55,8 @@ impl BackupWorker {
         restore_spec: &RestoreSpec,
         reply: oneshot::Sender<RequestOutcome>,
     ) -> Option<Restored> {
-        let reader = role::reader(&self.context.view.borrow());
-        let paused = self.context.view.borrow().settings.pause;
+        let reader = role::reader(&*self.context.view.get());
+        let paused = self.context.view.get().is_paused();
         let examined = match paused {
             true => Err(anyhow!(
                 "the cluster is paused, and its replicas would not follow: run patronictl resume"
@@ -131,14 +132,8 @@ impl BackupWorker {
                 "the last moments before the restore may not be restorable by time: {error:#}"
             );
         }
-        let commands = self.context.commands.clone();
-        let (reply, outcome) = oneshot::channel();
-        let asking = async {
-            let data = Data::Restored;
-            let command = Command::RestartWith { data, reply };
-            commands.send(command).await.ok()?;
-            outcome.await.ok()
-        };
+        let host = self.context.host.clone();
+        let asking = host.restart_with(Data::Restored);
         let busy = RequestOutcome::Trouble("the cluster is being restored".to_owned());
         let outcome = self.run_while_answering(asking, &busy).await;
         let kept = Replacement::Restore.kept_path(&settings.data_dir);

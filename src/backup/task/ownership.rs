@@ -1,4 +1,4 @@
-//! The task that carries out [`crate::stanza::ownership`]. It keeps the record and the store's identity, and sets the [gate](crate::backup::gate).
+//! The task that carries out [`crate::stanza::ownership`]. It keeps the record and the store's identity, and sets the [gate](crate::gate).
 //!
 //! It runs beside the backup task, because the owner must answer a claim during a backup too. No promotion waits for it; only WAL does.
 
@@ -15,24 +15,25 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 use super::error::BackupError;
 use super::role::{self, responsibility_ended};
-use super::wal_archive;
-use crate::backup::gate::{self, Verdict};
-use crate::backup::inventory::Inventory;
-use crate::backup::options::{Address, WorkDirectory};
-use crate::backup::report::{Report, RequestOutcome};
 use crate::clock;
 use crate::cluster::{Primaries, wire};
 use crate::config::Backup;
+use crate::context::Context;
+use crate::gate::{self, Verdict};
 use crate::ha::decision::Data;
-use crate::host::log_dedup::LogDedup;
-use crate::host::tasks::{Context, update_report};
+use crate::inventory::Inventory;
+use crate::options::{Address, WorkDirectory};
 use crate::postgres::Settings;
+use crate::report::{Report, RequestOutcome};
+use crate::repository::wal_archive;
 use crate::stanza::ownership::{self, Leader, MAX_INTERVAL, Memory, Plan, Standing, Stanza};
 use crate::stanza::{Token, Trust};
 use crate::support::causes;
-use crate::types::{ReplicationState, SystemId, Timeline};
-use crate::view::node::{Command, NodeView};
-pub(in crate::host) use local::close_gate;
+use crate::types::{SystemId, Timeline};
+use howdah_member::agent::log_dedup::LogDedup;
+use howdah_member::task::MemberView;
+use howdah_member::task::update_report;
+pub use local::close_gate;
 use reading::Repositories;
 
 /// The shortest time between two readings of the record.
@@ -109,18 +110,14 @@ enum Duty {
 }
 
 impl Duty {
-    fn of(view: &NodeView) -> Duty {
-        let link = view
-            .postgres
-            .as_ref()
-            .and_then(|it| it.replication_state.as_ref());
-        match view.system_id.clone().zip(role::primary_timeline(view)) {
+    fn of(view: &dyn MemberView) -> Duty {
+        match view.system_id().cloned().zip(role::primary_timeline(view)) {
             Some((system_id, timeline)) => Duty::Lead(system_id, timeline),
-            None if view.is_leader(clock::now()) => match view.settings.standby_cluster {
+            None if view.is_leader(clock::now()) => match view.is_standby_cluster() {
                 true => Duty::LeadStandbys,
                 false => Duty::Wait,
             },
-            None if link == Some(&ReplicationState::Streaming) => Duty::Follow,
+            None if view.is_streaming() => Duty::Follow,
             None => Duty::Wait,
         }
     }
@@ -138,9 +135,9 @@ impl Task {
         ) = (None, None);
         let mut last = None;
         loop {
-            let (view, settings) = (self.context.view.borrow().clone(), self.context.settings());
+            let (view, settings) = (self.context.view.get(), self.context.settings());
             let (duty, backup) = (
-                Duty::of(&view),
+                Duty::of(&*view),
                 self.backup_config.borrow_and_update().clone(),
             );
             if let Some(cluster) = view.current_cluster(clock::now()) {
@@ -167,10 +164,10 @@ impl Task {
                         }
                         () = ended => {}
                     }
-                    pause = Some(self.pause(&view));
+                    pause = Some(self.pause(&*view));
                 }
                 (Some(_), _) => {
-                    if let Err(error) = self.stand_by(&settings, &view, &duty).await {
+                    if let Err(error) = self.stand_by(&settings, &*view, &duty).await {
                         self.warn(&format!(
                             "cannot note which archived WAL is this cluster's: {}",
                             causes::line(&error)
@@ -181,13 +178,13 @@ impl Task {
             }
             drop(checked);
             let _gone = take.take().map(|reply| reply.send(outcome));
-            let trust = role::trust(&view);
+            let trust = role::trust(&*view);
             tokio::select! {
                 biased;
                 Some(request) = checks.recv() => check = Some(request),
                 Some(request) = takes.recv() => take = Some(request),
                 changed = self.backup_config.changed() => if changed.is_err() { return },
-                changed = self.context.view.wait_for(|it| Duty::of(it) != duty || role::trust(it) != trust || it.system_id != view.system_id) => {
+                changed = self.context.view.wait_for(|it| Duty::of(it) != duty || role::trust(it) != trust || it.system_id() != view.system_id()) => {
                     if changed.is_err() {
                         return;
                     }
@@ -197,7 +194,7 @@ impl Task {
         }
     }
 
-    fn pause(&self, view: &NodeView) -> Duration {
+    fn pause(&self, view: &dyn MemberView) -> Duration {
         match &*self.standing.borrow() {
             Some(Ok(Standing::Claiming { until })) => {
                 interval(view).min(clock::now().until(*until))
@@ -223,7 +220,7 @@ impl Task {
     async fn stand_by(
         &mut self,
         settings: &Settings,
-        view: &NodeView,
+        view: &dyn MemberView,
         duty: &Duty,
     ) -> anyhow::Result<()> {
         if *duty == Duty::Follow {
@@ -244,12 +241,7 @@ impl Task {
         }
         match &self.primaries {
             Some(primaries) => {
-                bar_standby(
-                    settings,
-                    &ownership::trust(primaries),
-                    view.system_id.as_ref(),
-                )
-                .await
+                bar_standby(settings, &ownership::trust(primaries), view.system_id()).await
             }
             None => Ok(()),
         }
@@ -345,7 +337,7 @@ impl Task {
             .read(address, settings, (system_id, timeline), is_settled);
         let (mut stanzas, wal) = reading.await?;
         let disk = local::disk(settings).await?;
-        let view = self.context.view.borrow().clone();
+        let view = self.context.view.get();
         // Each further pass follows a claim that has been written, or leaves out a repository.
         loop {
             let primaries = self
@@ -353,12 +345,12 @@ impl Task {
                 .clone()
                 .context("the store has not answered")?;
             let leader = Leader {
-                name: &view.name,
+                name: view.name(),
                 primaries: &primaries,
                 system_id,
                 wal: &wal,
                 disk,
-                interval: interval(&view),
+                interval: interval(&*view),
                 random: Token(rand::random()),
                 read_at,
                 told: is_told.then(clock::wall),
@@ -440,7 +432,7 @@ impl Task {
             .context("cannot read the store")?;
         if cluster
             .leader
-            .is_none_or(|it| it.name != self.context.view.borrow().name)
+            .is_none_or(|it| it.name != *self.context.view.get().name())
         {
             bail!("this member is no longer the leader");
         }
@@ -461,7 +453,7 @@ impl Task {
             ) {
                 bail!("the store has not taken this cluster's name for the stanza");
             }
-            let _is_awake = self.context.commands.try_send(Command::Wake).is_err();
+            self.context.host.wake();
         }
         self.primaries = Some(primaries);
         Ok(())
@@ -469,23 +461,16 @@ impl Task {
 
     /// Asks the loop for a new timeline. The next round asks again if that is refused.
     fn begin_timeline(&self) {
-        if self.context.view.borrow().settings.pause {
+        if self.context.view.get().is_paused() {
             return;
         }
-        let (commands, (reply, outcome)) = (self.context.commands.clone(), oneshot::channel());
-        let data = Data::OnNewTimeline;
-        tokio::task::spawn_local(async move {
-            commands
-                .send(Command::RestartWith { data, reply })
-                .await
-                .ok()?;
-            outcome.await.ok()
-        });
+        let host = self.context.host.clone();
+        tokio::task::spawn_local(async move { host.restart_with(Data::OnNewTimeline).await });
     }
 }
 
-fn interval(view: &NodeView) -> Duration {
-    Duration::from_secs(view.settings.loop_wait.as_secs()).clamp(MIN_INTERVAL, MAX_INTERVAL)
+fn interval(view: &dyn MemberView) -> Duration {
+    Duration::from_secs(view.loop_wait().as_secs()).clamp(MIN_INTERVAL, MAX_INTERVAL)
 }
 
 /// Tells the `restore_command` of this member which timelines it must not fetch.

@@ -6,19 +6,19 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 
-use super::archived::ArchivedWal;
-use super::gaps;
-use super::histories::Histories;
-use super::recovery;
-use super::survey::{Reader, survey};
-use crate::backup::extraction::{Removal, Removals};
-use crate::backup::options::{Address, WorkDirectory};
-use crate::backup::timelines::after;
 use crate::clock;
+use crate::extraction::{Removal, Removals};
+use crate::options::{Address, WorkDirectory};
 use crate::postgres::Settings;
 use crate::postgres::sql::{SqlError, Target};
 use crate::postgres::wal::commits::Commit;
+use crate::repository::commits::ArchivedWal;
+use crate::repository::gaps;
+use crate::repository::history_cache::Histories;
+use crate::repository::scan::{Reader, survey};
+use crate::restore::recovery;
 use crate::support::causes;
+use crate::timelines::after;
 use crate::timestamps::iso_utc;
 use crate::types::{Lsn, WallTime};
 

@@ -5,17 +5,17 @@ use std::time::Duration;
 
 use tokio::sync::{mpsc, oneshot, watch};
 
-use crate::backup::options::Address;
-use crate::backup::replica::{Progress, Task, TlsIdentity};
 use crate::clock;
 use crate::config::Backup;
-use crate::host::tasks::Context;
+use crate::context::Context;
+use crate::options::Address;
 use crate::postgres::sql::{SqlError, Target};
+use crate::replica::{Progress, Task, TlsIdentity};
 use crate::support::causes;
-use crate::view::node::NodeView;
+use howdah_member::task::MemberView;
 
-use super::program::{self, Primary, ProgramError};
 use super::tls_identity::write_tls_files;
+use crate::pgbackrest::{self, Primary, ProgramError};
 
 /// A leader that has not polled for this long has given up the backup or is gone.
 pub(super) const LEADER_POLL_TIMEOUT: Duration = Duration::from_secs(60);
@@ -116,7 +116,7 @@ impl ReplicaBackupWorker {
                     return (abandon("the leader no longer requests it"), None);
                 }
                 changed = view.changed() => {
-                    if changed.is_err() || view.borrow_and_update().is_leader(clock::now()) {
+                    if changed.is_err() || view.get_and_update().is_leader(clock::now()) {
                         return (abandon("this member leads now"), None);
                     }
                 }
@@ -132,7 +132,7 @@ impl ReplicaBackupWorker {
         let (Some(backup), Some(tls_identity)) = (backup, tls_identity) else {
             return Err(Refusal::Unwilling);
         };
-        let is_known = |view: &Arc<NodeView>| {
+        let is_known = |view: &dyn MemberView| {
             let cluster = view.current_cluster(clock::now());
             let leader = cluster.and_then(|it| it.members.get(&it.leader.as_ref()?.name));
             leader.is_some_and(|it| {
@@ -159,7 +159,7 @@ impl ReplicaBackupWorker {
             tls_files: &tls_files,
         };
         let (repository, kept) = (task.repository, task.keep);
-        let making = program::make(
+        let making = pgbackrest::make(
             &address,
             &settings,
             repository,

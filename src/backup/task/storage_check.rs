@@ -10,18 +10,18 @@ use serde_json::Value;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 
-use crate::backup::inventory::{self, Inventory};
-use crate::backup::report::Report;
 use crate::clock;
 use crate::config::backup::Location;
 use crate::config::env::{ChildKind, inherited};
 use crate::config::{Backup, IN_CONTAINER};
-use crate::host::tasks::Context;
+use crate::context::Context;
+use crate::inventory::{self, Inventory};
 use crate::peers::{Client, Members};
-use crate::view::node::NodeView;
+use crate::report::Report;
+use howdah_member::task::MemberView;
 
 use super::REFRESH_INTERVAL;
-use crate::host::log_dedup::LogDedup;
+use howdah_member::agent::log_dedup::LogDedup;
 
 /// How long to wait for another member's list of backups. That member reads its repository before it answers.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -71,15 +71,15 @@ async fn directory_problems(backup: &Backup, context: &Context, report: &Report)
             "{shown} is on the container's own file system, so the backups are lost with the container: mount a volume there that all members share"
         )];
     }
-    let view = context.view.borrow().clone();
-    let mut others = members_with_other_repository(&view, report, &context.client).await;
+    let view = context.view.get();
+    let mut others = members_with_other_repository(&*view, report, &context.client).await;
     // A backup is listed a moment after its end, so only a reading that is later than ours proves anything.
     if !others.is_empty() {
         tokio::time::sleep(Duration::from_millis(
-            2 * crate::backup::report::INVENTORY_TTL_MS.unsigned_abs(),
+            2 * crate::report::INVENTORY_TTL_MS.unsigned_abs(),
         ))
         .await;
-        others = members_with_other_repository(&view, report, &context.client).await;
+        others = members_with_other_repository(&*view, report, &context.client).await;
     }
     let others = others.into_iter().map(|name| {
         format!(
@@ -91,7 +91,7 @@ async fn directory_problems(backup: &Backup, context: &Context, report: &Report)
 
 /// The members that see none of this member's backups. The leader asks all other members, and the others ask the leader.
 async fn members_with_other_repository(
-    view: &NodeView,
+    view: &dyn MemberView,
     report: &Report,
     client: &Client,
 ) -> Vec<String> {
@@ -100,10 +100,14 @@ async fn members_with_other_repository(
         return Vec::new();
     };
     let leader = cluster.leader.as_ref().map(|leader| &leader.name);
-    let members = Members::new(client.clone(), &view.scope, cluster.system_ids());
+    let members = Members::new(client.clone(), view.scope(), cluster.system_ids());
     let mut others = Vec::new();
-    for member in cluster.members.values().filter(|it| it.name != view.name) {
-        let is_asked = leader == Some(&view.name) || leader == Some(&member.name);
+    for member in cluster
+        .members
+        .values()
+        .filter(|it| it.name != *view.name())
+    {
+        let is_asked = leader == Some(view.name()) || leader == Some(&member.name);
         let Some(api_url) = member.api_url.as_deref().filter(|_| is_asked) else {
             continue;
         };
@@ -152,7 +156,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::backup::inventory::{BackupInfo, Part, Repository};
+    use crate::inventory::{BackupInfo, Part, Repository};
     use crate::types::WallTime;
 
     #[test]

@@ -11,15 +11,15 @@ use rcgen::{CertificateParams, DnType, IsCa, KeyPair, SanType};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 
-use crate::backup::options::{PROGRAM, WorkDirectory};
-use crate::backup::replica::{COMMON_NAME, Files, TlsIdentity};
 use crate::clock;
 use crate::config::Secret;
 use crate::config::backup::{Backup, Source};
+use crate::options::{PROGRAM, WorkDirectory};
 use crate::peers::host_of;
-use crate::view::node::{NodeView, ViewReceiver};
+use crate::replica::{COMMON_NAME, Files, TlsIdentity};
+use howdah_member::task::{MemberView, ViewReceiver};
 
-use super::program::{self, place};
+use crate::pgbackrest::{self, place};
 
 /// How long a certificate is valid. It is replaced much sooner, after [`RENEWAL_DAYS`], and allows for clocks that differ by a day.
 const CERTIFICATE_VALIDITY: Days = Days::new(60);
@@ -37,7 +37,7 @@ pub(super) async fn keep(
     loop {
         let configured = backup_config.borrow_and_update().clone();
         let is_wanted = configured.is_some_and(|backup| backup.from == Source::Replica);
-        let host = own_host(&view.borrow_and_update());
+        let host = own_host(&*view.get_and_update());
         if is_wanted && can.is_none() {
             can = Some(has_server().await);
         }
@@ -73,7 +73,7 @@ pub(super) async fn keep(
 }
 
 async fn has_server() -> bool {
-    match program::has_server().await {
+    match pgbackrest::has_server().await {
         Ok(Ok(())) => true,
         Ok(Err(version)) => {
             tracing::warn!(
@@ -89,9 +89,9 @@ async fn has_server() -> bool {
 }
 
 /// The host by which other members reach PostgreSQL here.
-fn own_host(view: &NodeView) -> Option<String> {
-    let cluster = &view.snapshot.as_ref()?.cluster;
-    host_of(cluster.members.get(&view.name)?.conn_url.as_ref()?)
+fn own_host(view: &dyn MemberView) -> Option<String> {
+    let cluster = view.last_cluster()?;
+    host_of(cluster.members.get(view.name())?.conn_url.as_ref()?)
 }
 
 fn today() -> NaiveDate {

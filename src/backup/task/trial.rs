@@ -4,8 +4,8 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::backup::inventory::BackupInfo;
-use crate::backup::options::{Address, WorkDirectory};
+use crate::inventory::BackupInfo;
+use crate::options::{Address, WorkDirectory};
 use crate::postgres::needs::Needs;
 use crate::postgres::process::binaries::{self, ToolError};
 use crate::postgres::sql::{SqlError, Target};
@@ -13,15 +13,15 @@ use crate::postgres::wal::beside;
 use crate::postgres::{Settings, directory};
 use crate::support::causes::PRINTED;
 
-use super::program::{self, ProgramError};
-use super::scratch::{self, ScratchServer};
+use crate::pgbackrest::{self, ProgramError};
+use crate::restore::scratch::{self, ScratchServer};
 
 const DATABASES_QUERY: &str = "SELECT datname::text FROM pg_catalog.pg_database WHERE datallowconn";
 const DISABLE_EVENT_TRIGGERS: &str = "UPDATE pg_catalog.pg_event_trigger SET evtenabled = 'D'";
 
 /// Why a backup could not be restored or read.
 #[derive(Debug, thiserror::Error)]
-pub(in crate::host) enum TrialError {
+pub(crate) enum TrialError {
     /// There is too little free space, so nothing was tried.
     #[error(
         "there is no room for a second copy beside the data: {free} MB are free, and it needs {needed} MB"
@@ -51,7 +51,7 @@ pub(in crate::host) enum TrialError {
 
 impl TrialError {
     /// Whether the error shows a problem with the backup rather than with this member.
-    pub(in crate::host) fn is_about_backup(&self) -> bool {
+    pub(crate) fn is_about_backup(&self) -> bool {
         match self {
             TrialError::Program(_) | TrialError::Server(_) | TrialError::Damaged(_) => true,
             TrialError::NoRoom { .. } | TrialError::File { .. } | TrialError::Tool(_) => false,
@@ -65,7 +65,7 @@ fn place(settings: &Settings) -> PathBuf {
 }
 
 /// Removes the trial's directory, including what a cancelled trial has left.
-pub(in crate::host) async fn clear(settings: &Settings) -> Result<(), TrialError> {
+pub(crate) async fn clear(settings: &Settings) -> Result<(), TrialError> {
     let path = place(settings);
     let removed = beside(&path, |path| {
         directory::remove(path, directory::Removal::Scratch).map_err(|error| error.source)
@@ -78,7 +78,7 @@ pub(in crate::host) async fn clear(settings: &Settings) -> Result<(), TrialError
 ///
 /// # Errors
 /// Fails if there is no room for the copy, if the backup cannot be restored, started or read, or if the copy cannot be removed.
-pub(in crate::host) async fn run(
+pub(crate) async fn run(
     address: &Address,
     settings: &Settings,
     made: &BackupInfo,
@@ -106,7 +106,7 @@ async fn restore_and_read(
     dir: &Path,
 ) -> Result<(), TrialError> {
     let data_dir = dir.join("data");
-    let prepared = program::create_directory(&data_dir)
+    let prepared = pgbackrest::create_directory(&data_dir)
         .and_then(|()| ScratchServer::prepare(dir, &data_dir, settings));
     let scratch = prepared.map_err(|source| TrialError::File {
         path: dir.to_owned(),
@@ -114,7 +114,7 @@ async fn restore_and_read(
     })?;
     let recovery = ["--type=immediate", "--target-action=promote"];
     let spaces = dir.join("tablespaces");
-    program::restore_beside(address, made, &data_dir, &spaces, &recovery).await?;
+    pgbackrest::restore_beside(address, made, &data_dir, &spaces, &recovery).await?;
     let mut options = vec!["archive_mode=off", "fsync=off"];
     // A restore may have branched off this timeline before the backup. Before PostgreSQL 12, `current` is the default and this is not a server
     // setting.

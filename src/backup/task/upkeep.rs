@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 
 use anyhow::bail;
 
-use super::archived::ArchivedWal;
-use super::gaps;
-use super::program::{self, ProgramError};
-use crate::backup::inventory::{Inventory, KEPT_ANNOTATION, Kind, Repository};
-use crate::backup::options::{Address, WorkDirectory};
-use crate::backup::planning;
 use crate::clock;
+use crate::inventory::{Inventory, KEPT_ANNOTATION, Kind, Repository};
+use crate::options::{Address, WorkDirectory};
+use crate::pgbackrest::{self, ProgramError};
+use crate::planning;
 use crate::postgres::Settings;
+use crate::repository::commits::ArchivedWal;
+use crate::repository::gaps;
 use crate::timestamps::iso_utc;
 use crate::types::{Lsn, WallTime};
 
@@ -37,7 +37,7 @@ pub(super) async fn keep(
             "{label} depends on other backups, and only a full one can be kept: patronictl backup now --keep makes one"
         );
     }
-    if is_kept && program::has_own_retention(made.repository) {
+    if is_kept && pgbackrest::has_own_retention(made.repository) {
         bail!(
             "PGBACKREST_REPO{}_RETENTION_FULL decides what expires, so nothing can be exempt: use PATRONI_BACKUP_KEEP instead",
             made.repository
@@ -50,14 +50,14 @@ pub(super) async fn keep(
         } else {
             String::new()
         };
-        program::annotate(address, made, KEPT_ANNOTATION, &text).await?;
+        pgbackrest::annotate(address, made, KEPT_ANNOTATION, &text).await?;
     }
     Ok(())
 }
 
 /// Whether Howdah has to expire this repository's backups one by one, because pgBackRest cannot exempt any.
 pub(super) fn expires_singly(there: &Repository) -> bool {
-    planning::expired(there, 1).is_some() && !program::has_own_retention(there.number)
+    planning::expired(there, 1).is_some() && !pgbackrest::has_own_retention(there.number)
 }
 
 /// Expires all but the last `kept` full backups and those that are exempt.
@@ -66,13 +66,13 @@ pub(super) async fn expire(
     repository: u32,
     kept: u32,
 ) -> Result<(), ProgramError> {
-    let inventory = program::info(address).await?;
+    let inventory = pgbackrest::info(address).await?;
     let there = inventory
         .repositories
         .iter()
         .find(|it| it.number == repository);
     match there.and_then(|there| planning::expired(there, kept)) {
-        Some(expired) => program::expire(address, repository, &expired, kept).await,
+        Some(expired) => pgbackrest::expire(address, repository, &expired, kept).await,
         None => Ok(()),
     }
 }

@@ -5,12 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::time::Duration;
 
-use crate::backup::options::Address;
 use crate::clock;
+use crate::options::Address;
 use crate::postgres::wal::spool::Spool;
 use crate::postgres::{Settings, wal};
 
-use super::program;
+use crate::pgbackrest;
 
 /// The interval between two checks for new WAL.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -20,7 +20,7 @@ const STUCK_THRESHOLD: Duration = Duration::from_secs(4);
 /// Pushes every stuck WAL file to the repositories that accept it, until the future is dropped.
 pub(super) async fn push(address: &Address, settings: &Settings) -> Infallible {
     // pgBackRest's background process offers the later files itself, and takes no lock on them.
-    if program::given("archive-async").is_some_and(|it| it == "y") {
+    if pgbackrest::given("archive-async").is_some_and(|it| it == "y") {
         return std::future::pending().await;
     }
     let mut seen = BTreeMap::new();
@@ -35,7 +35,7 @@ pub(super) async fn push(address: &Address, settings: &Settings) -> Infallible {
             }
             // PostgreSQL retries the file for the repository that refuses it, and the reason is reported elsewhere.
             if let Err(error) =
-                program::push(address, &wal::directory_of(&settings.data_dir).join(&name)).await
+                pgbackrest::push(address, &wal::directory_of(&settings.data_dir).join(&name)).await
             {
                 tracing::debug!("{name} is not in every repository: {error}");
             }

@@ -5,9 +5,9 @@
 use std::net::IpAddr;
 use std::path::PathBuf;
 
-use crate::clients::hba::{self, Files, Hosts, hosts};
 use crate::config::production::CERTIFICATE_MAP;
 use crate::config::{Config, Pooler};
+use crate::hba::{self, Files, Hosts, hosts};
 use crate::postgres::pooler::Defaults;
 
 use super::server_key::LockedKey;

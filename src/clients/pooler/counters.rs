@@ -98,10 +98,10 @@ impl PoolerCounters {
 
 /// The last figures, which the pooler writes and the router reads. Without a pooler there are none.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct SharedCounters(Arc<Mutex<Option<PoolerCounters>>>);
+pub struct SharedCounters(Arc<Mutex<Option<PoolerCounters>>>);
 
 impl SharedCounters {
-    pub(crate) fn get(&self) -> Option<PoolerCounters> {
+    pub fn get(&self) -> Option<PoolerCounters> {
         lock(&self.0).clone()
     }
 

@@ -21,7 +21,7 @@ impl Pooler {
     /// Lets the clients finish, for at most `limit`, and ends PgBouncer. Before that, they may wait `successor_timeout` for a primary.
     ///
     /// `fail_checks` must make the clients' health checks fail for the given time. A client then leaves between a check and its next transaction.
-    pub(crate) async fn drain(
+    pub async fn drain(
         &mut self,
         successor_timeout: Duration,
         limit: Duration,

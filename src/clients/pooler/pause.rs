@@ -9,7 +9,7 @@ const MAX_PAUSE: Duration = Duration::from_secs(30);
 
 /// What is known of the primary.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) enum Primary {
+pub enum Primary {
     /// The cluster has no primary.
     #[default]
     Absent,

@@ -423,7 +423,7 @@ fn build(
 ///
 /// # Errors
 /// PgBouncer refuses the settings.
-pub(crate) async fn validate(config: &Config) -> anyhow::Result<Vec<String>> {
+pub async fn validate(config: &Config) -> anyhow::Result<Vec<String>> {
     if config.pooler.listen.is_none() {
         return Ok(Vec::new());
     }

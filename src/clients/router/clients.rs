@@ -97,7 +97,7 @@ impl Clients {
 }
 
 /// Asks the router of the member whose REST API is configured to listen on `api`. Returns `None` if no router runs.
-pub(crate) async fn ask(api: &str) -> io::Result<Option<Vec<RoutedClient>>> {
+pub async fn ask(api: &str) -> io::Result<Option<Vec<RoutedClient>>> {
     let mut router = match UnixStream::connect(socket(api)).await {
         Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => return Ok(None),
         connected => connected?,

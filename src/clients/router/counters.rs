@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use serde::{Deserialize, Serialize};
 
-use crate::clients::pooler::{PoolerCounters, ServerLimit, SharedCounters};
+use crate::pooler::{PoolerCounters, ServerLimit, SharedCounters};
 
 use super::clients::Clients;
 use super::routing::Port;

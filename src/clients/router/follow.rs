@@ -11,9 +11,9 @@ use hyper::Method;
 use tokio::sync::{mpsc, watch};
 use tokio::task::AbortHandle;
 
-use crate::clients::pooler::Primary;
 use crate::clock;
 use crate::peers::{Client, ReportedIdentity};
+use crate::pooler::Primary;
 use crate::stores::{Freshness, Store};
 
 use super::cut_off::CutOff;

@@ -78,7 +78,7 @@ impl Limits {
     /// How long this session waits for a server.
     fn wait_of(&self, session: &Session) -> Duration {
         match session.is_pooled {
-            true => crate::clients::pooler::server_wait(self.wait),
+            true => crate::pooler::server_wait(self.wait),
             false => self.wait,
         }
     }

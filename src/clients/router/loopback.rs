@@ -10,9 +10,9 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 use super::routing::is_loopback_name;
-use crate::clients::hba::{self, Files, Hosts};
 use crate::clock;
 use crate::config::Config;
+use crate::hba::{self, Files, Hosts};
 use crate::mutex::lock;
 use crate::postgres::Settings;
 use crate::postgres::sql::Target;
@@ -61,7 +61,7 @@ impl Loopback {
 }
 
 /// The agent's part, because only it can ask the server. Returns at once if the server has another address.
-pub(crate) async fn confirm_reloads(config: Arc<Config>, settings: watch::Receiver<Settings>) {
+pub async fn confirm_reloads(config: Arc<Config>, settings: watch::Receiver<Settings>) {
     while is_on_loopback(&config) {
         tokio::time::sleep_until(clock::beat(CONFIRM_INTERVAL)).await;
         if let Some((files, false)) = read(&config).await

@@ -311,32 +311,34 @@ mod tests {
 
     #[test]
     fn a_verdict_on_a_first_packet_stands_whatever_follows() {
-        use rand::Rng as _;
-        crate::postgres::properties::for_each_seed(|rng| {
-            let codes = [
-                CANCEL_REQUEST_CODE,
-                SSL_REQUEST_CODE,
-                GSSENC_REQUEST_CODE,
-                3 << 16,
-            ];
-            let rest: Vec<u8> = (0..rng.random_range(0..40)).map(|_| rng.random()).collect();
-            let mut bytes = [packet(codes[rng.random_range(0..4)], &rest), rest].concat();
-            let at = rng.random_range(0..bytes.len());
-            bytes[at] = rng.random();
-            let verdicts = (0..=bytes.len()).map(|end| opening(&bytes[..end]));
-            let mut decided = verdicts.skip_while(|it| *it == Opening::Unfinished);
-            assert!(decided.all(|it| it == opening(&bytes)), "{bytes:?}");
+        use rand::{Rng as _, SeedableRng as _};
+        (0..3000)
+            .map(rand::rngs::SmallRng::seed_from_u64)
+            .for_each(|mut rng| {
+                let codes = [
+                    CANCEL_REQUEST_CODE,
+                    SSL_REQUEST_CODE,
+                    GSSENC_REQUEST_CODE,
+                    3 << 16,
+                ];
+                let rest: Vec<u8> = (0..rng.random_range(0..40)).map(|_| rng.random()).collect();
+                let mut bytes = [packet(codes[rng.random_range(0..4)], &rest), rest].concat();
+                let at = rng.random_range(0..bytes.len());
+                bytes[at] = rng.random();
+                let verdicts = (0..=bytes.len()).map(|end| opening(&bytes[..end]));
+                let mut decided = verdicts.skip_while(|it| *it == Opening::Unfinished);
+                assert!(decided.all(|it| it == opening(&bytes)), "{bytes:?}");
 
-            let mut dialogue = ProtocolState::Opening;
-            dialogue.on_client_bytes(&bytes);
-            dialogue.on_server_bytes(&bytes[at..]);
-            dialogue.on_client_bytes(&bytes[at..]);
-            assert!(
-                !dialogue.is_in_clear()
-                    || opening(&bytes) == Opening::Startup
-                    || bytes[at..] == *b"N"
-            );
-        });
+                let mut dialogue = ProtocolState::Opening;
+                dialogue.on_client_bytes(&bytes);
+                dialogue.on_server_bytes(&bytes[at..]);
+                dialogue.on_client_bytes(&bytes[at..]);
+                assert!(
+                    !dialogue.is_in_clear()
+                        || opening(&bytes) == Opening::Startup
+                        || bytes[at..] == *b"N"
+                );
+            });
     }
 
     #[test]

@@ -4,7 +4,7 @@ pub(super) use howdah_member::routing::{
     Backend, Port, Routes, RoutingState, Rules, STORE_KEY, is_loopback_name,
 };
 
-use crate::clients::pooler::Primary;
+use crate::pooler::Primary;
 
 /// The state of the primary that these routes lead to, for the pooler.
 pub(super) fn primary(state: &RoutingState, routes: &Routes) -> Primary {

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 
-use crate::clients::pooler::{Pooler, Primary};
 use crate::config::Dynamic;
+use crate::pooler::{Pooler, Primary};
 
 use super::forward::{Order, RouteSender};
 

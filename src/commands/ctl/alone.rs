@@ -13,7 +13,6 @@ use crate::cluster::{Cluster, ForkKind, Intent, wire};
 use crate::config::Config;
 use crate::config::inherited::{self, Inherited};
 use crate::holdings::{Data, Holdings, RollCall, WalEnd};
-use crate::host::DYNAMIC_CACHE_FILE;
 use crate::peers::roll_call::Caller;
 use crate::peers::{Client, ClientSettings};
 use crate::postgres::directory;
@@ -178,7 +177,13 @@ fn changed_configuration(
 ) -> Option<Map<String, Value>> {
     let cached = || {
         serde_json::from_slice(
-            &std::fs::read(config.postgresql.data_dir.join(DYNAMIC_CACHE_FILE)).ok()?,
+            &std::fs::read(
+                config
+                    .postgresql
+                    .data_dir
+                    .join(crate::config::dynamic::CACHE_FILE),
+            )
+            .ok()?,
         )
         .ok()
     };

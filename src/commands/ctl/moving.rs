@@ -13,12 +13,12 @@ use crate::host::instance::effective::Effective;
 use crate::moving::{Move, Phase, Route};
 use crate::peers::Members;
 use crate::postgres::files::introspect;
-use crate::postgres::moving::check::{self, ALL_WAYS, Here, Survey, Way};
-use crate::postgres::moving::tools::Tools;
-use crate::postgres::moving::{LISTS_ALL, PREFIX, Source, fence};
 use crate::types::PgState;
-use crate::view::moving::fingerprint;
 use crate::view::upgrade::Finding;
+use howdah_moving::check::{self, ALL_WAYS, Here, Survey, Way};
+use howdah_moving::report::fingerprint;
+use howdah_moving::tools::Tools;
+use howdah_moving::{LISTS_ALL, PREFIX, Source, fence};
 
 use super::backups::Leader;
 use super::calls::{call, leader_first};
@@ -195,7 +195,7 @@ impl Session<'_> {
             .into_iter()
             .any(|way| !survey.findings(way).any(|it| it.blocks))
         {
-            crate::host::import_trial::load_schemas(&mut survey, &settings, version).await;
+            howdah_moving::import::trial::load_schemas(&mut survey, &settings, version).await;
         }
         let obstacles = |way: Way| survey.findings(way).filter(|it| it.blocks).count();
         // The check of the physical route ends at these two obstacles, which are the hardest to remove.

@@ -1,16 +1,19 @@
 //! Commands against a store with one fixed snapshot; outputs as snapshots.
 
 mod changes;
+#[expect(dead_code, reason = "the API's tests use the rest")]
+#[path = "../../api/tests/fixed_store.rs"]
+mod fixed_store;
 mod terminal;
 
 use std::io::Write;
 use std::sync::{Arc, Mutex};
 
 use super::*;
-use crate::api::tests::FixedStore;
 use crate::cluster::{ConfigDocument, FailoverRequest, Initialize, Leader, Schedule, wire};
 use crate::config::FakeEnvironment;
 use crate::types::{Lsn, MemberName, Revision, Timeline, WallTime};
+use fixed_store::FixedStore;
 
 /// Collects output.
 #[derive(Clone, Default)]

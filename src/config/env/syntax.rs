@@ -71,7 +71,7 @@ pub(super) fn parse(kind: Kind, text: &str) -> Result<Value, String> {
 }
 
 /// Parses a YAML map whose braces may be left out.
-pub(crate) fn dict(text: &str) -> Result<Value, String> {
+pub fn dict(text: &str) -> Result<Value, String> {
     let trimmed = text.trim();
     let wrapped = if trimmed.starts_with('{') {
         trimmed.to_owned()

@@ -48,12 +48,12 @@ pub struct Application {
     pub password: Option<Secret>,
     /// The database that the role owns, together with its schema `public`.
     pub database: String,
-    pub(in crate::config) is_password_from_variable: bool,
+    pub(crate) is_password_from_variable: bool,
 }
 
 impl Application {
     /// The password, unless it is generated or from a configuration file.
-    pub(crate) fn password_variable(&self) -> Option<&Secret> {
+    pub fn password_variable(&self) -> Option<&Secret> {
         self.password
             .as_ref()
             .filter(|_| self.is_password_from_variable)

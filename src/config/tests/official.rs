@@ -3,7 +3,7 @@
 use serde_json::json;
 
 use super::super::*;
-use crate::config::env::FakeEnvironment;
+use crate::env::FakeEnvironment;
 
 use super::{FILE, load, load_yaml};
 
@@ -143,7 +143,7 @@ fn derived<'a>(config: &'a Config, name: &str) -> &'a str {
 
 #[test]
 fn a_production_member_is_configured_alike_with_and_without_data() {
-    let secret = crate::config::cluster_secret::ClusterSecret::generate();
+    let secret = crate::cluster_secret::ClusterSecret::generate();
     for members in ["db1,db2,db3", "db1"] {
         let mut environment = FakeEnvironment::new(&[
             ("HOWDAH_CONTAINER", "1"),

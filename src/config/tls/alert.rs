@@ -33,7 +33,7 @@ impl Alert {
 }
 
 /// Whether this error message means that the server rejects the client's certificate, or requires one.
-pub(crate) fn is_certificate_rejected(words: &str) -> bool {
+pub fn is_certificate_rejected(words: &str) -> bool {
     let alerts = [
         "AccessDenied",
         "BadCertificate",
@@ -49,7 +49,7 @@ pub(crate) fn is_certificate_rejected(words: &str) -> bool {
 }
 
 /// A connection that records certificate alerts.
-pub(crate) struct AlertRecorder<S> {
+pub struct AlertRecorder<S> {
     pub(super) stream: S,
     pub(super) alert: Arc<Alert>,
 }

@@ -11,7 +11,7 @@ use super::legacy::readable;
 
 /// Accepts more certificates than rustls does by itself. The handshake's signatures are always verified.
 #[derive(Debug)]
-pub(crate) struct RelaxedVerifier {
+pub struct RelaxedVerifier {
     rule: Arc<dyn Rule>,
     provider: Arc<CryptoProvider>,
 }
@@ -63,12 +63,12 @@ impl RelaxedVerifier {
     }
 
     /// Accepts every certificate.
-    pub(crate) fn nothing(provider: Arc<CryptoProvider>) -> Arc<Self> {
+    pub fn nothing(provider: Arc<CryptoProvider>) -> Arc<Self> {
         Self::new(Arc::new(AnyName(None)), provider)
     }
 
     /// Verifies a certificate with `chain`, but ignores the server's name.
-    pub(crate) fn any_name(
+    pub fn any_name(
         chain: Arc<dyn ServerCertVerifier>,
         provider: Arc<CryptoProvider>,
     ) -> Arc<Self> {

@@ -13,12 +13,12 @@ use super::check::RelaxedVerifier;
 use super::pem::{Fingerprint, Pem, TlsError};
 use super::self_signed::server_verifier;
 use super::system::{BUNDLES, SystemAuthorities};
-use crate::config::Secret;
+use crate::Secret;
 use crate::mutex::lock;
 
 /// Which server certificates are trusted.
 #[derive(Clone)]
-pub(crate) enum Trust {
+pub enum Trust {
     /// Any certificate, which is encryption without authentication.
     Anybody,
     /// Certificates signed by one of these authorities.
@@ -61,7 +61,7 @@ impl Trust {
 
 /// The certificate that the client presents, and its key.
 #[derive(Clone)]
-pub(crate) struct Identity {
+pub struct Identity {
     certificate: Pem,
     key: Pem,
     /// The password of an encrypted key.
@@ -69,7 +69,7 @@ pub(crate) struct Identity {
 }
 
 impl Identity {
-    pub(crate) fn new(certificate: Pem, key: Pem, password: Option<Secret>) -> Identity {
+    pub fn new(certificate: Pem, key: Pem, password: Option<Secret>) -> Identity {
         Identity {
             certificate,
             key,
@@ -78,7 +78,7 @@ impl Identity {
     }
 
     /// Builds the identity from settings that name files. Without `key`, the certificate's file holds both.
-    pub(crate) fn of_files(
+    pub fn of_files(
         certificate: Option<impl Into<PathBuf>>,
         key: Option<impl Into<PathBuf>>,
         password: Option<Secret>,
@@ -97,7 +97,7 @@ impl Identity {
 ///
 /// # Errors
 /// Fails if a file cannot be read or holds nothing usable. The message names the file.
-pub(crate) fn config(trust: &Trust, identity: Option<&Identity>) -> Result<ClientConfig, TlsError> {
+pub fn config(trust: &Trust, identity: Option<&Identity>) -> Result<ClientConfig, TlsError> {
     let provider = Arc::new(ring::default_provider());
     let verifier = trust.verifier(&provider)?;
     let builder = ClientConfig::builder_with_provider(provider)
@@ -121,7 +121,7 @@ pub(crate) fn config(trust: &Trust, identity: Option<&Identity>) -> Result<Clien
 }
 
 /// Caches [`config`] and rebuilds it for a new connection if the files have changed. Certificates are renewed in place, and the old ones expire.
-pub(crate) struct Tls {
+pub struct Tls {
     trust: Trust,
     identity: Option<Identity>,
     files: Vec<PathBuf>,
@@ -140,7 +140,7 @@ impl fmt::Debug for Tls {
 impl Tls {
     /// # Errors
     /// Fails if a file cannot be read or holds nothing usable, like [`config`].
-    pub(crate) fn new(trust: Trust, identity: Option<Identity>) -> Result<Arc<Tls>, TlsError> {
+    pub fn new(trust: Trust, identity: Option<Identity>) -> Result<Arc<Tls>, TlsError> {
         let mut files = trust.files();
         if let Some(identity) = &identity {
             files.extend(identity.certificate.file().cloned());
@@ -162,23 +162,23 @@ impl Tls {
     ///
     /// # Errors
     /// Fails if the TLS library supports none of the default protocol versions.
-    pub(crate) fn accepting_any_certificate() -> Result<Arc<Tls>, TlsError> {
+    pub fn accepting_any_certificate() -> Result<Arc<Tls>, TlsError> {
         Tls::new(Trust::Anybody, None)
     }
 
     /// Wraps a connection so that an alert about this client's certificate is recorded, even after the handshake.
-    pub(crate) fn record_alerts<S>(&self, stream: S) -> super::alert::AlertRecorder<S> {
+    pub fn record_alerts<S>(&self, stream: S) -> super::alert::AlertRecorder<S> {
         let alert = Arc::clone(&self.alert);
         super::alert::AlertRecorder { stream, alert }
     }
 
     /// Takes the latest certificate alert that a server has sent since the last call.
-    pub(crate) fn take_alert(&self) -> Option<String> {
+    pub fn take_alert(&self) -> Option<String> {
         self.alert.take()
     }
 
     /// Returns the configuration for a new connection. If changed files cannot be loaded, the old configuration stays in use until they change again.
-    pub(crate) fn config(&self) -> Arc<ClientConfig> {
+    pub fn config(&self) -> Arc<ClientConfig> {
         // Each part is replaced whole, so it stays usable after a panic elsewhere.
         let mut loaded = lock(&self.loaded);
         let (seen, current) = &mut *loaded;

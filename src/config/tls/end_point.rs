@@ -9,7 +9,7 @@ use super::expiry::fields;
 const RSA_PSS: &str = "1.2.840.113549.1.1.10";
 
 /// Returns `None` if the signature has no hash function of its own, as with Ed25519. PostgreSQL cannot bind to such a certificate either.
-pub(crate) fn of(certificate: &[u8]) -> Option<Vec<u8>> {
+pub fn of(certificate: &[u8]) -> Option<Vec<u8>> {
     let name = |algorithm: &[AnyRef<'_>]| {
         Some(
             algorithm

@@ -7,7 +7,7 @@ use super::pem::{Pem, TlsError};
 use crate::types::WallTime;
 
 /// The expiry of each certificate in the file. There is at least one.
-pub(crate) fn of_each(file: &Pem) -> Result<Vec<WallTime>, TlsError> {
+pub fn of_each(file: &Pem) -> Result<Vec<WallTime>, TlsError> {
     let damaged = || TlsError::of(file.name(), "a certificate in it is damaged");
     (file.certificates()?.iter())
         .map(|certificate| not_after(certificate).ok_or_else(damaged))

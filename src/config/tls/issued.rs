@@ -27,16 +27,16 @@ use sha2::{Digest as _, Sha256};
 use super::legacy::certified_key;
 use super::pem::Pem;
 use crate::clock;
-use crate::config::cluster_secret::{ClusterSecret, KeyUse, hexadecimal};
-use crate::config::production::{OwnCertificate, TlsFile};
-use crate::config::{Config, Production};
+use crate::cluster_secret::{ClusterSecret, KeyUse, hexadecimal};
 use crate::mutex::lock;
+use crate::production::{OwnCertificate, TlsFile};
 use crate::support::causes;
 use crate::support::private_directory;
+use crate::{Config, Production};
 
 /// The common names of the client certificates.
-pub(crate) const MEMBER_NAME: &str = "howdah-member";
-pub(crate) const POOLER_NAME: &str = "howdah-pooler";
+pub const MEMBER_NAME: &str = "howdah-member";
+pub const POOLER_NAME: &str = "howdah-pooler";
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 /// Certificates are renewed at the start of each period of this length.
@@ -59,7 +59,7 @@ const FILES: [TlsFile; 6] = [
 
 /// Identifies what the files were made from: the renewal period and the user's own files.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Edition(String);
+pub struct Edition(String);
 
 struct Authority {
     certificate: String,
@@ -188,7 +188,7 @@ impl OwnFiles {
 ///
 /// # Errors
 /// Fails if the files cannot be written, or if the user's own certificate cannot be used. The files of an earlier call remain usable.
-pub(crate) fn provide(production: &Production) -> anyhow::Result<Edition> {
+pub fn provide(production: &Production) -> anyhow::Result<Edition> {
     provide_at(production, since_1970()).context("provide the cluster's certificates")
 }
 
@@ -196,7 +196,7 @@ pub(crate) fn provide(production: &Production) -> anyhow::Result<Edition> {
 ///
 /// # Errors
 /// Fails if the files cannot be made, or if the user's own certificate cannot be used.
-pub(crate) fn provide_in_memory(config: &mut Config) -> anyhow::Result<()> {
+pub fn provide_in_memory(config: &mut Config) -> anyhow::Result<()> {
     /// The files that take the place of each directory. They stay open, because their paths outlive `config`.
     static OPEN: Mutex<BTreeMap<PathBuf, Vec<(TlsFile, File)>>> = Mutex::new(BTreeMap::new());
 
@@ -304,7 +304,7 @@ fn contents(
 }
 
 /// Keeps the files up to date. After each renewal this process gets a SIGHUP, which makes it reload PostgreSQL or the pooler. Never returns.
-pub(crate) async fn keep(production: Production, mut edition: Edition) {
+pub async fn keep(production: Production, mut edition: Edition) {
     let mut last_problem = None;
     loop {
         tokio::time::sleep_until(clock::beat(CHECK_INTERVAL)).await;

@@ -119,7 +119,7 @@ pub(super) fn readable<'a>(certificate: &CertificateDer<'a>) -> CertificateDer<'
 ///
 /// # Errors
 /// The key cannot be used, or does not belong to the first certificate.
-pub(crate) fn certified_key(
+pub fn certified_key(
     chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
     provider: &CryptoProvider,

@@ -55,16 +55,16 @@ impl SignatureVerificationAlgorithm for OfOriginal<'_> {
 
 /// Checks a certificate's chain, dates and name.
 #[derive(Debug)]
-pub(crate) struct LikeLibpq {
+pub struct LikeLibpq {
     /// Verifies a certificate that needs no rewriting against `authorities` and `revocations`, including its name.
-    pub(crate) usual: Arc<dyn ServerCertVerifier>,
-    pub(crate) authorities: RootCertStore,
-    pub(crate) revocations: Vec<CertificateRevocationListDer<'static>>,
-    pub(crate) provider: Arc<CryptoProvider>,
+    pub usual: Arc<dyn ServerCertVerifier>,
+    pub authorities: RootCertStore,
+    pub revocations: Vec<CertificateRevocationListDer<'static>>,
+    pub provider: Arc<CryptoProvider>,
 }
 
 impl LikeLibpq {
-    pub(crate) fn into_verifier(self) -> Arc<dyn ServerCertVerifier> {
+    pub fn into_verifier(self) -> Arc<dyn ServerCertVerifier> {
         let provider = Arc::clone(&self.provider);
         RelaxedVerifier::new(Arc::new(self), provider)
     }

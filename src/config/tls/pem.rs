@@ -21,12 +21,10 @@ pub struct TlsError {
 
 /// The size and ctime of some files. The ctime changes with a file's contents and with its permissions.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Fingerprint(Vec<Option<(u64, i64, i64)>>);
+pub struct Fingerprint(Vec<Option<(u64, i64, i64)>>);
 
 impl Fingerprint {
-    pub(crate) fn take<'a, P: AsRef<Path> + 'a>(
-        files: impl IntoIterator<Item = &'a P>,
-    ) -> Fingerprint {
+    pub fn take<'a, P: AsRef<Path> + 'a>(files: impl IntoIterator<Item = &'a P>) -> Fingerprint {
         let look = |file: &P| {
             let metadata = fs::metadata(file).ok()?;
             Some((metadata.len(), metadata.ctime(), metadata.ctime_nsec()))
@@ -36,7 +34,7 @@ impl Fingerprint {
 }
 
 impl TlsError {
-    pub(crate) fn of(file: impl Into<String>, detail: impl ToString) -> TlsError {
+    pub fn of(file: impl Into<String>, detail: impl ToString) -> TlsError {
         TlsError {
             file: file.into(),
             detail: detail.to_string(),
@@ -46,9 +44,8 @@ impl TlsError {
 
 /// PEM data, in a file or embedded in a configuration. It does not implement `Debug`, because it may be a key.
 #[derive(Clone)]
-pub(crate) enum Pem {
+pub enum Pem {
     File(PathBuf),
-    #[cfg(feature = "kubernetes")]
     Text(Vec<u8>),
 }
 
@@ -59,16 +56,15 @@ impl<P: AsRef<Path>> From<P> for Pem {
 }
 
 impl Pem {
-    pub(crate) fn file(&self) -> Option<&PathBuf> {
+    pub fn file(&self) -> Option<&PathBuf> {
         match self {
             Pem::File(path) => Some(path),
-            #[cfg(feature = "kubernetes")]
             Pem::Text(_) => None,
         }
     }
 
     /// Returns the name of this source for messages.
-    pub(crate) fn name(&self) -> String {
+    pub fn name(&self) -> String {
         self.file().map_or_else(
             || "the data in the configuration".to_owned(),
             |path| path.display().to_string(),
@@ -84,7 +80,6 @@ impl Pem {
             Pem::File(path) => fs::read(path)
                 .map(Cow::Owned)
                 .map_err(|error| self.fail(error)),
-            #[cfg(feature = "kubernetes")]
             Pem::Text(text) => Ok(Cow::Borrowed(text)),
         }
     }
@@ -97,7 +92,7 @@ impl Pem {
     }
 
     /// Returns all certificates, and fails if there is none.
-    pub(crate) fn certificates(&self) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+    pub fn certificates(&self) -> Result<Vec<CertificateDer<'static>>, TlsError> {
         let found = self.all()?;
         if found.is_empty() {
             return Err(self.fail("no certificate in it"));
@@ -106,14 +101,12 @@ impl Pem {
     }
 
     /// Every list of revoked certificates.
-    pub(crate) fn revocations(
-        &self,
-    ) -> Result<Vec<CertificateRevocationListDer<'static>>, TlsError> {
+    pub fn revocations(&self) -> Result<Vec<CertificateRevocationListDer<'static>>, TlsError> {
         self.all()
     }
 
     /// The first private key.
-    pub(crate) fn key(&self, password: Option<&str>) -> Result<PrivateKeyDer<'static>, TlsError> {
+    pub fn key(&self, password: Option<&str>) -> Result<PrivateKeyDer<'static>, TlsError> {
         let text = self.read()?;
         let text = str::from_utf8(&text).map_err(|error| self.fail(error))?;
         if let Some(encrypted) = encrypted_key(text) {
@@ -136,7 +129,7 @@ impl Pem {
     }
 
     /// The certificates of authorities.
-    pub(crate) fn roots(&self) -> Result<RootCertStore, TlsError> {
+    pub fn roots(&self) -> Result<RootCertStore, TlsError> {
         let mut roots = RootCertStore::empty();
         let (added, _) = roots.add_parsable_certificates(self.certificates()?);
         if added == 0 {

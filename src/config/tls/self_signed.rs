@@ -20,7 +20,7 @@ use super::check::{Presented, RelaxedVerifier, Rule, Verdict};
 
 /// Accepts what `chain` accepts, and also the authorities' own certificates.
 #[derive(Debug)]
-pub(crate) struct SelfSigned<V: ?Sized> {
+pub struct SelfSigned<V: ?Sized> {
     authorities: Arc<RootCertStore>,
     chain: Arc<V>,
 }
@@ -29,7 +29,7 @@ pub(crate) struct SelfSigned<V: ?Sized> {
 ///
 /// # Errors
 /// Fails if no authority is given.
-pub(crate) fn server_verifier(
+pub fn server_verifier(
     authorities: RootCertStore,
     provider: Arc<CryptoProvider>,
 ) -> Result<Arc<dyn ServerCertVerifier>, VerifierBuilderError> {
@@ -41,7 +41,7 @@ pub(crate) fn server_verifier(
 
 impl<V: ?Sized> SelfSigned<V> {
     /// `chain` must use the same authorities.
-    pub(crate) fn new(authorities: Arc<RootCertStore>, chain: Arc<V>) -> Self {
+    pub fn new(authorities: Arc<RootCertStore>, chain: Arc<V>) -> Self {
         SelfSigned { authorities, chain }
     }
 

@@ -12,7 +12,7 @@ use rustls::crypto::CryptoProvider;
 use super::check::{Presented, Rule, Verdict};
 use super::pem::Pem;
 use super::self_signed::server_verifier;
-use crate::config::{Environment as _, ProcessEnvironment};
+use crate::{Environment as _, ProcessEnvironment};
 
 /// Where distributions keep the bundle.
 pub(crate) const BUNDLES: [&str; 4] = [
@@ -23,7 +23,7 @@ pub(crate) const BUNDLES: [&str; 4] = [
 ];
 
 /// The file in which OpenSSL looks for authorities.
-pub(crate) fn bundle() -> String {
+pub fn bundle() -> String {
     let found = BUNDLES
         .into_iter()
         .find(|it| std::path::Path::new(it).exists());

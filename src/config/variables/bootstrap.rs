@@ -26,7 +26,7 @@ pub(super) fn add(rows: &mut Rows) {
     rows.add("bootstrap.dcs.synchronous_mode", BooleanOr(&["quorum"]))
         .default("off")
         .about("Synchronous replication.");
-    rows.add("bootstrap.dcs.synchronous_cross_site", Choice(&crate::config::sites::CROSS_SITE_WORDS))
+    rows.add("bootstrap.dcs.synchronous_cross_site", Choice(&crate::sites::CROSS_SITE_WORDS))
         .default("any")
         .about("From which [sites](sites.md#choose-where-commits-are-confirmed) the synchronous standbys are taken.");
     rows.add("bootstrap.dcs.slots", Dict)

@@ -16,11 +16,11 @@ use crate::config::{
     Callbacks, Config, Credentials, Dynamic, Raw, env, extensions, value, variables,
 };
 use crate::moving::{self, Move, Route};
-use crate::postgres::Settings;
 use crate::postgres::files::params::{Parameters, is_controlled};
 use crate::postgres::files::version_rules;
-use crate::postgres::moving::{CONTROL_DATABASE, Source};
+use crate::postgres::{Settings, SourceLogin};
 use crate::types::Role;
+use howdah_moving::{CONTROL_DATABASE, Source};
 
 use super::extensions::Extensions;
 
@@ -513,7 +513,19 @@ fn typed(config: &Config, section: Map<String, Value>, warnings: &mut Vec<String
         rewind: local.authentication.rewind.as_ref().map(plain),
         source: (config.bootstrap.import.as_ref())
             .filter(|import| import.follow == Some(Route::Physical))
-            .and_then(|import| Source::new(&import.from).ok().map(Box::new)),
+            .and_then(|import| Source::new(&import.from).ok())
+            .map(
+                |Source {
+                     upstream,
+                     credentials,
+                     ..
+                 }| {
+                    Box::new(SourceLogin {
+                        upstream,
+                        credentials,
+                    })
+                },
+            ),
         pgpass: local.pgpass.clone(),
         shared_pgpass: local.shared_pgpass.clone(),
         krbsrvname: read.text("krbsrvname"),

@@ -157,18 +157,3 @@ fn facts_of(control: &ControlData, data_dir: &Path) -> Control {
         backup_label: data_dir.join("backup_label").exists(),
     }
 }
-
-/// Replaces a file in the data directory. Returns `false` if there is no data yet.
-pub(in crate::host) fn write_into_data(
-    data_dir: &Path,
-    name: &str,
-    text: &str,
-) -> std::io::Result<bool> {
-    if !data_dir.join("PG_VERSION").exists() {
-        return Ok(false);
-    }
-    let mode = crate::postgres::files::write::file_mode(data_dir);
-    let path = data_dir.join(name);
-    let draft = path.with_extension("json.new");
-    crate::support::durable::replace(&path, &draft, mode, text.as_bytes()).map(|()| true)
-}

@@ -17,9 +17,9 @@ use crate::postgres::files::{promotion_deadline, write};
 use super::arguments::{self, Arguments};
 use super::effective::Effective;
 use super::extensions;
-use super::files::write_into_data;
 use super::keepalives;
 use super::plan::StartAs;
+use crate::postgres::files::own_file::write_into_data;
 
 use crate::host::{Agent, FILE_IO_TIMEOUT, Host};
 

@@ -8,14 +8,13 @@ use std::time::Duration;
 use anyhow::{Context as _, anyhow, bail};
 use serde_json::Value;
 
-use super::import::Findings;
 use super::opening::InitialContents;
 use super::restore::DataOrigin;
+use crate::backup::restore::end_of_archive;
 use crate::ha::observation::JobEnd;
 use crate::host::instance::plan::{Layout, Restored, StartAs};
 use crate::host::instance::server_files::ServerFiles;
 use crate::host::job::Ended;
-use crate::host::tasks::backups::end_of_archive;
 use crate::postgres::copies;
 use crate::postgres::directory;
 use crate::postgres::files::params::{Parameters, PendingRestart};
@@ -28,12 +27,13 @@ use crate::postgres::scripts;
 use crate::postgres::sql::Target;
 use crate::postgres::stop::{self, Mode};
 use crate::postgres::{LocalHost, Settings, bootstrap, files::write};
+use howdah_moving::import::Findings;
 
 use super::JobContext;
 
 impl JobContext {
     pub(super) async fn bootstrap(&self) -> anyhow::Result<Ended> {
-        self.rest_if_cancelled().await;
+        self.for_import().rest_if_cancelled().await;
         let stop = async {
             if let Some(postmaster) = self.postmaster() {
                 let limit = Some(Duration::from_secs(10));
@@ -173,7 +173,9 @@ impl JobContext {
         let bootstrap = &self.plan.bootstrap;
         // Import first, so that the configured users and databases override the imported ones.
         let imported = match &bootstrap.import {
-            Some(import) => Some(Box::pin(self.import(import, &closed.settings)).await?),
+            Some(import) => {
+                Some(Box::pin(self.for_import().import(import, &closed.settings)).await?)
+            }
             None => None,
         };
         let official = bootstrap.official;
@@ -234,7 +236,12 @@ impl JobContext {
             provision::database(settings, database).await?;
         }
         if let Some(application) = &self.plan.bootstrap.application {
-            provision::application(settings, application, self.new_move().is_some()).await?;
+            provision::application(
+                settings,
+                application,
+                self.for_import().new_move().is_some(),
+            )
+            .await?;
         }
         if let Some(command) = &self.plan.bootstrap.post_bootstrap {
             bootstrap::post_bootstrap(settings, command, self.version).await?;
@@ -301,7 +308,7 @@ impl JobContext {
                 self.end_of_recovery().await?;
             }
             match (origin, restore_command_without_target(section)) {
-                (DataOrigin::Backup(recovered), _) => self.check_recovery(recovered).await?,
+                (DataOrigin::Backup(recovered), _) => recovered.check(self).await?,
                 (DataOrigin::Method, Some(command)) => {
                     end_of_archive::probe(settings, command).await?
                 }

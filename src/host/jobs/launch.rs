@@ -6,6 +6,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use anyhow::{Context as _, Error, bail};
 
 use crate::backup::options::is_fetch;
+use crate::backup::task::ownership::close_gate;
 use crate::clock;
 use crate::config::secrets;
 use crate::ha::decision::Data;
@@ -15,7 +16,6 @@ use crate::host::instance::extensions;
 use crate::host::instance::lineage::remote_timeline;
 use crate::host::instance::plan::{Layout, StartAs};
 use crate::host::job::{Ended, Reporter};
-use crate::host::tasks::backups::ownership::close_gate;
 use crate::mutex::lock;
 use crate::postgres::directory;
 use crate::postgres::files::conninfo;

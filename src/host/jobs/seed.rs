@@ -4,11 +4,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::backup::options::Address;
-use crate::backup::restoring::{self, Leader};
+use crate::backup::pgbackrest;
+use crate::backup::repository::scan::Reader;
+use crate::backup::restore::choice::{self, Leader};
+use crate::backup::restore::source;
+use crate::backup::task::{REPLICA_METHOD, role};
 use crate::ha::observation::Upstream;
 use crate::host::instance::plan::address_of;
-use crate::host::tasks::backups::survey::Reader;
-use crate::host::tasks::backups::{REPLICA_METHOD, program, role, source};
 use crate::postgres::clone::{CustomMethod, Method};
 use crate::postgres::sql::Target;
 use crate::types::Timeline;
@@ -51,19 +53,19 @@ impl JobContext {
                 return None;
             }
         };
-        let trust = role::trust(&self.view.borrow())?;
+        let trust = role::trust(&**self.view.borrow())?;
         if trust.barred(Some(&leader.system_id)) >= Some(leader.timeline) {
             return None;
         }
         let own = Address::of(backup, &settings.data_dir);
-        let inventory = match program::info(&own).await {
+        let inventory = match pgbackrest::info(&own).await {
             Ok(inventory) => inventory,
             Err(error) => {
                 tracing::warn!("this replica is not created from a backup: {error}");
                 return None;
             }
         };
-        let last = restoring::seed(&inventory, &leader, backup.replica_wal)?;
+        let last = choice::seed(&inventory, &leader, backup.replica_wal)?;
         Some(method(own.restore(last, &settings.data_dir)))
     }
 

@@ -172,7 +172,7 @@ impl Reader {
             view.settings.synchronous_mode != SynchronousMode::Off && view.is_leader(clock::now());
         match hazards::query(session).await {
             Ok(hazards) => {
-                let found = hazards.findings(is_promised);
+                let found = crate::view::production::hazards::findings(&hazards, is_promised);
                 for new in found.iter().filter(|it| !self.hazards.contains(it)) {
                     tracing::warn!("{}. {}", new.problem, new.remedy);
                 }

@@ -1,9 +1,9 @@
 //! What the two routes need beyond a copy.
 
 use super::{Database, Here, LIVE, LOGICAL, PHYSICAL, Survey, Way, listed};
-use crate::postgres::moving::relations::{self, IS_USERS};
-use crate::postgres::moving::{CONTROL_DATABASE, Source, fence};
 use crate::postgres::process::binaries::{self, ChildKind};
+use crate::relations::{self, IS_USERS};
+use crate::{CONTROL_DATABASE, Source, fence};
 
 impl Survey {
     pub(super) async fn check_routes(

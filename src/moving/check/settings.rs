@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::{ALL_WAYS, IMPORT, LOGICAL, PHYSICAL, Survey, Way, listed};
 use crate::config::limits;
-use crate::postgres::moving::server_settings::{self, Kind, Setting};
+use crate::server_settings::{self, Kind, Setting};
 
 /// The settings that are taken over because they change what a query answers.
 const CARRIED: [&str; 4] = [

@@ -1,46 +1,43 @@
 //! Completes a new cluster's dynamic configuration with what the copy has found: the source's settings, and the record of a move.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use anyhow::Context as _;
 use serde_json::Value;
 
-use crate::config::{Dynamic, env, value};
-use crate::host::DYNAMIC_CACHE_FILE;
-use crate::host::instance::effective::Effective;
-use crate::host::instance::files::write_into_data;
-use crate::host::jobs::JobContext;
+use super::NewCluster;
+use crate::config::{Dynamic, dynamic, env, value};
 use crate::moving::{Move, Phase};
+use crate::postgres::files::own_file::write_into_data;
 
 /// What a copy adds to the configuration.
 #[derive(Debug, Default)]
-pub(in crate::host::jobs) struct Findings {
-    pub(super) parameters: BTreeMap<String, String>,
+pub struct Findings {
+    pub parameters: BTreeMap<String, String>,
     /// The move, with its databases.
     pub(super) record: Option<Move>,
 }
 
-impl JobContext {
+impl NewCluster<'_> {
     /// The record of the move that this job is to begin.
-    pub(in crate::host::jobs) fn new_move(&self) -> Option<Move> {
-        let (_, initial) = self.initial.as_deref()?;
-        Move::of(initial).filter(|it| it.phase == Phase::Copying)
+    #[must_use]
+    pub fn new_move(&self) -> Option<Move> {
+        Move::of(self.initial?).filter(|it| it.phase == Phase::Copying)
     }
 
-    /// Returns a copy of this `JobContext` that runs with the completed configuration, and that configuration. The user's own settings stay, except
-    /// for limits that are too low for a move.
-    pub(in crate::host::jobs) fn with_findings(
-        &self,
-        findings: &Findings,
-    ) -> anyhow::Result<(JobContext, Option<Box<Dynamic>>)> {
-        let Some((config, initial)) = self.initial.as_deref() else {
+    /// Completes the initial configuration, or returns `None` if the store has one. The user's own settings stay, except for limits that are too low
+    /// for a move.
+    ///
+    /// # Errors
+    /// Fails if the result is invalid or cannot be saved.
+    pub fn configuration_with(&self, findings: &Findings) -> anyhow::Result<Option<Box<Dynamic>>> {
+        let Some(initial) = self.initial else {
             for (name, theirs) in &findings.parameters {
                 tracing::warn!(
                     "the source's {name} = {theirs} is not taken over, because the store has a configuration already"
                 );
             }
-            return Ok((self.clone(), None));
+            return Ok(None);
         };
         let mut document = initial.clone();
         for (name, theirs) in &findings.parameters {
@@ -50,7 +47,7 @@ impl JobContext {
                     .zip(theirs.parse::<i64>().ok())
                     .is_some_and(|(ours, theirs)| theirs > ours)
             };
-            match self.plan.effective.parameters.get(name) {
+            match self.parameters.get(name) {
                 Some(ours) if ours == theirs => {}
                 Some(ours) if !(findings.record.is_some() && is_higher(ours)) => {
                     tracing::warn!(
@@ -76,17 +73,10 @@ impl JobContext {
             Dynamic::read(&document).context("complete the dynamic configuration")?;
         // The next agent starts from this file if the store has not got the configuration by then.
         write_into_data(
-            &self.settings().data_dir,
-            DYNAMIC_CACHE_FILE,
+            &self.settings.data_dir,
+            dynamic::CACHE_FILE,
             &Value::Object(document).to_string(),
         )?;
-        let mut configured = self.clone();
-        let effective = &mut Arc::make_mut(&mut configured.plan).effective;
-        for (name, setting) in Effective::build(config, &dynamic, None).0.parameters.iter() {
-            if findings.parameters.contains_key(name) {
-                effective.parameters.set(name, setting);
-            }
-        }
-        Ok((configured, Some(Box::new(dynamic))))
+        Ok(Some(Box::new(dynamic)))
     }
 }

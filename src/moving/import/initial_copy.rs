@@ -1,52 +1,45 @@
-//! The copy with which a move begins. It leaves slots at the source from which the leader goes on (`tasks::moving`).
+//! The copy with which a move begins. It leaves slots at the source from which the leader goes on ([`crate::task`]).
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use howdah_member::task::MemberView;
 
+use super::NewCluster;
 use super::configuration::Findings;
+use crate::check::{self, Here, Survey};
 use crate::config::import::Import;
-use crate::ha::observation::Upstream;
-use crate::host::instance::plan::address_of;
-use crate::host::job::{Ended, Reporter};
-use crate::host::jobs::JobContext;
 use crate::moving::{Move, Route};
-use crate::postgres::moving::check::{self, Here, Survey};
-use crate::postgres::moving::slots::{self, Temporary};
-use crate::postgres::moving::tools::Tools;
-use crate::postgres::moving::{Broken, Source, fence, files};
+use crate::postgres::files::conninfo::Upstream;
 use crate::postgres::sql::Target;
-use crate::view::moving::Report;
-use crate::view::node::NodeView;
+use crate::report::Report;
+use crate::slots::{self, Temporary};
+use crate::tools::Tools;
+use crate::{Broken, Source, fence, files};
 
 const WAL_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// How long the source may take to be cleaned up, which needs locks on its tables.
 const CLEAN_TIMEOUT: Duration = Duration::from_secs(300);
 
-fn is_cancelled(view: &Arc<NodeView>) -> bool {
-    let stored = view
-        .snapshot
-        .as_ref()
-        .and_then(|it| it.cluster.config.as_ref());
+fn is_cancelled(view: &dyn MemberView) -> bool {
+    let stored = view.last_cluster().and_then(|it| it.config.as_ref());
     stored
         .and_then(|it| Move::of(&it.data))
         .is_some_and(|it| it.phase.is_cancelled())
 }
 
-impl JobContext {
+impl NewCluster<'_> {
     /// Changes what `move status` shows.
     pub(super) fn report_move(&self, change: impl FnOnce(&mut Report)) {
-        if let Some(moves) = &self.view.borrow().moves {
-            moves
-                .report
-                .send_modify(|report| change(Arc::make_mut(report)));
+        if let Some(report) = &self.report {
+            report.send_modify(|report| change(Arc::make_mut(report)));
         }
     }
 
     /// Never returns once the move is cancelled. A failure would end the agent, which is needed to answer `patronictl move`.
-    pub(in crate::host::jobs) async fn rest_if_cancelled(&self) {
-        if is_cancelled(&self.view.borrow()) {
+    pub async fn rest_if_cancelled(&self) {
+        if is_cancelled(&*self.view.get()) {
             tracing::warn!(
                 "the move is cancelled, so nothing is copied; remove the members and their volumes"
             );
@@ -91,7 +84,7 @@ impl JobContext {
             .await
             .context("remove an earlier attempt's objects from the source")?;
         self.report_move(|report| report.activity = Some("beginning the copy".to_owned()));
-        let mut view = self.view.subscribe();
+        let mut view = self.view.clone();
         let outcome = tokio::select! {
             biased;
             true = async { view.wait_for(is_cancelled).await.is_ok() } => Err(anyhow::anyhow!("the move is cancelled")),
@@ -110,21 +103,17 @@ impl JobContext {
         outcome
     }
 
-    /// Clones a server. If that begins a physical move, the source is checked and prepared first.
-    pub(in crate::host::jobs) async fn clone_server(
+    /// Begins a physical move. The source is checked and prepared before `copy_files` runs.
+    ///
+    /// # Errors
+    /// Fails if the check finds an obstacle, if the copy fails, or if the move is cancelled.
+    pub async fn copy_physically<T>(
         &self,
-        from: &Upstream,
-        reporter: &Reporter,
-    ) -> anyhow::Result<Ended> {
-        if matches!(from, Upstream::Remote { .. }) {
-            self.rest_if_cancelled().await;
-        }
-        let (Some(mut record), Some(import), Upstream::Remote { .. }) =
-            (self.new_move(), &self.plan.bootstrap.import, from)
-        else {
-            return Box::pin(self.copy_from(from, None, reporter)).await;
-        };
-        let (settings, way) = (self.settings(), Some(Route::Physical));
+        import: &Import,
+        mut record: Move,
+        copy_files: impl Future<Output = anyhow::Result<T>>,
+    ) -> anyhow::Result<(T, Findings)> {
+        let (settings, way) = (self.settings, Some(Route::Physical));
         let checked = async {
             let here = Here {
                 settings,
@@ -169,7 +158,7 @@ impl JobContext {
                 }
             }
             let slot = Temporary::physical(&source, format!("{name}_copy")).await?;
-            let ended = Box::pin(self.copy_from(from, None, reporter)).await?;
+            let ended = copy_files.await?;
             // The copy is good without it, and the leader creates a slot that is missing.
             if let Err(error) = slot.keep_as(name).await {
                 tracing::warn!("{error:#}");
@@ -181,20 +170,19 @@ impl JobContext {
             parameters: survey.parameters(way),
             record: Some(record),
         };
-        let (_, dynamic) = self.with_findings(&findings)?;
-        Ok(Ended { dynamic, ..ended })
+        Ok((ended, findings))
     }
 
     /// Fits a fresh copy of another cluster's server to this host, before it is started. Without a move, it names what a promotion will not keep.
-    pub(in crate::host::jobs) async fn adopt_remote(&self, from: &Upstream) -> anyhow::Result<()> {
-        let (Upstream::Remote { .. }, Some(address)) = (from, address_of(from)) else {
-            return Ok(());
-        };
-        let settings = self.settings();
-        if settings.source_at(&address).is_some() {
+    ///
+    /// # Errors
+    /// Fails if the copy's files cannot be changed.
+    pub async fn adopt_remote(&self, address: &Upstream) -> anyhow::Result<()> {
+        let settings = self.settings;
+        if settings.source_at(address).is_some() {
             return files::forget_host(settings);
         }
-        if self.plan.effective.is_production {
+        if self.is_production {
             files::forget_certificate(settings)?;
         }
         if files::has_unlogged(&settings.data_dir) {
@@ -203,12 +191,12 @@ impl JobContext {
             );
         }
         let target =
-            Target::remote(&address, &settings.database, &settings.replication).replication();
+            Target::remote(address, &settings.database, &settings.replication).replication();
         let level = async { target.connect().await?.simple("SHOW wal_level").await };
         let is_logical = level
             .await
             .is_ok_and(|rows| rows.concat() == [Some("logical".to_owned())]);
-        if is_logical && self.plan.effective.parameters.get("wal_level") != Some("logical") {
+        if is_logical && self.parameters.get("wal_level") != Some("logical") {
             tracing::warn!(
                 "the source has wal_level = logical, and this cluster does not; to keep it, set it with `patronictl edit-config` before the promotion"
             );

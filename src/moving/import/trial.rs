@@ -8,9 +8,9 @@ use anyhow::{Context as _, bail};
 use serde_json::Value;
 
 use super::{DEFAULT_DATABASE, Importer};
+use crate::check::{DUMPS, Extension, Survey};
 use crate::config::extensions;
 use crate::postgres::files::validate;
-use crate::postgres::moving::check::{DUMPS, Extension, Survey};
 use crate::postgres::process::binaries;
 use crate::postgres::{Credentials, Settings, copies, provision, ready};
 use crate::support::causes;
@@ -22,7 +22,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(60);
 const START_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Adds what the trial finds to the survey, or that it could not be made.
-pub(crate) async fn load_schemas(survey: &mut Survey, settings: &Settings, version: PgVersion) {
+pub async fn load_schemas(survey: &mut Survey, settings: &Settings, version: PgVersion) {
     if let Err(error) = Box::pin(on_scratch_server(survey, settings, version)).await {
         survey.note(
             DUMPS,

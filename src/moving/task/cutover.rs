@@ -9,18 +9,17 @@ use super::following::{FLUSHED_SQL, replayed_sql};
 use super::run::{Run, Side};
 use super::{Mover, update_report, within};
 use crate::clock;
+use crate::late::{self, Owners};
 use crate::moving::{Move, Route};
-use crate::postgres::moving::late::{self, Owners};
-use crate::postgres::moving::relations;
-use crate::postgres::moving::subscription::{self, Pair};
-use crate::postgres::moving::verify::{self, CATCH_UP_TIMEOUT};
-use crate::postgres::moving::{
-    self, CONTROL_DATABASE, POLL_INTERVAL, await_position, catalog, emit_marker, fence, listed,
-    position, texts,
-};
 use crate::postgres::sql::Session;
 use crate::postgres::{Settings, bootstrap, pooler};
-use crate::view::node::SynchronousMode;
+use crate::relations;
+use crate::subscription::{self, Pair};
+use crate::verify::{self, CATCH_UP_TIMEOUT};
+use crate::{
+    CONTROL_DATABASE, POLL_INTERVAL, await_position, catalog, emit_marker, fence, listed, position,
+    texts,
+};
 
 /// How long the members may take for a promotion, or to catch up.
 const MEMBERS_TIMEOUT: Duration = Duration::from_secs(60);
@@ -44,7 +43,7 @@ impl Mover {
             record.databases = fence::all_databases(&source).await?;
             let (theirs, ours) = (
                 source.session(&source.first).await?,
-                moving::local(&settings, CONTROL_DATABASE).await?,
+                crate::local(&settings, CONTROL_DATABASE).await?,
             );
             ensure!(
                 ours.is_in_recovery().await?,
@@ -108,7 +107,7 @@ impl Mover {
 
     pub(super) async fn verify(&self, run: &mut Run) -> anyhow::Result<()> {
         ensure!(
-            !self.context.view.borrow().settings.pause,
+            !self.context.view.get().is_paused(),
             "the cluster is paused; run `patronictl resume` first"
         );
         self.doing(Some("catching up with the source".to_owned()));
@@ -233,7 +232,7 @@ impl Mover {
     /// Returns a session with the primary, once that can enter every database.
     pub(super) async fn await_promotion(&self, record: &Move) -> anyhow::Result<Session> {
         let settings = self.context.settings();
-        let control = moving::local(&settings, &settings.database).await?;
+        let control = crate::local(&settings, &settings.database).await?;
         let promoted = async {
             while control.is_in_recovery().await? {
                 tokio::time::sleep(POLL_INTERVAL).await;
@@ -272,7 +271,7 @@ impl Mover {
             database: self.own_database.clone(),
             ..settings.clone()
         };
-        let own = moving::local(&settings, &settings.database).await?;
+        let own = crate::local(&settings, &settings.database).await?;
         bootstrap::create_users(own.client(), &settings, control.version().await?).await?;
         fence::adopt_role(&own).await?;
         let password = self.pooler_password.borrow().clone();
@@ -294,12 +293,11 @@ impl Mover {
                 .standbys()
                 .iter()
                 .any(|it| it.tags.nosync != Some(true) && !it.tags.never_leads());
-            let view = self.context.view.borrow().clone();
+            let view = self.context.view.get();
             let is_recorded = view
-                .snapshot
-                .as_ref()
-                .is_some_and(|it| !it.cluster.sync.standbys.is_empty());
-            let is_needed = may_confirm && view.settings.synchronous_mode != SynchronousMode::Off;
+                .last_cluster()
+                .is_some_and(|it| !it.sync.standbys.is_empty());
+            let is_needed = may_confirm && view.is_synchronous();
             if view.takes_writes(clock::now())
                 && (!is_needed || (is_recorded && !confirming.is_empty()))
             {
@@ -312,7 +310,7 @@ impl Mover {
 }
 
 async fn open_database(settings: &Settings, record: &Move, database: &str) -> anyhow::Result<()> {
-    let local = moving::local(settings, database).await?;
+    let local = crate::local(settings, database).await?;
     ensure!(
         late::mark_of(&local).await? == Some(mark(record)),
         "this leader lacks the source's last changes to the database {database}"

@@ -1,18 +1,17 @@
 //! Shows the user what the source's logins would find different here, and stops a cutover at what they have not accepted.
 
 use anyhow::{Context as _, ensure};
+use serde_json::Map;
 
 use super::Mover;
 use super::run::Run;
 use crate::config::Dynamic;
-use crate::host::instance::effective::Effective;
+use crate::logins::Comparison;
 use crate::moving::{self, Route};
-use crate::postgres::moving::logins::Comparison;
-use crate::postgres::moving::subscription::Pair;
-use crate::postgres::moving::tools::Tools;
-use crate::postgres::moving::{fence, server_settings};
-use crate::types::Role;
-use crate::view::moving::fingerprint;
+use crate::report::fingerprint;
+use crate::subscription::Pair;
+use crate::tools::Tools;
+use crate::{fence, server_settings};
 
 impl Mover {
     pub(super) async fn compare(&self, run: &mut Run) -> anyhow::Result<()> {
@@ -25,20 +24,15 @@ impl Mover {
         let mut opened = self
             .context
             .view
-            .borrow()
-            .configuration
-            .as_deref()
-            .cloned()
+            .get()
+            .configuration()
+            .map(|it| Map::clone(it))
             .unwrap_or_default();
         opened.shift_remove(moving::KEY);
-        let rules = Effective::build(
-            &self.config,
-            &Dynamic::read(&opened)?.0,
-            Some(Role::Primary),
-        )
-        .0
-        .pg_hba
-        .unwrap_or_default();
+        let rules = self
+            .context
+            .host
+            .access_rules(&self.config, &Dynamic::read(&opened)?.0);
         let tools = Tools::connect(
             &bootstrap.import.as_ref().context("no source is set")?.from,
             &settings,

@@ -10,15 +10,13 @@ use super::run::Run;
 use super::steps::{CLEAN_TIMEOUT, SOURCE_TIMEOUT};
 use super::{Mover, RETRY_DELAY, cutover, within};
 use crate::cluster::wire;
+use crate::late::{self, Owners};
 use crate::moving::{Move, Phase, Route, retreat};
 use crate::peers::Members;
-use crate::postgres::moving::late::{self, Owners};
-use crate::postgres::moving::{
-    self, Broken, Source, fence, listed, relations, sequences, subscription,
-};
 use crate::postgres::pooler::IS_LOOKUP_DATABASE;
-use crate::stores::{Document, Expect, Freshness, Write};
 use crate::support::causes;
+use crate::{Broken, Source, fence, listed, relations, sequences, subscription};
+use howdah_member::dcs::{Document, Expect, Freshness, Write};
 
 /// The least time that the cluster gets to open, if the move can go on following afterwards.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -116,21 +114,21 @@ impl Mover {
         ));
         let (cluster, view) = (
             self.store.load(Freshness::Latest).await?,
-            self.context.view.borrow().clone(),
+            self.context.view.get(),
         );
         ensure!(
-            !view.settings.pause,
+            !view.is_paused(),
             "the cluster is paused; run `patronictl resume` first"
         );
         let members = &Members::new(
             self.context.client.clone(),
-            &view.scope,
+            view.scope(),
             cluster.system_ids(),
         );
         let others = cluster
             .members
             .values()
-            .filter(|it| it.name != view.name)
+            .filter(|it| it.name != *view.name())
             .map(|member| async move {
                 let (client, url) = (
                     members.member(&member.name),
@@ -154,7 +152,7 @@ impl Mover {
             });
         let source = self.source().ok();
         let (own, others) = tokio::join!(answers(source.as_ref()), join_all(others));
-        for (name, reaches) in [(&view.name, Some(own))].into_iter().chain(others) {
+        for (name, reaches) in [(view.name(), Some(own))].into_iter().chain(others) {
             match reaches {
                 Some(false) => {}
                 Some(true) if phase == Phase::Salvaging => {
@@ -186,7 +184,7 @@ impl Mover {
         let all = format!(
             "SELECT datname FROM pg_database WHERE datallowconn AND datconnlimit <> -2 AND datname !~ '^template[01]$' AND NOT {IS_LOOKUP_DATABASE}"
         );
-        let mut databases = moving::texts(&control, &all).await?;
+        let mut databases = crate::texts(&control, &all).await?;
         if record.databases.is_empty() {
             record.databases.clone_from(&databases);
         }
@@ -194,7 +192,7 @@ impl Mover {
         databases.retain(|it| record.route == Route::Physical || record.databases.contains(it));
         for database in &databases {
             let (local, mut owners) = (
-                moving::local(&settings, database).await?,
+                crate::local(&settings, database).await?,
                 Owners::new(&settings, database),
             );
             let is_drained = late::mark_of(&local).await? == Some(cutover::mark(record));

@@ -9,15 +9,13 @@ use super::run::Side;
 use super::{Mover, update_report, within};
 use crate::clock;
 use crate::cluster::Member;
+use crate::late::{self, Origin};
 use crate::moving::{Move, Route};
-use crate::postgres::moving::late::{self, Origin};
-use crate::postgres::moving::subscription::Pair;
-use crate::postgres::moving::{
-    self, Broken, CONTROL_DATABASE, POLL_INTERVAL, Source, catalog, position, slots, verify,
-};
 use crate::postgres::sql::Session;
+use crate::report::Stall;
+use crate::subscription::Pair;
 use crate::types::{Lsn, Moment};
-use crate::view::moving::Stall;
+use crate::{Broken, CONTROL_DATABASE, POLL_INTERVAL, Source, catalog, position, slots, verify};
 
 const ROUND_INTERVAL: Duration = Duration::from_secs(2);
 /// The schema is compared in every so many rounds, because that reads the source's catalogs.
@@ -39,7 +37,7 @@ pub(super) const FLUSHED_SQL: &str = "SELECT pg_current_wal_flush_lsn()";
 /// A query for the position up to which this standby has applied its source's WAL. It selects none unless the standby streams the source's
 /// timeline, because a copy that has diverged may be at a higher position.
 pub(super) async fn replayed_sql(source: &Session) -> anyhow::Result<String> {
-    let timeline = moving::texts(
+    let timeline = crate::texts(
         source,
         "SELECT left(pg_walfile_name(pg_current_wal_lsn()), 8)",
     )
@@ -89,7 +87,7 @@ impl Mover {
                     .wait_for(|it| it.lag.is_some())
                     .await?,
             );
-            let mut logged = crate::host::log_dedup::LogDedup::default();
+            let mut logged = howdah_member::agent::log_dedup::LogDedup::default();
             loop {
                 match Box::pin(self.keep_unstreamed(record)).await {
                     Err(error) if error.is::<Broken>() => return Err(error),
@@ -149,8 +147,8 @@ impl Mover {
         let me = self
             .context
             .view
-            .borrow()
-            .name
+            .get()
+            .name()
             .application_name()
             .into_owned();
         let theirs = source.session(&source.first).await?;
@@ -177,7 +175,7 @@ impl Mover {
                     Route::Physical => {
                         slots::provide_physical(&theirs, &record.name, &me).await?;
                         position(
-                            &moving::local(&settings, CONTROL_DATABASE).await?,
+                            &crate::local(&settings, CONTROL_DATABASE).await?,
                             &replayed_sql(&theirs).await?,
                         )
                         .await?
@@ -201,7 +199,7 @@ impl Mover {
                 let stall = progress.note(is_receiving, applied, end, clock::now());
                 self.progress.set(progress);
                 if let (Some(Stall::StandsStill), Some(pair)) = (stall, pairs.first()) {
-                    moving::evict_blockers(&pair.local).await?;
+                    crate::evict_blockers(&pair.local).await?;
                 }
                 if let Some(stall) = stall.filter(|_| stall != self.report.borrow().stall) {
                     tracing::warn!("move: {stall}");
@@ -264,13 +262,13 @@ impl Mover {
 
     /// The other members that stream from the leader when all is well.
     pub(super) fn standbys(&self) -> Vec<Member> {
-        let view = self.context.view.borrow();
+        let view = self.context.view.get();
         let members = view
-            .snapshot
-            .iter()
-            .flat_map(|it| it.cluster.members.values());
+            .last_cluster()
+            .into_iter()
+            .flat_map(|it| it.members.values());
         let direct = members.filter(|it| {
-            it.name != view.name && !it.tags.nostream && it.tags.replicatefrom.is_none()
+            it.name != *view.name() && !it.tags.nostream && it.tags.replicatefrom.is_none()
         });
         direct.cloned().collect()
     }
@@ -282,13 +280,13 @@ impl Mover {
         );
         let mut pause = POLL_INTERVAL;
         loop {
-            let (holding, standbys) = (moving::texts(local, &query).await?, self.standbys());
+            let (holding, standbys) = (crate::texts(local, &query).await?, self.standbys());
             let holds = |member: &&Member| {
                 holding
                     .iter()
                     .any(|name| *name == *member.name.application_name())
             };
-            let is_known = self.context.view.borrow().snapshot.is_some();
+            let is_known = self.context.view.get().last_cluster().is_some();
             if is_known && 2 * (1 + standbys.iter().filter(holds).count()) > 1 + standbys.len() {
                 return Ok(());
             }

@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 
+use crate::fence::Control;
+use crate::late::{self, Origin, Owners};
 use crate::moving::{Move, Route};
-use crate::postgres::moving::fence::Control;
-use crate::postgres::moving::late::{self, Origin, Owners};
-use crate::postgres::moving::relations::Relation;
-use crate::postgres::moving::subscription::Pair;
-use crate::postgres::moving::{catalog, large_objects, verify};
+use crate::relations::Relation;
+use crate::subscription::Pair;
 use crate::types::Moment;
+use crate::{catalog, large_objects, verify};
 
 /// What the steps of one plan pass on to each other.
 pub(super) struct Run {

@@ -8,11 +8,11 @@ use anyhow::{Context as _, ensure};
 use super::run::Run;
 use super::{Mover, update_report, within};
 use crate::clock;
+use crate::fence::{self, Control};
+use crate::loader;
 use crate::moving::{Move, Phase, Route, Step};
-use crate::postgres::loader;
-use crate::postgres::moving::fence::{self, Control};
-use crate::postgres::moving::{self, late, listed, relations, subscription};
-use crate::view::moving::{Report, Stall};
+use crate::report::{Report, Stall};
+use crate::{late, listed, relations, subscription};
 
 /// How long the source may take for a few short statements.
 pub(super) const SOURCE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -42,8 +42,8 @@ impl Mover {
         loop {
             tokio::time::sleep(EVICTION_INTERVAL).await;
             let settings = self.context.settings();
-            if let Ok(local) = moving::local(&settings, &settings.database).await {
-                while moving::evict_blockers(&local).await.is_ok() {
+            if let Ok(local) = crate::local(&settings, &settings.database).await {
+                while crate::evict_blockers(&local).await.is_ok() {
                     tokio::time::sleep(EVICTION_INTERVAL).await;
                 }
             }
@@ -66,7 +66,7 @@ impl Mover {
             Step::Salvage => self.salvage(run).await?,
             Step::Fence if run.record.phase == Phase::Guarding => {
                 let fencing = async {
-                    let local = moving::local(&self.context.settings(), &self.own_database).await?;
+                    let local = crate::local(&self.context.settings(), &self.own_database).await?;
                     ensure!(
                         !run.control()?.leads_to(&local).await?,
                         "the source's address leads to this cluster; run `patronictl move finish --without-source`"
@@ -200,11 +200,10 @@ impl Mover {
             return Ok(());
         }
         let settings = self.context.settings();
-        let own = moving::local(&settings, &self.own_database).await?;
-        let open =
-            moving::texts(&own, "SELECT datname FROM pg_database WHERE datallowconn").await?;
+        let own = crate::local(&settings, &self.own_database).await?;
+        let open = crate::texts(&own, "SELECT datname FROM pg_database WHERE datallowconn").await?;
         for database in record.databases.iter().filter(|it| open.contains(it)) {
-            let local = moving::local(&settings, database).await?;
+            let local = crate::local(&settings, database).await?;
             if late::mark_of(&local).await?.is_some() {
                 subscription::remove(&local).await?;
                 relations::resume(&local).await?;

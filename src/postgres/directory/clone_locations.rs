@@ -8,12 +8,12 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use crate::clock;
-use crate::postgres::directory::disk::{self, entries};
-use crate::postgres::directory::lock;
-use crate::postgres::directory::outside::{self, LEFTOVERS_DIR, STAGING_DIR};
-use crate::postgres::directory::{self, FillMethod, Removal, free_space, remove, size};
-use crate::postgres::files::write::FileError;
-use crate::postgres::sql::{Session, Target};
+use crate::directory::disk::{self, entries};
+use crate::directory::lock;
+use crate::directory::outside::{self, LEFTOVERS_DIR, STAGING_DIR};
+use crate::directory::{self, FillMethod, Removal, free_space, remove, size};
+use crate::files::write::FileError;
+use crate::sql::{Session, Target};
 use crate::types::PgVersion;
 
 /// The name of [`LEFTOVERS_DIR`] until all files are in it. A second attempt would otherwise replace the first half with the rest.
@@ -21,15 +21,15 @@ const LEFTOVERS_DRAFT: &str = "howdah-remains.new";
 
 /// The WAL and tablespace locations of one clone.
 #[derive(Debug, Default)]
-pub(in crate::postgres) struct CloneLocations {
+pub(crate) struct CloneLocations {
     places: Vec<PathBuf>,
     /// pg_basebackup's options, rewritten to use the staging directories.
-    pub(in crate::postgres) options: Vec<String>,
+    pub options: Vec<String>,
 }
 
 /// Why a clone cannot use a WAL or tablespace location.
 #[derive(Debug, thiserror::Error)]
-pub(in crate::postgres) enum LocationError {
+pub(crate) enum LocationError {
     /// Another server uses the files in the location.
     #[error("{} is in use by another server; give this member a place of its own (options waldir and tablespace-mapping in postgresql.basebackup)", .0.display())]
     InUse(PathBuf),
@@ -51,7 +51,7 @@ pub(in crate::postgres) enum LocationError {
 impl CloneLocations {
     /// Prepares each location for the clone. `source` is asked for its tablespaces; if it does not answer, their locations must be empty. Files left
     /// by a lost data directory are moved aside, or removed if `may_delete` is set.
-    pub(in crate::postgres) async fn prepare(
+    pub(crate) async fn prepare(
         options: &[String],
         source: Option<&Target>,
         version: PgVersion,
@@ -108,7 +108,7 @@ impl CloneLocations {
     }
 
     /// Moves the parts from their staging directories to their locations. The copy in `data_dir` must be complete.
-    pub(in crate::postgres) fn settle(&self, data_dir: &Path) -> Result<(), FileError> {
+    pub(crate) fn settle(&self, data_dir: &Path) -> Result<(), FileError> {
         if self.places.is_empty() {
             return Ok(());
         }
@@ -130,7 +130,7 @@ impl CloneLocations {
     }
 
     /// Removes the staging directories of a failed copy.
-    pub(in crate::postgres) fn clear(&self) -> Result<(), FileError> {
+    pub(crate) fn clear(&self) -> Result<(), FileError> {
         let mut stages = self.places.iter().map(|place| place.join(STAGING_DIR));
         stages.try_for_each(|stage| remove(&stage, Removal::CloneStaging))
     }
@@ -229,7 +229,7 @@ async fn ask(
     statement: &str,
 ) -> Result<Vec<Vec<Option<String>>>, String> {
     #[cfg(test)]
-    if let Some(hooks) = crate::postgres::test_hooks::HOOKS.get() {
+    if let Some(hooks) = crate::test_hooks::HOOKS.get() {
         return Ok((hooks.ask_source)(statement));
     }
     let rows = source.as_ref()?.simple(statement).await;

@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 
 use crate::types::Revision;
 
-use crate::postgres::directory::with_suffix;
-use crate::postgres::files::write::{FileError, sync_directory};
+use crate::directory::with_suffix;
+use crate::files::write::{FileError, sync_directory};
 
 const MARKER_SUFFIX: &str = ".cut";
 const MARKER_FILE: &str = ".howdah-cut";

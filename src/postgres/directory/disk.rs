@@ -8,18 +8,18 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{CWD, RenameFlags, XattrFlags};
 
-use crate::postgres::files::write::FileError;
+use crate::files::write::FileError;
 
 type Result<T = ()> = std::result::Result<T, FileError>;
 
 fn call<T>(action: &'static str, path: &Path, work: impl FnOnce() -> io::Result<T>) -> Result<T> {
     #[cfg(test)]
-    let work = || crate::postgres::test_hooks::before_call(action, path).and_then(|()| work());
+    let work = || crate::test_hooks::before_call(action, path).and_then(|()| work());
     work().map_err(FileError::wrap(action, path))
 }
 
 /// The entries of a directory, or an empty list if it does not exist.
-pub(crate) fn entries(directory: &Path) -> Result<Vec<PathBuf>> {
+pub fn entries(directory: &Path) -> Result<Vec<PathBuf>> {
     let listed = match fs::read_dir(directory) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
         entries => entries.and_then(|all| all.map(|entry| Ok(entry?.path())).collect()),
@@ -27,7 +27,7 @@ pub(crate) fn entries(directory: &Path) -> Result<Vec<PathBuf>> {
     listed.map_err(FileError::wrap("read", directory))
 }
 
-pub(crate) fn parent(path: &Path) -> &Path {
+pub fn parent(path: &Path) -> &Path {
     let parent = path.parent().filter(|it| !it.as_os_str().is_empty());
     parent.unwrap_or(Path::new("."))
 }
@@ -47,13 +47,13 @@ pub(crate) fn create_private(path: &Path) -> Result {
 }
 
 /// Writes a file and syncs its content. A failure may leave it empty.
-pub(crate) fn write(path: &Path, text: &str) -> Result {
+pub fn write(path: &Path, text: &str) -> Result {
     call("write", path, || File::create(path))?;
     append(path, text)
 }
 
 /// Appends to a file, which may be missing, and syncs its content.
-pub(crate) fn append(path: &Path, text: &str) -> Result {
+pub fn append(path: &Path, text: &str) -> Result {
     let file = call("write", path, || {
         let mut file = File::options().append(true).create(true).open(path)?;
         file.write_all(text.as_bytes()).map(|()| file)
@@ -62,20 +62,20 @@ pub(crate) fn append(path: &Path, text: &str) -> Result {
 }
 
 /// Durably replaces a file in one step, by way of the file `draft`.
-pub(crate) fn replace(path: &Path, draft: &Path, text: &str) -> Result {
+pub fn replace(path: &Path, draft: &Path, text: &str) -> Result {
     write(draft, text)?;
     rename(draft, path)?;
     sync(parent(path))
 }
 
-pub(crate) fn truncate(path: &Path, length: usize) -> Result {
+pub fn truncate(path: &Path, length: usize) -> Result {
     let open = || File::options().write(true).open(path);
     call("truncate", path, || open()?.set_len(length as u64))?;
     sync(path)
 }
 
 /// Copies a file with its permissions, and syncs the copy's content.
-pub(crate) fn copy(from: &Path, to: &Path) -> Result {
+pub fn copy(from: &Path, to: &Path) -> Result {
     call("copy", from, || fs::copy(from, to).map(drop))?;
     sync(to)
 }
@@ -95,7 +95,7 @@ pub(crate) fn set_attribute(path: &Path, name: &str, text: Option<&str>) -> Resu
     sync(path)
 }
 
-pub(crate) fn rename(from: &Path, to: &Path) -> Result {
+pub fn rename(from: &Path, to: &Path) -> Result {
     call("rename", from, || fs::rename(from, to))
 }
 
@@ -108,7 +108,7 @@ pub(crate) fn move_into(paths: &[PathBuf], directory: &Path) -> Result {
 }
 
 /// Swaps two names in one step.
-pub(crate) fn swap(one: &Path, other: &Path) -> Result {
+pub fn swap(one: &Path, other: &Path) -> Result {
     let swap = || rustix::fs::renameat_with(CWD, one, CWD, other, RenameFlags::EXCHANGE);
     call("exchange", one, || Ok(swap()?))
 }
@@ -118,7 +118,7 @@ pub(crate) fn hard_link(file: &Path, link: &Path) -> Result {
 }
 
 /// Durably points a symbolic link, which may exist, at `target` in one step.
-pub(crate) fn link(target: &Path, link: &Path) -> Result {
+pub fn link(target: &Path, link: &Path) -> Result {
     let draft = super::with_suffix(link, ".link");
     remove_file(&draft)?;
     call("link", link, || std::os::unix::fs::symlink(target, &draft))?;
@@ -127,7 +127,7 @@ pub(crate) fn link(target: &Path, link: &Path) -> Result {
 }
 
 /// Makes a file's content, or the names in a directory, survive a power failure.
-pub(crate) fn sync(path: &Path) -> Result {
+pub fn sync(path: &Path) -> Result {
     call("sync", path, || File::open(path)?.sync_all())
 }
 
@@ -139,7 +139,7 @@ pub(crate) fn sync_file_system(path: &Path) -> Result {
 }
 
 /// Durably removes a file or a link, which may be missing.
-pub(crate) fn remove_file(path: &Path) -> Result {
+pub fn remove_file(path: &Path) -> Result {
     match path.symlink_metadata() {
         // On a read-only file system, removing even a missing file fails.
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -148,7 +148,7 @@ pub(crate) fn remove_file(path: &Path) -> Result {
 }
 
 /// Removes an empty directory.
-pub(crate) fn remove_dir(path: &Path) -> Result {
+pub fn remove_dir(path: &Path) -> Result {
     call("remove", path, || fs::remove_dir(path))
 }
 

@@ -13,14 +13,14 @@ use std::sync::MutexGuard;
 
 use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
 
-use crate::postgres::directory::{Removal, disk, membership, outside, remove, with_suffix};
-use crate::postgres::files::write::FileError;
+use crate::directory::{Removal, disk, membership, outside, remove, with_suffix};
+use crate::files::write::FileError;
 
 /// The marker file of a replacement on which no server has run. Just before the swap, it has the name that the old data has just after.
 const REPLACEMENT_MARKER: &str = ".howdah-replacement";
 
 /// Keeps this data from ever being taken for an unused replacement.
-pub(in crate::postgres) fn mark_in_use(data_dir: &Path) -> Result<(), FileError> {
+pub(crate) fn mark_in_use(data_dir: &Path) -> Result<(), FileError> {
     disk::remove_file(&data_dir.join(REPLACEMENT_MARKER))
 }
 
@@ -137,10 +137,7 @@ impl Replacement {
 
     /// Call this before deleting the staging or the kept directory, and hold the result. During an exchange on a mount point, both have parts of
     /// the data.
-    pub(in crate::postgres) fn settle(
-        self,
-        data_dir: &Path,
-    ) -> Result<Option<MutexGuard<'static, ()>>, FileError> {
+    pub fn settle(self, data_dir: &Path) -> Result<Option<MutexGuard<'static, ()>>, FileError> {
         let is_inside = self.is_inside(data_dir);
         is_inside.then(|| contents::settle(data_dir)).transpose()
     }

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
 use super::{FillMethod, disk, is_content, is_empty, mark_incomplete, with_suffix};
-use crate::postgres::files::write::FileError;
+use crate::files::write::FileError;
 
 /// The logger under which these lines were released.
 const LOGGER: &str = "howdah::postgres::directory";
@@ -90,11 +90,7 @@ pub(super) fn clear(data_dir: &Path) -> Result<(), FileError> {
 
 /// Runs a program that fills the directory. Partial content would be taken for foreign files, or even for a complete cluster. So whatever the
 /// directory holds counts as unfinished from here until [`super::mark_complete`], however the program ends.
-pub(in crate::postgres) async fn fill<T>(
-    data_dir: &Path,
-    method: FillMethod,
-    program: impl Future<Output = T>,
-) -> T {
+pub async fn fill<T>(data_dir: &Path, method: FillMethod, program: impl Future<Output = T>) -> T {
     let mut record = Record {
         data_dir,
         method,

@@ -11,9 +11,10 @@ use std::fs;
 use std::io::Write as _;
 use std::path::Path;
 
-use crate::postgres::directory::is_standby;
-use crate::postgres::files::write::{FileError, sync_directory};
-use crate::postgres::{Settings, files::render};
+use crate::Settings;
+use crate::directory::is_standby;
+use crate::files::render;
+use crate::files::write::{FileError, sync_directory};
 use crate::types::{MemberName, Timeline};
 
 const MARKER_FILE: &str = ".howdah-former-primary";

@@ -7,7 +7,7 @@
 use std::path::{Path, PathBuf};
 
 use super::{disk, set_aside};
-use crate::postgres::files::write::FileError;
+use crate::files::write::FileError;
 
 const MARKER_FILE: &str = ".howdah-left-behind";
 

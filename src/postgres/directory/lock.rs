@@ -14,12 +14,12 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use rustix::fs::{FlockOperation, OFlags, flock};
 use rustix::io::Errno;
 
+use crate::Settings;
+use crate::directory::outside;
+use crate::directory::with_suffix;
 use crate::mutex::lock;
-use crate::postgres::Settings;
-use crate::postgres::directory::outside;
-use crate::postgres::directory::with_suffix;
-use crate::postgres::process::pidfile::{self, Found};
-use crate::postgres::process::{self, DirectoryId, Process};
+use crate::process::pidfile::{self, Found};
+use crate::process::{self, DirectoryId, Process};
 
 /// The suffix of the lock file beside the data directory.
 const SUFFIX: &str = ".lock";
@@ -150,7 +150,7 @@ fn open_directory(path: &Path) -> io::Result<File> {
 }
 
 /// Whether a running member has locked this WAL or tablespace directory.
-pub(in crate::postgres) fn is_locked(directory: &Path) -> bool {
+pub fn is_locked(directory: &Path) -> bool {
     open_directory(directory).is_ok_and(|directory| !try_lock(&directory))
 }
 
@@ -257,7 +257,7 @@ mod tests {
     use std::process::{Child, Command};
 
     use super::*;
-    use crate::postgres::files::write::tests::settings_in;
+    use crate::files::write::tests::settings_in;
 
     /// Runs the test again in a process of its own, and returns `true` in that process. Otherwise other tests' children would inherit the lock.
     fn is_alone(test: &str) -> bool {

@@ -6,11 +6,11 @@ use std::io::ErrorKind;
 use std::path::Path;
 
 use super::{disk, with_suffix};
-use crate::postgres::files::write::FileError;
+use crate::files::write::FileError;
 
 const FILE: &str = "pg_replslot/howdah.membership";
 
-pub(crate) fn read(data_dir: &Path) -> Option<String> {
+pub fn read(data_dir: &Path) -> Option<String> {
     let path = data_dir.join(FILE);
     let text = std::fs::read_to_string(&path);
     if let Err(error) = &text
@@ -24,13 +24,13 @@ pub(crate) fn read(data_dir: &Path) -> Option<String> {
     text.ok()
 }
 
-pub(crate) fn write(data_dir: &Path, text: &str) -> Result<(), FileError> {
+pub fn write(data_dir: &Path, text: &str) -> Result<(), FileError> {
     let path = data_dir.join(FILE);
     disk::replace(&path, &with_suffix(&path, "-new"), text)
 }
 
 /// Gives new data the member's record, if there is one.
-pub(in crate::postgres) fn pass_on(text: Option<&str>, data_dir: &Path) -> Result<(), FileError> {
+pub fn pass_on(text: Option<&str>, data_dir: &Path) -> Result<(), FileError> {
     match text.map_or(Ok(()), |text| write(data_dir, text)) {
         // No server starts without that directory, and PostgreSQL's own message says so best.
         Err(error) if error.source.kind() == ErrorKind::NotFound => Ok(()),

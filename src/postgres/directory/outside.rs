@@ -7,11 +7,11 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use super::disk::entries;
-use crate::postgres::control;
-use crate::postgres::files::write::FileError;
+use crate::control;
+use crate::files::write::FileError;
 
 /// The staging directory of a running clone, inside a tablespace or WAL location. It may be removed whenever it is found.
-pub(in crate::postgres) const STAGING_DIR: &str = ".howdah-copy";
+pub(crate) const STAGING_DIR: &str = ".howdah-copy";
 
 /// The directory, inside a WAL or tablespace location, that keeps the files left there by a lost data directory.
 pub(super) const LEFTOVERS_DIR: &str = "howdah-remains";

@@ -12,9 +12,9 @@ use futures_util::future::join_all;
 
 use super::disk::{self, entries};
 use super::{Removal, remove, with_suffix};
-use crate::postgres::Settings;
-use crate::postgres::files::introspect;
-use crate::postgres::files::write::FileError;
+use crate::Settings;
+use crate::files::introspect;
+use crate::files::write::FileError;
 
 /// The settings that name such files, with the default to assume if the server's configuration cannot be read.
 const SETTINGS: [(&str, &str); 5] = [

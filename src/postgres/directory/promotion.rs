@@ -7,11 +7,11 @@
 use std::fs;
 use std::path::Path;
 
-use crate::postgres::control::{self, ControlState};
-use crate::postgres::directory::is_standby;
-use crate::postgres::files::promotion_deadline;
-use crate::postgres::files::write::FileError;
-use crate::postgres::process::pidfile::PidFile;
+use crate::control::{self, ControlState};
+use crate::directory::is_standby;
+use crate::files::promotion_deadline;
+use crate::files::write::FileError;
+use crate::process::pidfile::PidFile;
 
 const MARKER_FILE: &str = ".howdah-promotion";
 

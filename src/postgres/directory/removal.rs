@@ -6,7 +6,7 @@ use std::io;
 use std::path::Path;
 
 use super::{FillMethod, INCOMPLETE_MARKER, disk, outside};
-use crate::postgres::files::write::FileError;
+use crate::files::write::FileError;
 
 /// Why data may be deleted. Only `OwnUnfinished`, `Reinitialise` and `Configured` delete the member's data directory under its own name, and
 /// they appear in the log.

@@ -11,8 +11,8 @@ use super::{
     FillMethod, Removal, behind_link, disk, exchange, free_space, incomplete, outside, remove,
     size, unusable, with_suffix,
 };
+use crate::files::write::FileError;
 use crate::ha::observation::Damage;
-use crate::postgres::files::write::FileError;
 
 /// Moves a failed data directory to `<data_dir>.failed`, along with its external WAL directory and tablespaces. The server must be stopped. An older
 /// `.failed` is removed first.
@@ -27,7 +27,7 @@ pub fn move_aside(data_dir: &Path) -> Result<PathBuf, FileError> {
 ///
 /// # Errors
 /// A link could not be read, or its target could not be created again.
-pub(in crate::postgres) fn keep_if_served(data_dir: &Path) -> Result<(), FileError> {
+pub(crate) fn keep_if_served(data_dir: &Path) -> Result<(), FileError> {
     if incomplete(data_dir) != Some(FillMethod::Hook) {
         return Ok(());
     }

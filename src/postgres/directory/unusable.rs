@@ -7,8 +7,8 @@ use std::fs;
 use std::path::Path;
 
 use super::{disk, with_suffix};
+use crate::files::write::FileError;
 use crate::ha::observation::{Damage, Unusable};
-use crate::postgres::files::write::FileError;
 
 const FILE: &str = "PG_VERSION";
 

@@ -5,8 +5,8 @@ use std::io::{self, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-use crate::postgres::Settings;
-use crate::postgres::files::params::Parameters;
+use crate::Settings;
+use crate::files::params::Parameters;
 
 /// A file that could not be read or written.
 #[derive(Debug, thiserror::Error)]
@@ -19,10 +19,7 @@ pub struct FileError {
 }
 
 impl FileError {
-    pub(in crate::postgres) fn wrap(
-        action: &'static str,
-        path: &Path,
-    ) -> impl FnOnce(io::Error) -> FileError {
+    pub(crate) fn wrap(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> FileError {
         let path = path.to_owned();
         move |source| FileError {
             action,
@@ -119,11 +116,7 @@ pub(super) fn place(settings: &Settings, path: &Path, content: &str) -> Result<b
 }
 
 /// Writes one managed file if its content differs. Returns whether it was written.
-pub(in crate::postgres) fn place_bytes(
-    settings: &Settings,
-    path: &Path,
-    content: &[u8],
-) -> Result<bool, FileError> {
+pub fn place_bytes(settings: &Settings, path: &Path, content: &[u8]) -> Result<bool, FileError> {
     let inside = path.starts_with(&settings.data_dir);
     let mode = inside.then(|| file_mode(&settings.data_dir));
     replace(path, content, mode, owner_to_give(&settings.data_dir))
@@ -200,7 +193,7 @@ fn replace_read(
 }
 
 /// Makes a rename or removal in this directory survive a power failure.
-pub(in crate::postgres) fn sync_directory(directory: &Path) -> io::Result<()> {
+pub fn sync_directory(directory: &Path) -> io::Result<()> {
     File::open(directory)?.sync_all()
 }
 

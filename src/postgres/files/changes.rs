@@ -5,10 +5,10 @@
 
 use std::collections::BTreeMap;
 
-use crate::postgres::files::conninfo::Conninfo;
-use crate::postgres::files::params::{Parameters, PendingReason, PendingRestart};
-use crate::postgres::files::quantity;
-use crate::postgres::files::version_rules;
+use crate::files::conninfo::Conninfo;
+use crate::files::params::{Parameters, PendingReason, PendingRestart};
+use crate::files::quantity;
+use crate::files::version_rules;
 use crate::types::PgVersion;
 
 /// One row of `pg_settings`.

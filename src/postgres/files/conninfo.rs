@@ -7,10 +7,10 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use crate::config::Secret;
+use crate::files::render;
 use crate::percent;
-use crate::postgres::files::render;
-use crate::postgres::{Credentials, LocalHost};
 use crate::types::{Malformed, PgVersion};
+use crate::{Credentials, LocalHost};
 
 /// libpq's keywords in the order in which they are written. Of the others, only those in [`VARIABLES`] are written.
 const KEYS: [&str; 26] = [
@@ -55,11 +55,11 @@ const KEY_MIN_VERSIONS: [(&str, u32); 8] = [
 ];
 
 /// The name of the libpq service whose file holds the secrets that must not appear on a command line.
-pub(in crate::postgres) const SERVICE: &str = "howdah";
+pub(crate) const SERVICE: &str = "howdah";
 
 /// TCP settings for a tool that may run for hours, so that it detects a vanished server within a minute instead of two hours. They are no shorter
 /// because the server waits as long for a silent receiver (`wal_sender_timeout`), and a brief interruption should not abort a copy.
-pub(crate) const TCP_TIMEOUTS: [(&str, &str); 4] = [
+pub const TCP_TIMEOUTS: [(&str, &str); 4] = [
     ("keepalives_idle", "30"),
     ("keepalives_interval", "10"),
     ("keepalives_count", "3"),

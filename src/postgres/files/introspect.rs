@@ -6,10 +6,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use tokio_postgres::Client;
 
-use crate::postgres::Settings;
-use crate::postgres::files::changes::{SettingRow, pending_from_server};
-use crate::postgres::files::params::PendingRestart;
-use crate::postgres::process::binaries::{self, ToolError};
+use crate::Settings;
+use crate::files::changes::{SettingRow, pending_from_server};
+use crate::files::params::PendingRestart;
+use crate::process::binaries::{self, ToolError};
 use crate::types::PgVersion;
 
 /// The full version of the `postgres` program, or `None` if it prints no version.

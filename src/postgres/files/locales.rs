@@ -4,9 +4,9 @@
 use std::fs;
 use std::path::Path;
 
-use crate::postgres::Settings;
-use crate::postgres::files::write::ManagedFiles;
-use crate::postgres::process::binaries::{self, ChildKind};
+use crate::Settings;
+use crate::files::write::ManagedFiles;
+use crate::process::binaries::{self, ChildKind};
 
 /// The first setting whose locale this system lacks, with that locale. Returns `None` if there is none, or if the locales cannot be listed.
 pub async fn missing(settings: &Settings) -> Option<(String, String)> {
@@ -68,7 +68,7 @@ fn in_file(file: &Path) -> Vec<(String, String)> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::postgres::files::write::tests::settings_in;
+    use crate::files::write::tests::settings_in;
 
     #[tokio::test]
     async fn a_locale_that_the_system_lacks_is_named() {

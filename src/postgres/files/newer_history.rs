@@ -12,7 +12,7 @@ use crate::types::Timeline;
 
 /// The file that names the newest history file to restore. It is in the data directory, where PostgreSQL runs the command. If it is missing, there is
 /// no limit.
-pub(in crate::postgres) const LIMIT_FILE: &str = "howdah.newest_history";
+pub(crate) const LIMIT_FILE: &str = "howdah.newest_history";
 
 /// Prefixes a `restore_command` with the check of the limit. An exit status above 125, as from a missing or killed program, becomes an ordinary
 /// failure. It would otherwise stop the server, which may well be able to stream from its leader.
@@ -24,7 +24,7 @@ pub fn limited(restore_command: &str) -> String {
 }
 
 /// The name of the timeline's history file, followed by a newline, without which the shell's `read` fails.
-pub(in crate::postgres) fn file_name(timeline: Timeline) -> String {
+pub fn file_name(timeline: Timeline) -> String {
     format!("{:08X}.history\n", timeline.0)
 }
 

@@ -8,9 +8,9 @@ mod recovery;
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::config::limits::SLOTS;
-use crate::postgres::control::Limits;
-use crate::postgres::files::quantity;
-use crate::postgres::files::version_rules::{self, Problem, Verdict};
+use crate::control::Limits;
+use crate::files::quantity;
+use crate::files::version_rules::{self, Problem, Verdict};
 use crate::slots::SYNCHRONIZED_STANDBY_SLOTS;
 use crate::types::PgVersion;
 pub use recovery::{
@@ -505,7 +505,7 @@ pub fn bootstrap_without_hot_standby(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::postgres::files::newer_history;
+    use crate::files::newer_history;
 
     #[test]
     fn the_configuration_names_the_same_controlled_settings() {

@@ -8,8 +8,8 @@ use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::time::Duration;
 
-use crate::postgres::files::write::FileError;
-use crate::postgres::process::pidfile::PidFile;
+use crate::files::write::FileError;
+use crate::process::pidfile::PidFile;
 
 /// The setting that runs the check.
 pub const SETTING: &str = "recovery_end_command";

@@ -2,7 +2,7 @@
 //!
 //! This module is pure and only builds text. `params` chooses the settings, and `write` writes the files.
 
-use crate::postgres::files::params::Parameters;
+use crate::files::params::Parameters;
 
 /// How every generated file begins.
 pub const HEADER: &str =
@@ -94,7 +94,7 @@ pub fn auto_conf_without_recovery(text: &str) -> Option<String> {
             .chars()
             .take_while(|c| c.is_ascii_alphanumeric() || *c == '_')
             .collect();
-        crate::postgres::files::version_rules::is_recovery(&name)
+        crate::files::version_rules::is_recovery(&name)
     };
     if !text.lines().any(|line| is_recovery(&line)) {
         return None;

@@ -6,12 +6,12 @@ use std::path::Path;
 
 use sha2::{Digest as _, Sha256};
 
+use crate::Settings;
 use crate::config::cluster_secret::hexadecimal;
 use crate::config::server_files::{self, GENERATED_END_MARKER};
-use crate::postgres::Settings;
-use crate::postgres::files::atomic_write::{FileError, ManagedFiles, place_bytes};
-use crate::postgres::files::render;
-use crate::postgres::files::version_rules;
+use crate::files::atomic_write::{FileError, ManagedFiles, place_bytes};
+use crate::files::render;
+use crate::files::version_rules;
 
 /// Appends the end marker, a line with a digest of all the text before it. `include` is the name of the included file.
 #[must_use]

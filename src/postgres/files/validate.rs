@@ -5,11 +5,11 @@ use std::io::{self, Write as _};
 use std::path::Path;
 use std::process::Stdio;
 
-use crate::postgres::Settings;
-use crate::postgres::files::params::Parameters;
-use crate::postgres::files::render;
-use crate::postgres::process::binaries::{self, ToolError};
-use crate::postgres::process::output::in_message;
+use crate::Settings;
+use crate::files::params::Parameters;
+use crate::files::render;
+use crate::process::binaries::{self, ToolError};
+use crate::process::output::in_message;
 
 /// The settings that `postgres` rejects, each with the program's message. This needs neither a server nor a data directory.
 ///

@@ -5,7 +5,7 @@
 use std::collections::HashMap;
 use std::sync::OnceLock;
 
-use crate::postgres::files::quantity;
+use crate::files::quantity;
 use crate::types::PgVersion;
 
 /// The kind of value a setting takes, with its limits.

@@ -8,21 +8,19 @@ use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
+use crate::Settings;
 use crate::config::Secret;
 use crate::config::inherited::Inherited;
-use crate::postgres::Settings;
-use crate::postgres::files::atomic_write::{
-    owner_to_give, place, place_over, remove_if_exists, replace,
-};
-use crate::postgres::files::changes::RequiredAction;
-use crate::postgres::files::newer_history;
-use crate::postgres::files::params::{Parameters, RecoverySettings, Signal};
-use crate::postgres::files::render;
-use crate::postgres::files::user_edits;
+use crate::files::atomic_write::{owner_to_give, place, place_over, remove_if_exists, replace};
+use crate::files::changes::RequiredAction;
+use crate::files::newer_history;
+use crate::files::params::{Parameters, RecoverySettings, Signal};
+use crate::files::render;
+use crate::files::user_edits;
 use crate::types::{PgVersion, Timeline};
 
-pub use crate::postgres::files::atomic_write::{FileError, ManagedFiles, file_mode};
-pub(in crate::postgres) use crate::postgres::files::atomic_write::{place_bytes, sync_directory};
+pub use crate::files::atomic_write::{FileError, ManagedFiles, file_mode};
+pub use crate::files::atomic_write::{place_bytes, sync_directory};
 
 /// What to do about recovery files.
 #[derive(Debug, Clone, PartialEq)]
@@ -280,7 +278,7 @@ fn ensure_include(files: &ManagedFiles) -> Result<(), FileError> {
     .map_err(FileError::wrap("write", &files.base_conf))
 }
 
-pub(crate) fn clean_auto_conf(settings: &Settings) -> Result<bool, FileError> {
+pub fn clean_auto_conf(settings: &Settings) -> Result<bool, FileError> {
     change_auto_conf(settings, render::auto_conf_without_recovery)
 }
 
@@ -487,14 +485,14 @@ pub fn limit_histories(settings: &Settings, newest: Option<Timeline>) -> Result<
 }
 
 #[cfg(test)]
-pub(in crate::postgres) mod tests {
+pub mod tests {
     use super::*;
     use std::collections::BTreeMap;
     use std::os::unix::fs::{MetadataExt, PermissionsExt};
     use std::time::Duration;
 
     /// Settings of a node whose data directory is `<root>/data`.
-    pub(crate) fn settings_in(root: &Path) -> Settings {
+    pub fn settings_in(root: &Path) -> Settings {
         let data_dir = root.join("data");
         fs::create_dir_all(&data_dir).unwrap();
         fs::set_permissions(&data_dir, fs::Permissions::from_mode(0o700)).unwrap();
@@ -510,8 +508,8 @@ pub(in crate::postgres) mod tests {
             use_unix_socket: false,
             use_unix_socket_repl: false,
             database: "postgres".into(),
-            superuser: crate::postgres::Credentials::default(),
-            replication: crate::postgres::Credentials::default(),
+            superuser: crate::Credentials::default(),
+            replication: crate::Credentials::default(),
             rewind: None,
             pgpass: root.join("pgpass"),
             shared_pgpass: None,

@@ -129,7 +129,7 @@ fn every_change_goes_through_the_file_layer() {
                    upgrade/marks upgrade/user_files";
     let changes = "fs::write fs::rename fs::remove fs::create fs::copy fs::set fs::hard_link symlink( File:: OpenOptions DirBuilder renameat";
     for module in modules.split_whitespace() {
-        let path = format!("{}/src/postgres/{module}.rs", env!("CARGO_MANIFEST_DIR"));
+        let path = format!("{}/{module}.rs", env!("CARGO_MANIFEST_DIR"));
         let text = fs::read_to_string(path).unwrap();
         let code = text.lines().take_while(|line| *line != "mod tests {");
         for line in code.filter(|line| !line.trim_start().starts_with("//")) {

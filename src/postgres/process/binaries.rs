@@ -14,9 +14,9 @@ use tokio::process::{Child, Command};
 pub use crate::config::env::ChildKind;
 use crate::config::env::inherited;
 
-use crate::postgres::Settings;
-use crate::postgres::process::output::{BoundedOutput, in_message};
-use crate::postgres::process::{self, Process};
+use crate::Settings;
+use crate::process::output::{BoundedOutput, in_message};
+use crate::process::{self, Process};
 
 /// How long a cancelled program may take to end by itself after SIGTERM (spec §15).
 pub const CANCEL_GRACE: Duration = Duration::from_secs(10);
@@ -33,7 +33,7 @@ pub fn command(program: impl AsRef<OsStr>, child_kind: ChildKind) -> Command {
 }
 
 /// Removes the variables that would override the connection string and the password file given to a user's command.
-pub(in crate::postgres) fn forget_server(command: &mut Command) {
+pub(crate) fn forget_server(command: &mut Command) {
     for name in ["PGHOST", "PGHOSTADDR", "PGSERVICE", "PGPASSWORD"] {
         command.env_remove(name);
     }
@@ -197,7 +197,7 @@ async fn run_with(
     cancelled: impl Future<Output = ()>,
 ) -> Result<ToolOutput, ToolError> {
     #[cfg(test)]
-    if let Some(hooks) = crate::postgres::test_hooks::HOOKS.get() {
+    if let Some(hooks) = crate::test_hooks::HOOKS.get() {
         let (status, stdout, stderr) = (hooks.run)(command.as_std()).await;
         return Ok(ToolOutput {
             status,
@@ -247,25 +247,25 @@ async fn output_of(child: &mut Child, watch: impl Fn(&[u8])) -> io::Result<ToolO
 /// A guard that keeps a child from outliving the future that waits for it. A cancelled job is dropped at an await, and its programs would otherwise
 /// keep running beside the next job, in the same directory. If the guard is dropped before [`KillOnDrop::disarm`] or [`KillOnDrop::end`], it kills
 /// the child and all its descendants at once.
-pub(in crate::postgres) struct KillOnDrop(Option<Process>);
+pub(crate) struct KillOnDrop(Option<Process>);
 
 impl KillOnDrop {
     /// How long the drop waits for the killed processes to exit.
     const EXIT_TIMEOUT: Duration = Duration::from_millis(200);
 
     /// Guards a child that has just been started.
-    pub(in crate::postgres) fn of(child: &Child) -> KillOnDrop {
+    pub(crate) fn of(child: &Child) -> KillOnDrop {
         let pid = child.id().and_then(|pid| i32::try_from(pid).ok());
         KillOnDrop(pid.and_then(|pid| Process::open(pid).ok().flatten()))
     }
 
     /// Disarms the guard after the child has exited. Processes that the child left in the background keep running.
-    pub(in crate::postgres) fn disarm(&mut self) {
+    pub(crate) fn disarm(&mut self) {
         self.0 = None;
     }
 
     /// Ends the child as [`end`] does.
-    pub(in crate::postgres) async fn end(&mut self, grace: Duration) {
+    pub(crate) async fn end(&mut self, grace: Duration) {
         if let Some(process) = &self.0 {
             end(process, grace).await;
         }

@@ -12,9 +12,9 @@ use tokio::process::{Child, Command};
 use tokio::sync::{Notify, watch};
 
 use crate::config::words::shell_split;
-use crate::postgres::process::binaries::{self, ChildKind, ToolError};
-use crate::postgres::process::output::in_message;
-use crate::postgres::process::{Process, kill_tree};
+use crate::process::binaries::{self, ChildKind, ToolError};
+use crate::process::output::in_message;
+use crate::process::{Process, kill_tree};
 use crate::types::Malformed;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

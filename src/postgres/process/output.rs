@@ -6,7 +6,7 @@ use tokio::io::{AsyncRead, AsyncReadExt as _};
 
 /// The first and the last part of an output, each limited to the size given to `BoundedOutput::new`.
 #[derive(Debug, Default)]
-pub(in crate::postgres) struct BoundedOutput {
+pub(crate) struct BoundedOutput {
     share: usize,
     first: Vec<u8>,
     last: Vec<u8>,
@@ -15,11 +15,11 @@ pub(in crate::postgres) struct BoundedOutput {
 
 impl BoundedOutput {
     /// The size of each part for output that the agent parses, such as lists of backups, roles and files.
-    pub(in crate::postgres) const MAX_PARSED_BYTES: usize = 8 << 20;
+    pub(crate) const MAX_PARSED_BYTES: usize = 8 << 20;
     /// The size of each part for output that is shown to users.
-    pub(in crate::postgres) const MAX_MESSAGE_BYTES: usize = 4 << 10;
+    pub(crate) const MAX_MESSAGE_BYTES: usize = 4 << 10;
 
-    pub(in crate::postgres) fn new(share: usize) -> BoundedOutput {
+    pub(crate) fn new(share: usize) -> BoundedOutput {
         BoundedOutput {
             share,
             ..BoundedOutput::default()
@@ -52,7 +52,7 @@ impl BoundedOutput {
         }
     }
 
-    pub(in crate::postgres) fn push(&mut self, bytes: &[u8]) {
+    pub(crate) fn push(&mut self, bytes: &[u8]) {
         let free = self.share - self.first.len();
         let (first, rest) = bytes.split_at(free.min(bytes.len()));
         self.first.extend_from_slice(first);
@@ -70,7 +70,7 @@ impl BoundedOutput {
     }
 
     /// Returns the number of bytes dropped between the two parts, and the text with a note in their place. Invalid UTF-8 is replaced.
-    pub(in crate::postgres) fn into_text(mut self) -> (usize, String) {
+    pub(crate) fn into_text(mut self) -> (usize, String) {
         self.cut();
         if self.left_out == 0 {
             self.first.append(&mut self.last);

@@ -8,8 +8,8 @@ use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use crate::postgres::Settings;
-use crate::postgres::process::{DirectoryId, Postmaster, Process, Stat, executable, is_server};
+use crate::Settings;
+use crate::process::{DirectoryId, Postmaster, Process, Stat, executable, is_server};
 
 /// How many seconds the recorded start time may differ from the process's own (spec §3.1).
 const START_TIME_TOLERANCE: i64 = 3;
@@ -89,7 +89,7 @@ impl PidFile {
 ///
 /// # Errors
 /// Fails if such a file cannot be removed.
-pub(in crate::postgres) fn remove_blank_locks(settings: &Settings) -> std::io::Result<()> {
+pub(crate) fn remove_blank_locks(settings: &Settings) -> std::io::Result<()> {
     let defaults = ["/var/run/postgresql".to_owned(), "/tmp".to_owned()];
     let sockets = settings
         .unix_socket_directories
@@ -159,7 +159,7 @@ pub fn find(settings: &Settings) -> Found {
 
 /// The environment variable that lets a server start although the lock file names an unrelated live process. The server ignores a lock that its
 /// "grandparent" holds (spec §3.3). A free PID needs it too: in a restarted container, a thread or the pooler can get it before the server looks.
-pub(in crate::postgres) fn stale_lock_override(found: &Found) -> Option<(&'static str, String)> {
+pub(crate) fn stale_lock_override(found: &Found) -> Option<(&'static str, String)> {
     match found {
         Found::Stale { pid } => Some(("PG_GRANDPARENT_PID", pid.to_string())),
         _ => None,

@@ -6,10 +6,10 @@ use std::os::fd::{AsFd as _, BorrowedFd};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 
-use crate::postgres::Settings;
-use crate::postgres::process::binaries::{self, ChildKind};
-use crate::postgres::process::pidfile::{self, Found};
-use crate::postgres::process::{Postmaster, Process, survivors};
+use crate::Settings;
+use crate::process::binaries::{self, ChildKind};
+use crate::process::pidfile::{self, Found};
+use crate::process::{Postmaster, Process, survivors};
 
 /// Why no postmaster was started.
 #[derive(Debug, thiserror::Error)]
@@ -128,7 +128,7 @@ pub fn start_logging_to(
 }
 
 /// The settings that the server's last start had on its command line.
-pub(in crate::postgres) fn last_start(data_dir: &Path) -> Vec<(String, String)> {
+pub(crate) fn last_start(data_dir: &Path) -> Vec<(String, String)> {
     parse_options(&fs::read_to_string(data_dir.join("postmaster.opts")).unwrap_or_default())
 }
 

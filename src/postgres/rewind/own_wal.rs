@@ -3,20 +3,21 @@
 //! A rewound server replays from the redo point of the last common checkpoint. pg_rewind deletes every segment that the source lacks, and a busy
 //! source has soon removed those. Without an archive, the server could then never reach the point from which it streams.
 //!
-//! The segments wait as hard links beside the directory, and return before it loses its mark ([`crate::postgres::directory::unusable`]). So links that a killed rewind
+//! The segments wait as hard links beside the directory, and return before it loses its mark ([`crate::directory::unusable`]). So links that a killed rewind
 //! has left are never needed, and are only removed.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use crate::postgres::directory::disk::{self, entries};
-use crate::postgres::directory::{Removal, remove, with_suffix};
-use crate::postgres::files::write::FileError;
-use crate::postgres::wal::content::LocalWal;
-use crate::postgres::wal::{self, archive, records, spool::Spool};
-use crate::postgres::{Settings, control};
+use crate::directory::disk::{self, entries};
+use crate::directory::{Removal, remove, with_suffix};
+use crate::files::write::FileError;
 use crate::types::{Lsn, PgVersion};
+use crate::wal::content::LocalWal;
+use crate::wal::spool::Spool;
+use crate::wal::{self, archive, records};
+use crate::{Settings, control};
 
 /// A hard link cannot leave its volume, and pg_rewind would remove a directory inside the data.
 fn shelf(data_dir: &Path) -> PathBuf {
@@ -149,9 +150,9 @@ mod tests {
     use std::os::unix::fs::{FileExt as _, symlink};
 
     use super::*;
-    use crate::postgres::wal::content::Lineage;
     use crate::types::Timeline;
     use crate::types::history::parse_history;
+    use crate::wal::content::Lineage;
 
     const SIZE: u32 = 1 << 20;
 

@@ -5,9 +5,9 @@
 use std::fs;
 use std::path::Path;
 
-use crate::postgres::directory::disk;
-use crate::postgres::directory::exchange::{Replacement, contents};
-use crate::postgres::files::write::FileError;
+use crate::directory::disk;
+use crate::directory::exchange::{Replacement, contents};
+use crate::files::write::FileError;
 use crate::types::SystemId;
 
 /// The file with the system identifier from before the upgrade. A copy of the directory inherits it.

@@ -5,8 +5,8 @@
 use std::collections::BTreeSet;
 
 use crate::config::limits::{self, ORIGINS, SLOTS};
-use crate::postgres::files::params::Parameters;
-use crate::postgres::sql::{Session, SqlError};
+use crate::files::params::Parameters;
+use crate::sql::{Session, SqlError};
 
 /// The session's messages are in English, and so are the categories.
 const SETTINGS_SQL: &str = "SET lc_messages = 'C';

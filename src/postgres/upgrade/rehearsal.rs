@@ -9,13 +9,13 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
+use crate::Settings;
 use crate::clock;
-use crate::postgres::Settings;
-use crate::postgres::collations::{self, StaleObjects};
-use crate::postgres::files::write::FileError;
-use crate::postgres::process::binaries;
-use crate::postgres::process::pidfile::{self, Found};
-use crate::postgres::sql::Target;
+use crate::collations::{self, StaleObjects};
+use crate::files::write::FileError;
+use crate::process::binaries;
+use crate::process::pidfile::{self, Found};
+use crate::sql::Target;
 use crate::types::PgVersion;
 
 use super::sorting::{self, CollationReindex};

@@ -9,16 +9,16 @@ use std::time::Duration;
 use anyhow::{Context as _, bail};
 use serde::{Deserialize, Serialize};
 
+use crate::Settings;
+use crate::bootstrap::quote_literal;
 use crate::clock;
-use crate::postgres::Settings;
-use crate::postgres::bootstrap::quote_literal;
-use crate::postgres::control::{self, ControlData};
-use crate::postgres::process::pidfile::{self, Found};
-use crate::postgres::sql::{Session, SqlError, Target};
-use crate::postgres::wal::commits;
-use crate::postgres::wal::consumers::UPGRADE_CATCH_UP_TIMEOUT;
-use crate::postgres::wal::content::LocalWal;
+use crate::control::{self, ControlData};
+use crate::process::pidfile::{self, Found};
+use crate::sql::{Session, SqlError, Target};
 use crate::types::{Lsn, PgVersion};
+use crate::wal::commits;
+use crate::wal::consumers::UPGRADE_CATCH_UP_TIMEOUT;
+use crate::wal::content::LocalWal;
 
 /// The columns differ between major versions.
 const SLOTS_SQL: &str = "SELECT pg_catalog.to_jsonb(s)::text FROM pg_catalog.pg_replication_slots AS s

@@ -8,11 +8,11 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
-use crate::postgres::Settings;
-use crate::postgres::collations::{self, CollationVersion, StaleObjects};
-use crate::postgres::files::write::FileError;
-use crate::postgres::process::binaries;
-use crate::postgres::sql::{SqlError, Target};
+use crate::Settings;
+use crate::collations::{self, CollationVersion, StaleObjects};
+use crate::files::write::FileError;
+use crate::process::binaries;
+use crate::sql::{SqlError, Target};
 use crate::types::PgVersion;
 
 use super::{CONFIG_FILE, UpgradeError, report_of};
@@ -136,7 +136,7 @@ pub(super) async fn execute(
         command.arg("-c").arg(option);
     }
     // Standbys that are upgraded in place need all WAL since `pg_upgrade`.
-    if crate::postgres::directory::major_version(&new.data_dir).is_some_and(|it| it.at_least(13)) {
+    if crate::directory::major_version(&new.data_dir).is_some_and(|it| it.at_least(13)) {
         command.args(["-c", "wal_keep_size=1TB"]);
     }
     command.arg(database).current_dir(work).stdin(statements);

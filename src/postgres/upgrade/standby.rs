@@ -17,13 +17,13 @@ use crc32c::crc32c_append;
 use serde::{Deserialize, Serialize};
 
 use crate::clock;
+use crate::control::{self, ControlData};
 use crate::ha::observation::ControlState;
-use crate::postgres::control::{self, ControlData};
-use crate::postgres::sql::Session;
-use crate::postgres::wal::content::LocalWal;
-use crate::postgres::wal::{self, commits, records};
-use crate::postgres::{Settings, directory};
+use crate::sql::Session;
 use crate::types::{Lsn, PgVersion};
+use crate::wal::content::LocalWal;
+use crate::wal::{self, commits, records};
+use crate::{Settings, directory};
 
 /// The two files of a bundle. Clones, rewinds and backups leave the contents of this directory out.
 const MANIFEST_FILE: &str = "pg_stat_tmp/howdah-upgrade.json";

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
-use crate::postgres::directory::disk;
-use crate::postgres::files::write::FileError;
+use crate::directory::disk;
+use crate::files::write::FileError;
 
 /// Files that are not copied, because they belong to the old server or describe its current state.
 const EXCLUDED_FILES: [&str; 8] = [
@@ -100,7 +100,7 @@ mod tests {
     use std::path::PathBuf;
 
     use super::*;
-    use crate::postgres::test_hooks::{HOOKS, Hooks};
+    use crate::test_hooks::{HOOKS, Hooks};
 
     thread_local! {
         static SYNCED: RefCell<BTreeSet<PathBuf>> = RefCell::default();

@@ -10,10 +10,10 @@ use std::path::{Path, PathBuf};
 use tokio::process::Command;
 
 use super::spool::Spool;
-use crate::postgres::Settings;
-use crate::postgres::files::write::FileError;
-use crate::postgres::process::binaries::{self, ChildKind, ToolError};
-use crate::postgres::process::output::in_message;
+use crate::Settings;
+use crate::files::write::FileError;
+use crate::process::binaries::{self, ChildKind, ToolError};
+use crate::process::output::in_message;
 use crate::types::PgVersion;
 
 /// Why archiving could not be carried out.
@@ -204,7 +204,7 @@ pub fn forget_commands(settings: &Settings) -> Result<(), FileError> {
             let left: String = (text.split_inclusive('\n'))
                 .filter(|line| !is_command(line))
                 .collect();
-            crate::postgres::directory::disk::write(&path, &left)?;
+            crate::directory::disk::write(&path, &left)?;
         }
     }
     Ok(())
@@ -228,12 +228,12 @@ pub async fn fetch(
 }
 
 /// Whether a file is a whole WAL segment, by its name.
-pub(in crate::postgres) fn is_segment(name: &str) -> bool {
+pub fn is_segment(name: &str) -> bool {
     name.len() == 24 && name.bytes().all(|b| b.is_ascii_hexdigit())
 }
 
 /// Where a data directory has its WAL.
-pub(in crate::postgres) fn wal_dir(settings: &Settings, version: PgVersion) -> PathBuf {
+pub fn wal_dir(settings: &Settings, version: PgVersion) -> PathBuf {
     settings.data_dir.join(super::directory_name(version))
 }
 
@@ -272,7 +272,7 @@ fn substitute(template: &str, path: &str, name: &str, restart: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::postgres::files::write::tests::settings_in;
+    use crate::files::write::tests::settings_in;
 
     #[test]
     fn a_restored_server_forgets_the_archive_of_the_other() {

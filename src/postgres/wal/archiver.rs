@@ -5,10 +5,10 @@ use std::time::Duration;
 use super::archive::is_segment;
 use super::beside;
 use super::spool::Spool;
+use crate::Settings;
 use crate::clock;
-use crate::postgres::Settings;
-use crate::postgres::process::pidfile::{self, Found};
-use crate::postgres::sql::{Session, SqlError};
+use crate::process::pidfile::{self, Found};
+use crate::sql::{Session, SqlError};
 
 /// The interval between checks of the archiver.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

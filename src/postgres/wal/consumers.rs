@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 
-use crate::postgres::Settings;
-use crate::postgres::process::Process;
-use crate::postgres::sql::{SqlError, Target};
+use crate::Settings;
+use crate::process::Process;
+use crate::sql::{SqlError, Target};
 
 /// The timeout for listing the consumers, since the server may hang.
 const QUERY_TIMEOUT: Duration = Duration::from_millis(500);
@@ -54,7 +54,7 @@ impl Consumers {
     }
 
     /// How long the consumers may hold up the stop.
-    pub(in crate::postgres) fn time_limit(&self) -> Duration {
+    pub fn time_limit(&self) -> Duration {
         if self.senders.is_empty() {
             Duration::ZERO
         } else {
@@ -64,7 +64,7 @@ impl Consumers {
 
     /// Disconnects the consumers of a stopping server that have not left in time, then waits until the future is dropped. Call this once no client
     /// can write any more.
-    pub(in crate::postgres) async fn end(&self) -> Infallible {
+    pub async fn end(&self) -> Infallible {
         tokio::time::sleep(self.time_limit).await;
         for sender in self.senders.iter().filter(|it| it.process.is_alive()) {
             tracing::warn!(

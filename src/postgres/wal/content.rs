@@ -7,12 +7,12 @@ use std::path::PathBuf;
 
 use super::archive;
 use super::history::{history_file, read_history};
-use crate::postgres::Settings;
-use crate::postgres::control::ControlData;
+use crate::Settings;
+use crate::control::ControlData;
 use crate::types::{Lsn, PgVersion, Segment, Timeline};
-use crate::wal::history::Layout;
-pub use crate::wal::history::{Lineage, Parting};
-use crate::wal::replayed::Files;
+use howdah_core::wal::history::Layout;
+pub use howdah_core::wal::history::{Lineage, Parting};
+use howdah_core::wal::replayed::Files;
 
 /// The WAL files of a data directory, as one history sees them.
 #[derive(Debug, Clone)]

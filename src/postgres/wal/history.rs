@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use super::archive;
-use crate::postgres::Settings;
+use crate::Settings;
 use crate::types::history::{HistoryEntry, parse_history};
 use crate::types::{PgVersion, Timeline};
 

@@ -1,17 +1,17 @@
-//! Logical slots on standbys (spec/postgres-management.md §11.6, 11+). A slot is copied from the leader once ([`crate::postgres::wal::slot_copy`])
+//! Logical slots on standbys (spec/postgres-management.md §11.6, 11+). A slot is copied from the leader once ([`crate::wal::slot_copy`])
 //! and then advanced in step with it, so that a consumer finds its slot after a failover. The callers decide when.
 
 use std::collections::BTreeMap;
 
-use crate::postgres::Settings;
-use crate::postgres::control;
-use crate::postgres::files::conninfo::Upstream;
-use crate::postgres::sql::{Session, SqlError, Target};
+use crate::Settings;
+use crate::control;
+use crate::files::conninfo::Upstream;
 use crate::slots::PresentSlot;
+use crate::sql::{Session, SqlError, Target};
 use crate::types::{Lsn, PgVersion};
 
 /// Opens a session on the leader, with the rights to read its files. Fails if the server at that address belongs to another cluster.
-pub(in crate::postgres) async fn ask_leader(
+pub(crate) async fn ask_leader(
     settings: &Settings,
     version: PgVersion,
     leader: &Upstream,

@@ -6,12 +6,12 @@ use std::fs::File;
 use std::io::{Read as _, Seek as _, SeekFrom};
 use std::path::Path;
 
-use crate::postgres::Settings;
-use crate::postgres::control::{self, wal_file};
-use crate::postgres::files::conninfo::Upstream;
-use crate::postgres::sql::{SqlError, Target};
-use crate::postgres::wal::older_wal::segment_number;
+use crate::Settings;
+use crate::control::{self, wal_file};
+use crate::files::conninfo::Upstream;
+use crate::sql::{SqlError, Target};
 use crate::types::{Lsn, PgVersion, Timeline};
+use crate::wal::older_wal::segment_number;
 
 /// The size of a WAL page. A page begins with magic, flags, timeline and its own position (`XLogPageHeaderData` in PostgreSQL's `xlog_internal.h`).
 const PAGE_BYTES: u64 = 8192;

@@ -9,14 +9,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
 
-use crate::postgres::control::ControlData;
-use crate::postgres::directory;
-use crate::postgres::files::write::FileError;
-use crate::postgres::sql::{Session, SqlError};
-use crate::postgres::wal::remote_files::{download, list};
-use crate::postgres::wal::spool::Spool;
+use crate::control::ControlData;
+use crate::directory;
+use crate::files::write::FileError;
+use crate::sql::{Session, SqlError};
 use crate::support::durable;
 use crate::types::Lsn;
+use crate::wal::remote_files::{download, list};
+use crate::wal::spool::Spool;
 
 /// The most WAL that is fetched, in bytes. A slot that needs more is copied once its consumer has advanced.
 const MAX_FETCH_BYTES: u64 = 1 << 30;
@@ -96,7 +96,7 @@ impl Span {
 }
 
 /// A segment's sequence number, regardless of its timeline. Returns `None` if `name` is not a segment's name.
-pub(in crate::postgres) fn segment_number(name: &str, segment_size: u32) -> Option<u64> {
+pub(crate) fn segment_number(name: &str, segment_size: u32) -> Option<u64> {
     if name.len() != 24 || !name.bytes().all(|byte| byte.is_ascii_hexdigit()) {
         return None;
     }

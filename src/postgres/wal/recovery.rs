@@ -6,10 +6,10 @@ use std::ops::Range;
 
 use super::content::LocalWal;
 use super::records;
-use crate::postgres::control::ControlData;
-use crate::postgres::process::pidfile::{self, Found};
-use crate::postgres::{Settings, promote};
+use crate::control::ControlData;
+use crate::process::pidfile::{self, Found};
 use crate::types::{Lsn, PgVersion};
+use crate::{Settings, promote};
 
 /// The WAL from the last checkpoint to the last local segment.
 #[derive(Debug, Clone)]
@@ -60,7 +60,7 @@ impl Recovery {
 }
 
 /// Where the last written segment begins, from that of `from` on. It is found by bisection, so the time hardly depends on the amount of WAL.
-pub(crate) fn last_segment(wal: &LocalWal, from: Lsn) -> Lsn {
+pub fn last_segment(wal: &LocalWal, from: Lsn) -> Lsn {
     let size = wal.segment_bytes();
     let segment = |after: u64| Lsn((from.0 / size).saturating_add(after).saturating_mul(size));
     segment(last_of(|after| records::is_begun(wal, segment(after))))

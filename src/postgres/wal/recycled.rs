@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use super::content::LocalWal;
 use super::names;
-use crate::postgres::{Settings, control};
 use crate::types::{PgVersion, Timeline};
+use crate::{Settings, control};
 
 /// How many files PostgreSQL reuses for the new timeline.
 pub(crate) const REUSED: usize = 10;
@@ -60,8 +60,8 @@ fn unlink_surplus(wal: &LocalWal) -> io::Result<Vec<File>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::postgres::wal::content::Lineage;
     use crate::types::Lsn;
+    use crate::wal::content::Lineage;
 
     #[test]
     fn only_unused_files_far_beyond_all_wal_are_removed() {

@@ -4,8 +4,8 @@ use std::path::Path;
 
 use tokio::io::AsyncWriteExt as _;
 
-use crate::postgres::files::write::{self, FileError};
-use crate::postgres::sql::{Session, SqlError};
+use crate::files::write::{self, FileError};
+use crate::sql::{Session, SqlError};
 
 /// How many bytes are read per query.
 const CHUNK_BYTES: u32 = 4 << 20;

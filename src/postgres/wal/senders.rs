@@ -1,7 +1,7 @@
 //! The WAL sender processes that serve standbys.
 
-use crate::postgres::Settings;
-use crate::postgres::sql::{SqlError, Target};
+use crate::Settings;
+use crate::sql::{SqlError, Target};
 
 /// Terminates the WAL senders of the standby with this `application_name`. Returns how many were signalled.
 ///

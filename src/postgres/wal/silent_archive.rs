@@ -10,8 +10,8 @@ use std::time::Duration;
 use rustix::process::Signal;
 
 use crate::clock;
-use crate::postgres::process::{Postmaster, Process};
-use crate::postgres::promote::{receivers, titled};
+use crate::process::{Postmaster, Process};
+use crate::promote::{receivers, titled};
 use crate::types::Moment;
 
 /// The timeout for a file, until one has timed out. A responsive archive needs a fraction of it.

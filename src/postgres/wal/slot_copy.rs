@@ -17,16 +17,17 @@ use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::Path;
 use std::time::Duration;
 
-use crate::postgres::control::ControlData;
-use crate::postgres::files::conninfo::Upstream;
-use crate::postgres::files::write::FileError;
-use crate::postgres::sql::{Session, SqlError, Target};
-use crate::postgres::wal::logical::ask_leader;
-use crate::postgres::wal::older_wal::{self, Span, WalError};
-use crate::postgres::{Settings, files::write};
+use crate::Settings;
+use crate::control::ControlData;
+use crate::files::conninfo::Upstream;
+use crate::files::write;
+use crate::files::write::FileError;
 use crate::slots::LogicalSlot;
+use crate::sql::{Session, SqlError, Target};
 use crate::support::durable;
 use crate::types::{Lsn, PgVersion};
+use crate::wal::logical::ask_leader;
+use crate::wal::older_wal::{self, Span, WalError};
 
 /// Snapshots of at least this many bytes are not copied. A normal one has a few kilobytes.
 const SNAPSHOT_SIZE_LIMIT: usize = 16 << 20;

@@ -3,9 +3,9 @@
 use tokio_postgres::Client;
 
 use super::upstream::UpstreamWal;
-use crate::postgres::Settings;
-use crate::postgres::sql::{SqlError, Target};
+use crate::Settings;
 use crate::slots::{PresentSlot, SlotAction};
+use crate::sql::{SqlError, Target};
 use crate::types::{Lsn, PgVersion};
 
 /// Reads all slots that are not temporary.

@@ -20,14 +20,14 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use super::{beside, if_present, names, remote_files};
-use crate::postgres::directory::{self, Removal, disk, free_space};
-use crate::postgres::files::atomic_write::sync_directory;
-use crate::postgres::files::write::FileError;
-use crate::postgres::sql::{Session, SqlError};
+use crate::directory::{self, Removal, disk, free_space};
+use crate::files::atomic_write::sync_directory;
+use crate::files::write::FileError;
+use crate::sql::{Session, SqlError};
 use crate::support::durable;
 use crate::types::{PgVersion, Segment, Timeline};
-use crate::wal::custody::{Change, HistoryFile, Place, Stock};
-use crate::wal::history::Layout;
+use howdah_core::wal::custody::{Change, HistoryFile, Place, Stock};
+use howdah_core::wal::history::Layout;
 
 const STATUSES: &str = "archive_status";
 const READY: &str = "ready";

@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, BufStream};
 
-use crate::postgres::bootstrap::quote_identifier;
-use crate::postgres::sql::{Session, SqlError};
-use crate::postgres::wire::{Stream, error_code};
+use crate::bootstrap::quote_identifier;
+use crate::sql::{Session, SqlError};
 use crate::types::{Lsn, Timeline};
+use crate::wire::{Stream, error_code};
 
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// A server sends at most 16 pages in one message, and a page has at most 64 kB.
@@ -23,16 +23,16 @@ const FEEDBACK_TIMEOUT: Duration = Duration::from_secs(2);
 /// The SQLSTATE of "requested WAL segment has already been removed".
 const UNDEFINED_FILE: &str = "58P01";
 
-pub(in crate::postgres) struct UpstreamWal(BufStream<Box<dyn Stream>>);
+pub(crate) struct UpstreamWal(BufStream<Box<dyn Stream>>);
 
 impl UpstreamWal {
     /// Takes over a replication connection.
-    pub(in crate::postgres) async fn over(session: Session) -> Result<UpstreamWal, SqlError> {
+    pub(crate) async fn over(session: Session) -> Result<UpstreamWal, SqlError> {
         Ok(UpstreamWal(BufStream::new(session.into_stream().await?)))
     }
 
     /// The bytes of a stretch that the server has written, or `None` if it has removed them.
-    pub(in crate::postgres) async fn read(
+    pub(crate) async fn read(
         &mut self,
         timeline: Timeline,
         stretch: &Range<Lsn>,
@@ -44,11 +44,7 @@ impl UpstreamWal {
     }
 
     /// Tells a physical slot that its standby needs no rows kept. `end` is the end of the server's WAL, so that little or none of it is sent.
-    pub(in crate::postgres) async fn withdraw_feedback(
-        &mut self,
-        slot: &str,
-        end: Lsn,
-    ) -> Result<(), SqlError> {
+    pub(crate) async fn withdraw_feedback(&mut self, slot: &str, end: Lsn) -> Result<(), SqlError> {
         let command = format!(
             "START_REPLICATION SLOT {} PHYSICAL {end}\0",
             quote_identifier(slot)
@@ -79,7 +75,7 @@ impl UpstreamWal {
     }
 
     /// Ends the connection without an error in the server's log.
-    pub(in crate::postgres) async fn close(mut self) {
+    pub(crate) async fn close(mut self) {
         let _ = self.send(b'X', &[]).await;
     }
 

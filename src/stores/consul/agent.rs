@@ -13,17 +13,17 @@ use serde_json::{Value, json};
 
 use super::service::{RegisteredService, Request as ServiceRequest};
 use crate::backoff::Backoff;
+use crate::calls::{Failure, RequestKind, SharedTimings};
 use crate::clock;
 use crate::config;
+use crate::copy::{Contents, Stored};
+use crate::http::{Answer, NoAnswer, Request, Server};
+use crate::keys::{Keys, LEADER};
 use crate::mutex::lock;
 use crate::percent;
-use crate::stores::calls::{Failure, RequestKind, SharedTimings};
-use crate::stores::copy::{Contents, Stored};
-use crate::stores::http::{Answer, NoAnswer, Request, Server};
-use crate::stores::keys::{Keys, LEADER};
-use crate::stores::{DcsError, Identity};
 use crate::tls::client::Tls;
 use crate::types::Moment;
+use crate::{DcsError, Identity};
 
 /// The outcome of a transaction that Consul answered.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::agent::Agent;
+use crate::calls::Failure;
 use crate::clock;
-use crate::stores::calls::Failure;
-use crate::stores::copy::{KeyCache, heartbeat};
-use crate::stores::keys::Keys;
+use crate::copy::{KeyCache, heartbeat};
+use crate::keys::Keys;
 
 /// Runs for as long as the store's handle lives.
 pub(super) async fn run(agent: Arc<Agent>, copy: Arc<KeyCache>, keys: Keys) {
@@ -72,8 +72,8 @@ mod tests {
     use tokio::net::TcpListener;
 
     use super::*;
+    use crate::Identity;
     use crate::config::{Consul, TlsFiles};
-    use crate::stores::Identity;
     use crate::tls::client::Tls;
 
     /// Returns a local listener, an `Agent` that connects to it, and the cluster's keys.

@@ -15,17 +15,18 @@ use serde_json::Value;
 use tokio::sync::watch;
 
 use crate::backoff::Backoff;
+use crate::calls::{Failure, RequestKind, SharedTimings};
 use crate::clock;
 use crate::config::{self, Secret};
+use crate::etcd_hosts;
+use crate::etcd_hosts::preferred;
+use crate::etcd_hosts::schedule::Schedule;
+use crate::etcd_hosts::srv::{self, Srv};
+use crate::http::{Answer, Lines, NoAnswer, Request, Server};
 use crate::mutex::lock;
-use crate::stores::calls::{Failure, RequestKind, SharedTimings};
-use crate::stores::etcd_hosts::preferred;
-use crate::stores::etcd_hosts::schedule::Schedule;
-use crate::stores::etcd_hosts::srv::{self, Srv};
-use crate::stores::http::{Answer, Lines, NoAnswer, Request, Server};
-use crate::stores::{DcsError, Identity};
 use crate::tls::client::Tls;
 use crate::types::{MemberName, Moment};
+use crate::{DcsError, Identity};
 
 /// Converts a failure for callers that treat all failures as "the store could not answer".
 pub(super) fn into_error(failure: Failure) -> DcsError {
@@ -95,11 +96,11 @@ impl Pool {
     pub(super) fn new(identity: &Identity, settings: &config::Etcd) -> anyhow::Result<Self> {
         let pool = Pool {
             me: identity.name.clone(),
-            configured: settings.urls()?,
-            srv: settings.srv(),
+            configured: etcd_hosts::settings::urls(settings)?,
+            srv: etcd_hosts::settings::srv(settings),
             discovers: !settings.use_proxies,
             placed: AtomicBool::new(false),
-            tls: settings.tls()?,
+            tls: etcd_hosts::settings::tls(settings)?,
             authorization: Mutex::new(settings.credentials().map(basic)),
             nodes: Mutex::default(),
             schedule: Schedule::default(),

@@ -19,17 +19,18 @@ use tonic::codegen::http::Uri;
 
 use super::transport::{self, Timeouts};
 use crate::backoff::Backoff;
+use crate::calls::SharedTimings;
 use crate::clock;
 use crate::config::{self, Secret};
+use crate::etcd_hosts;
+use crate::etcd_hosts::preferred;
+use crate::etcd_hosts::schedule::Schedule;
+use crate::etcd_hosts::srv::{self, Srv};
 use crate::mutex::lock;
-use crate::stores::calls::SharedTimings;
-use crate::stores::etcd_hosts::preferred;
-use crate::stores::etcd_hosts::schedule::Schedule;
-use crate::stores::etcd_hosts::srv::{self, Srv};
-use crate::stores::{DcsError, Identity};
 use crate::tls::alert::is_certificate_rejected;
 use crate::tls::client::Tls;
 use crate::types::{MemberName, Moment};
+use crate::{DcsError, Identity};
 
 /// Why there is no answer, or only a negative one.
 #[derive(Debug)]
@@ -181,7 +182,10 @@ const MIN_DEAD_CONNECTION_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Pool {
     pub(super) fn new(identity: &Identity, settings: &config::Etcd) -> anyhow::Result<Self> {
-        let (srv, urls) = (settings.srv(), settings.urls()?);
+        let (srv, urls) = (
+            etcd_hosts::settings::srv(settings),
+            etcd_hosts::settings::urls(settings)?,
+        );
         // With SRV records the list starts empty, and the first call queries DNS.
         let list = match srv {
             Some(_) => Vec::new(),
@@ -197,7 +201,7 @@ impl Pool {
             configured: urls,
             srv,
             discovers: !settings.use_proxies,
-            tls: settings.tls()?,
+            tls: etcd_hosts::settings::tls(settings)?,
             credentials: Mutex::new(settings.credentials()),
             nodes: Mutex::new(nodes),
             timings: SharedTimings::new(identity.timings()),

@@ -13,8 +13,8 @@ use etcd_client::{
 
 use super::pool::{Failure, Pool, RequestKind, error};
 use crate::cluster::Cluster;
-use crate::stores::copy::{self, Contents, KeyCache, Stored, Summary};
-use crate::stores::keys::Keys;
+use crate::copy::{self, Contents, KeyCache, Stored, Summary};
+use crate::keys::Keys;
 use crate::types::{Moment, Revision};
 
 /// The delay before a broken watch is restarted. `DENIED_RETRY_DELAY` applies instead if access was denied.

@@ -7,29 +7,30 @@ use super::srv::Srv;
 use crate::config::Etcd;
 use crate::tls::client::{Identity, Tls, Trust};
 
-impl Etcd {
-    /// The service records that name the hosts, if a domain is configured.
-    pub(crate) fn srv(&self) -> Option<Srv> {
-        self.srv.as_ref().map(|domain| Srv {
-            domain: domain.clone(),
-            suffix: self.srv_suffix.clone(),
-        })
-    }
+/// The service records that name the hosts, if a domain is configured.
+pub(crate) fn srv(section: &Etcd) -> Option<Srv> {
+    section.srv.as_ref().map(|domain| Srv {
+        domain: domain.clone(),
+        suffix: section.srv_suffix.clone(),
+    })
+}
 
-    /// The configured hosts as URLs. There may be none only if service records name them.
-    pub(crate) fn urls(&self) -> anyhow::Result<Vec<String>> {
-        if self.srv.is_some() && self.endpoints.is_empty() {
-            return Ok(Vec::new());
-        }
-        address::urls(&self.endpoints, if self.https { "https" } else { "http" })
+/// The configured hosts as URLs. There may be none only if service records name them.
+pub(crate) fn urls(section: &Etcd) -> anyhow::Result<Vec<String>> {
+    if section.srv.is_some() && section.endpoints.is_empty() {
+        return Ok(Vec::new());
     }
+    address::urls(
+        &section.endpoints,
+        if section.https { "https" } else { "http" },
+    )
+}
 
-    /// The servers' certificates are verified only if `cacert` is set.
-    pub(crate) fn tls(&self) -> anyhow::Result<Arc<Tls>> {
-        let files = &self.tls;
-        let cacert = files.cacert.as_ref();
-        let trust = cacert.map_or(Trust::Anybody, |path| Trust::Authorities(path.into()));
-        let identity = Identity::of_files(files.cert.as_ref(), files.key.as_ref(), None);
-        Ok(Tls::new(trust, identity)?)
-    }
+/// The servers' certificates are verified only if `cacert` is set.
+pub(crate) fn tls(section: &Etcd) -> anyhow::Result<Arc<Tls>> {
+    let files = &section.tls;
+    let cacert = files.cacert.as_ref();
+    let trust = cacert.map_or(Trust::Anybody, |path| Trust::Authorities(path.into()));
+    let identity = Identity::of_files(files.cert.as_ref(), files.key.as_ref(), None);
+    Ok(Tls::new(trust, identity)?)
 }

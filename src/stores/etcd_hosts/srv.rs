@@ -11,7 +11,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpStream, UdpSocket};
 
 use crate::clock;
-use crate::stores::http::{Request, Server};
+use crate::http::{Request, Server};
 use crate::tls::client::Tls;
 
 /// The DNS names under which SRV records are looked up.
@@ -20,7 +20,7 @@ pub(crate) struct Srv {
     /// The domain, as in `_etcd-client._tcp.<domain>`.
     pub(crate) domain: String,
     /// Appended to the service's name after a dash.
-    pub(crate) suffix: Option<String>,
+    pub suffix: Option<String>,
 }
 
 /// The services in the order in which they are tried, each with the URL scheme of its targets.

@@ -10,10 +10,10 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 
 use crate::config::{Environment, Secret, yaml};
-use crate::stores::http::Server;
-use crate::stores::tunnel::Proxy;
+use crate::http::Server;
 use crate::tls::client::{Identity, Tls, Trust};
 use crate::tls::pem::Pem;
+use crate::tunnel::Proxy;
 
 /// The directory where Kubernetes mounts a pod's service account.
 const SERVICE_ACCOUNT_DIR: &str = "/var/run/secrets/kubernetes.io/serviceaccount";

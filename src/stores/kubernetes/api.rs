@@ -15,13 +15,13 @@ use tokio::sync::watch;
 use super::access::{Access, Credential};
 use super::object::{Object, version};
 use crate::backoff::Backoff;
+use crate::calls::{RequestKind, SharedTimings};
 use crate::clock;
+use crate::http::{Answer, Lines, NoAnswer, Request, Server};
 use crate::mutex::lock;
 use crate::percent;
-use crate::stores::calls::{RequestKind, SharedTimings};
-use crate::stores::http::{Answer, Lines, NoAnswer, Request, Server};
-use crate::stores::{DcsError, Timings};
 use crate::types::Moment;
+use crate::{DcsError, Timings};
 
 /// The content type of a patch. Null removes a value, and lists without a merge key are replaced.
 const PATCH: &str = "application/strategic-merge-patch+json";

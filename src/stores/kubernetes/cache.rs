@@ -13,8 +13,8 @@ use super::object::{Names, Object, Part, Record};
 use crate::clock;
 use crate::cluster::Cluster;
 use crate::mutex::lock;
-use crate::stores::wakeup;
 use crate::types::{MemberName, Moment};
+use crate::wakeup;
 
 /// The two kinds of objects that are listed and watched.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -8,11 +8,11 @@ use serde_json::Value;
 use super::api::Failure;
 use super::object::{self, Object, Part, Record};
 use super::{Kubernetes, MAX_ATTEMPTS, failed, is_as_written};
+use crate::calls::nameless;
 use crate::clock;
 use crate::cluster::Leader;
-use crate::stores::calls::nameless;
-use crate::stores::{Lease, LeaseToken, Refusal, Write};
 use crate::types::{MemberName, Moment, Revision};
+use crate::{Lease, LeaseToken, Refusal, Write};
 
 fn lease(object: &Object) -> Lease {
     Lease {

@@ -6,8 +6,8 @@ use serde_json::{Map, Value, json};
 
 use crate::cluster::wire::{self, Entry};
 use crate::cluster::{Cluster, Member};
-use crate::stores::{Document, keys};
 use crate::types::{PgState, Revision, Role, WallTime};
+use crate::{Document, keys};
 
 /// The label that holds an object's Citus group.
 const GROUP_LABEL: &str = "citus-group";

@@ -6,7 +6,7 @@
 
 mod hole;
 mod machine;
-pub(in crate::stores) mod stored;
+pub(crate) mod stored;
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -89,11 +89,11 @@ pub(crate) struct Directory {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct NodeFile {
     /// The Raft node id. It belongs to this disk, not to the address.
-    pub(crate) id: NodeId,
+    pub id: NodeId,
     /// The node's address when the file was written.
-    pub(crate) address: String,
+    pub address: String,
     /// Whether this disk took part in founding the cluster. If not, it was admitted later with a random id.
-    pub(crate) founder: bool,
+    pub founder: bool,
 }
 
 impl Directory {
@@ -625,7 +625,7 @@ mod tests {
     use openraft::testing::{StoreBuilder, Suite};
 
     use super::*;
-    use crate::stores::raft::state::{Action, Change, RequestId};
+    use crate::raft::state::{Action, Change, RequestId};
     use crate::types::Moment;
     use openraft::RaftSnapshotBuilder as _;
     use openraft::storage::RaftStateMachine as _;

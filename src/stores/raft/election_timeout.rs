@@ -38,8 +38,8 @@ impl FlushLatency {
 /// How long a node waits after the last message from a leader or candidate before it stands for election, as a range.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct ElectionTimeout {
-    pub(crate) min: Duration,
-    pub(crate) max: Duration,
+    pub min: Duration,
+    pub max: Duration,
 }
 
 impl ElectionTimeout {

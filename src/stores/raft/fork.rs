@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::state::{Change, REPLACED_PREFIX, Record, State};
 use crate::cluster::{Cluster, ForkKind, Initialize, Intent, wire};
 use crate::holdings::StoreCopy;
-use crate::stores::{AloneRequest, Document};
 use crate::types::Revision;
+use crate::{AloneRequest, Document};
 
 /// The documents that still hold once the other members are given up.
 const KEPT: [Document; 4] = [

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::disk::{NodeId, TypeConfig};
 use super::state::{Command, Outcome, Record};
-use crate::stores::voters::{StoreNode, VoterChange};
+use crate::voters::{StoreNode, VoterChange};
 
 /// What one node asks another.
 #[derive(Debug, Serialize, Deserialize)]
@@ -120,9 +120,9 @@ pub(crate) enum Stage {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Status {
     /// How far the node is in forming a cluster.
-    pub(crate) stage: Stage,
+    pub stage: Stage,
     /// The node's `self_addr` and `partner_addrs`, sorted.
-    pub(crate) configured: Vec<String>,
+    pub configured: Vec<String>,
     /// The node leads, or has just heard a leader. A released version does not say.
     #[serde(default)]
     pub(crate) hears_leader: bool,
@@ -175,6 +175,6 @@ pub(crate) enum Reply {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Numbered<T> {
     /// Number of the request.
-    pub(crate) number: u64,
-    pub(crate) body: T,
+    pub number: u64,
+    pub body: T,
 }

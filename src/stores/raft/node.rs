@@ -139,7 +139,7 @@ pub(crate) struct Node {
 
 /// A started node; dropping it stops everything the node does.
 pub(crate) struct Running {
-    pub(crate) node: Arc<Node>,
+    pub node: Arc<Node>,
     tasks: JoinSet<()>,
 }
 

@@ -58,7 +58,7 @@ pub(super) async fn copies(settings: &Settings) -> Vec<(String, StoreCopy)> {
 
 /// The partners that answer, except for those without a majority that have no vote in this node's store, or hold one that it has replaced. It reads
 /// this node's directory, and blocks meanwhile.
-pub(in crate::stores) async fn voting(settings: &Settings) -> Vec<String> {
+pub(crate) async fn voting(settings: &Settings) -> Vec<String> {
     let own = stored::peek(&settings.data_dir, "")
         .ok()
         .and_then(|(copy, _)| copy)

@@ -51,16 +51,16 @@ pub(crate) struct Peer {
 #[derive(Clone)]
 pub(crate) struct PeerSettings {
     /// `host:port`.
-    pub(crate) address: String,
+    pub address: String,
     /// The address that is dialled. It differs from `address` only in tests.
     pub(crate) dialled: String,
     /// The node that must answer at the address, or `None` for any node.
-    pub(crate) wanted: Option<NodeId>,
+    pub wanted: Option<NodeId>,
     /// Returns this side's credentials. It is called for each connection attempt.
-    pub(crate) credentials: Arc<dyn Fn() -> Credentials + Send + Sync>,
+    pub credentials: Arc<dyn Fn() -> Credentials + Send + Sync>,
     /// Limit for connecting, and for silence while requests wait.
-    pub(crate) timeout: Duration,
-    pub(crate) clock: fn() -> Moment,
+    pub timeout: Duration,
+    pub clock: fn() -> Moment,
     /// The problems that have been logged, by address.
     pub(crate) troubles: Arc<ProblemLog>,
 }

@@ -31,17 +31,17 @@ pub(crate) const REPLACED_PREFIX: &str = "replaced-stores/";
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RequestId {
     /// A random number that identifies the requesting process.
-    pub(crate) origin: u64,
+    pub origin: u64,
     /// Increases with each request of that process.
-    pub(crate) number: u64,
+    pub number: u64,
 }
 
 /// One entry of the Raft log.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Command {
     /// Identifies a repeated request, so that it is applied once.
-    pub(crate) request: RequestId,
-    pub(crate) action: Action,
+    pub request: RequestId,
+    pub action: Action,
 }
 
 impl Command {
@@ -184,21 +184,21 @@ pub(crate) enum Outcome {
 /// One key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Record {
-    pub(crate) value: String,
+    pub value: String,
     /// Log index of the last change of value or owner.
-    pub(crate) revision: u64,
+    pub revision: u64,
     /// Log index of the last renewal.
-    pub(crate) renewed: u64,
+    pub renewed: u64,
     /// The time to live in milliseconds, or `None` if the key never expires.
-    pub(crate) ttl: Option<u64>,
+    pub ttl: Option<u64>,
     /// The session that may renew the key.
-    pub(crate) owner: Option<String>,
+    pub owner: Option<String>,
 }
 
 /// What applying one command did.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Applied {
-    pub(crate) outcome: Outcome,
+    pub outcome: Outcome,
     /// Whether readers can see a change. A renewal alone is not visible.
     pub(crate) visible: bool,
 }
@@ -207,14 +207,14 @@ pub(crate) struct Applied {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct State {
     /// Identity of this cluster of nodes, once formed.
-    pub(crate) identity: Option<String>,
+    pub identity: Option<String>,
     /// The records, by full key.
-    pub(crate) records: BTreeMap<String, Record>,
+    pub records: BTreeMap<String, Record>,
     answered: VecDeque<(RequestId, Outcome)>,
     /// See [`crate::holdings::LogHistory::marks`]. A term's blank entry has the value zero. Its first command has the random number of the process
     /// that sent it, because two histories can elect the same leader at the same index.
     #[serde(default)]
-    pub(crate) marks: Vec<(u64, u64)>,
+    pub marks: Vec<(u64, u64)>,
 }
 
 impl State {
@@ -410,9 +410,9 @@ impl Renewals {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Expirations {
     /// The keys to expire, each with the log index of its last renewal.
-    pub(crate) expired: Vec<(String, u64)>,
+    pub expired: Vec<(String, u64)>,
     /// The earliest deadline of the keys that have not expired.
-    pub(crate) next: Option<Moment>,
+    pub next: Option<Moment>,
 }
 
 #[cfg(test)]

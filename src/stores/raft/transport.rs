@@ -47,20 +47,20 @@ const SECRET_MISMATCH: &str = "its secret (raft.password) is another one";
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Introduction {
     /// [`PROTOCOL`].
-    pub(crate) protocol: String,
+    pub protocol: String,
     /// The base path of the PostgreSQL cluster. Empty for a witness, which serves any cluster.
-    pub(crate) cluster: String,
+    pub cluster: String,
     /// Identity of the cluster of nodes, once known.
     pub(crate) formation: Option<String>,
     /// The fields of the node's [`LogHistory`], unless it is of a release that keeps none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) history: Option<(u64, Vec<(u64, u64)>)>,
+    pub history: Option<(u64, Vec<(u64, u64)>)>,
     /// The Raft node id, or `None` for a client or a node that has no id yet.
-    pub(crate) node: Option<NodeId>,
+    pub node: Option<NodeId>,
     /// The node's `self_addr`, or a fixed label for a client.
-    pub(crate) address: String,
+    pub address: String,
     /// The node that the caller expects to answer, or `None` for any node.
-    pub(crate) wanted: Option<NodeId>,
+    pub wanted: Option<NodeId>,
     /// Whether the sender has a secret.
     pub(crate) secured: bool,
     /// A random value that is new for each connection.
@@ -68,7 +68,7 @@ pub(crate) struct Introduction {
     /// The sender's first message of the key agreement, which offers the second protocol. It is sent only with a secret, and the callee sends it only
     /// if the caller did.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) agreement: Option<String>,
+    pub agreement: Option<String>,
 }
 
 impl Introduction {
@@ -95,9 +95,9 @@ enum Answer {
 #[derive(Clone, Default)]
 pub(crate) struct Credentials {
     /// The introduction to send. The handshake fills in the nonce and the protocol.
-    pub(crate) introduction: Introduction,
+    pub introduction: Introduction,
     /// The shared secret.
-    pub(crate) secret: Option<Secret>,
+    pub secret: Option<Secret>,
     /// A second secret, for the time of a rotation. It counts only beside `secret`.
     pub(crate) other_secret: Option<Secret>,
 }
@@ -117,10 +117,10 @@ fn invalid(text: impl std::fmt::Display) -> io::Error {
 
 /// One connection after the handshake.
 pub(crate) struct Connection {
-    pub(crate) reader: FrameReader,
-    pub(crate) writer: FrameWriter,
+    pub reader: FrameReader,
+    pub writer: FrameWriter,
     /// The introduction of the other side.
-    pub(crate) peer: Introduction,
+    pub peer: Introduction,
 }
 
 impl Credentials {

@@ -10,7 +10,7 @@ use super::Identity;
 use super::connection::Servers;
 use crate::clock;
 use crate::config::{Exhibitor, Zookeeper};
-use crate::stores::http::{Request, Server};
+use crate::http::{Request, Server};
 use crate::tls::client::Tls;
 
 /// How long one Exhibitor may take to answer.

@@ -8,12 +8,12 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 use super::connection::{Connection, ConnectionLost, NotConnected, Servers};
 use super::proto::{Code, Reply, Request, Session};
+use crate::Timings;
+use crate::calls::SharedTimings;
 use crate::clock;
 use crate::cluster::Cluster;
-use crate::stores::Timings;
-use crate::stores::calls::SharedTimings;
-use crate::stores::copy::{self, Contents, KeyCache, Stored, heartbeat};
-use crate::stores::keys::{self, MEMBERS};
+use crate::copy::{self, Contents, KeyCache, Stored, heartbeat};
+use crate::keys::{self, MEMBERS};
 use crate::types::Moment;
 
 /// A read request for the reader: its deadline, and the channel for the result or the error.

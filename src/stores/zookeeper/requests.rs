@@ -5,9 +5,9 @@ use tokio::sync::MutexGuard;
 use super::super::copy::Stored;
 use super::connection::Response;
 use super::proto::{ANY_VERSION, Code, Request, Stat};
+use crate::calls::{MIN_STEP_TIMEOUT, read_in_time};
 use crate::clock;
 use crate::cluster::Leader;
-use crate::stores::calls::{MIN_STEP_TIMEOUT, read_in_time};
 use crate::types::{Moment, Revision};
 
 use super::Zookeeper;

@@ -8,7 +8,7 @@ use chrono::{DateTime, Local};
 use serde_json::{Map, Value, json};
 
 use super::section::{LogFormat, LogLevel};
-use crate::support::printable::in_log;
+use crate::printable::in_log;
 
 /// Python's default, `2026-03-01 12:00:00,250`.
 const DEFAULT_DATE_FORMAT: &str = "%Y-%m-%d %H:%M:%S,%3f";

@@ -1,7 +1,15 @@
 //! The names of loggers, which users write in `log.loggers` and read in a line's `name` field.
 //!
-//! A logger is named after its module, except where it was released under another name. The member crate's modules count as this crate's.
-//! A name leaves out the folder that only groups its module, such as `clients`.
+//! A logger is named after its module's [released path](super::moved), except where it was released under another name. The member crate's modules
+//! count as the host's. A name leaves out the folder that only groups its module, such as `clients`.
+
+use tracing::level_filters::LevelFilter;
+use tracing::subscriber::Interest;
+use tracing::{Level, Metadata, Subscriber};
+use tracing_subscriber::filter::Targets;
+use tracing_subscriber::layer::{Context, Layer};
+
+use super::moved::released_path;
 
 /// The first segment of a name and its module, where the two differ.
 const FOLDERS: &[(&str, &str)] = &[
@@ -67,7 +75,33 @@ const EARLIER_NAMES: &[(&str, &str)] = &[
     ("postgres::slot_copy", "postgres::wal::slot_copy"),
 ];
 
-/// The modules that a configured logger name stands for.
+/// The level of each module, by its released path.
+pub(super) struct Filter(pub(super) Targets);
+
+impl Filter {
+    pub(super) fn would_enable(&self, module_path: &str, level: &Level) -> bool {
+        self.0.would_enable(&released_path(module_path), level)
+    }
+}
+
+impl<S: Subscriber> Layer<S> for Filter {
+    fn enabled(&self, metadata: &Metadata<'_>, _: Context<'_, S>) -> bool {
+        self.would_enable(metadata.target(), metadata.level())
+    }
+
+    fn register_callsite(&self, metadata: &'static Metadata<'static>) -> Interest {
+        match self.would_enable(metadata.target(), metadata.level()) {
+            true => Interest::always(),
+            false => Interest::never(),
+        }
+    }
+
+    fn max_level_hint(&self) -> Option<LevelFilter> {
+        Layer::<S>::max_level_hint(&self.0)
+    }
+}
+
+/// The released paths of the modules that a configured logger name stands for.
 pub(super) fn module_paths(name: &str) -> Vec<String> {
     let mut modules = [RELEASED_NAMES, EARLIER_NAMES]
         .map(|names| translate(name, names.iter().copied()))
@@ -86,6 +120,7 @@ pub(super) fn module_paths(name: &str) -> Vec<String> {
 
 /// The logger name that the lines of a module show.
 pub(super) fn name(module_path: &str) -> String {
+    let module_path = &released_path(module_path);
     let reversed = |names: &'static [(&str, &str)]| names.iter().map(|&(name, it)| (it, name));
     let below = module_path.strip_prefix("howdah_member::").or_else(|| {
         let (group, below) = module_path.strip_prefix("howdah::")?.split_once("::")?;
@@ -161,16 +196,51 @@ mod tests {
         }
     }
 
+    /// The path of every module below `folder` that has a file.
+    fn modules(folder: &std::path::Path, path: &str) -> Vec<String> {
+        let mut found = Vec::new();
+        for entry in std::fs::read_dir(folder).unwrap() {
+            let file = entry.unwrap().path();
+            let stem = file.file_stem().unwrap().to_str().unwrap();
+            if file.join("Cargo.toml").exists() {
+                found.extend(modules(&file, &format!("howdah_{stem}")));
+            } else if file.is_dir() {
+                found.extend(modules(&file, &format!("{path}::{stem}")));
+            } else if stem == "lib" || stem == "main" {
+                found.push(path.to_owned());
+            } else {
+                found.push(format!("{path}::{stem}"));
+            }
+        }
+        found
+    }
+
     #[test]
     fn every_released_name_leads_to_a_module() {
-        let exists = |module: &String| {
-            let module = module.replace("howdah_member::", "howdah::member::");
-            let file = module.replace("howdah::", "src::").replace("::", "/") + ".rs";
-            std::path::Path::new(&file).exists()
-        };
+        let modules = modules("..".as_ref(), "howdah");
+        let released: Vec<String> = modules.iter().map(|it| released_path(it)).collect();
         for (name, _) in [RELEASED_NAMES, EARLIER_NAMES, FOLDERS].concat() {
-            let modules = module_paths(&format!("howdah::{name}"));
-            assert!(modules.iter().any(exists), "{name}");
+            let paths = module_paths(&format!("howdah::{name}"));
+            assert!(paths.iter().any(|it| released.contains(it)), "{name}");
+        }
+    }
+
+    /// A module that logs and is moved or renamed needs a row in `moved.rs`.
+    #[test]
+    fn the_loggers_of_the_last_release_show_their_names_and_take_a_level() {
+        let modules = modules("..".as_ref(), "howdah");
+        for logger in include_str!("../../../tests/released/loggers.txt").lines() {
+            let targets = module_paths(logger)
+                .into_iter()
+                .map(|it| (it, Level::DEBUG));
+            let filter = Filter(targets.collect());
+            let mut named = modules.iter().filter(|it| name(it) == logger).peekable();
+            assert!(named.peek().is_some(), "no module logs as {logger}");
+            assert!(
+                named.all(|it| filter.would_enable(it, &Level::DEBUG)),
+                "{logger}"
+            );
+            assert!(!filter.would_enable("openraft::core", &Level::DEBUG));
         }
     }
 }

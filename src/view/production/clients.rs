@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::config::Config;
+pub use crate::postgres::application::LoginFailure;
 
 /// A member's router and pooler.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -40,15 +41,6 @@ pub struct FailedLogin {
     /// The port, as a message names it.
     pub through: String,
     pub failure: LoginFailure,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum LoginFailure {
-    /// pg_hba.conf does not admit the application.
-    NoRule,
-    ReadOnly,
-    Other(String),
 }
 
 /// What to do about clients that the pooler has refused for this startup parameter.

@@ -96,7 +96,10 @@ pub fn of_member(api_url: &str, facts: &Facts) -> Vec<Finding> {
     match &facts.server {
         Ok(server) => {
             found.extend(of_server(server));
-            found.extend(server.hazards.findings(facts.is_synchronous));
+            found.extend(super::hazards::findings(
+                &server.hazards,
+                facts.is_synchronous,
+            ));
         }
         Err(why) => found.push(unchecked("PostgreSQL", why)),
     }
@@ -438,8 +441,8 @@ pub fn of_distance(facts: &Facts) -> Option<Finding> {
 mod tests {
     use serde_json::json;
 
-    use super::super::access::Exposure;
     use super::*;
+    use crate::postgres::hba::exposure::Exposure;
 
     fn checks(found: Vec<Finding>) -> String {
         let checks: Vec<&str> = found.iter().map(|it| it.check).collect();

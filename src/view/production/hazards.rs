@@ -1,74 +1,37 @@
 //! What makes a cluster lose rows or queries where a single server would not, and that only the user can mend. `check` and the log report it.
 
-use serde::{Deserialize, Serialize};
-
 use super::Facts;
 use super::findings::{Finding, unchecked};
+pub use crate::postgres::hazards::{BrokenDatabase, Hazards, SessionDefault, Subscription};
 
 /// The most unlogged tables that one message names.
 const MAX_NAMES_SHOWN: usize = 50;
 
-/// What a server's shared catalogs and statistics show. All names are quoted for SQL.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Hazards {
-    pub unwaiting_subscriptions: Vec<Subscription>,
-    pub unwaiting_sessions: Vec<SessionDefault>,
-    /// How many queries this standby has cancelled because the primary removed rows that they needed. It is zero with `hot_standby_feedback`.
-    pub cancelled_queries: u64,
-    /// The databases that admit no application, other than templates.
-    pub closed_databases: Vec<String>,
-    /// The databases that are about to run out of transaction IDs.
-    pub aged_databases: Vec<String>,
-}
-
-/// A database that fails its clients on one member.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum BrokenDatabase {
-    CannotBeOpened { database: String, error: String },
-    LacksExtension { database: String, extension: String },
-}
-
-/// A subscription whose commits wait for no standby.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Subscription {
-    pub name: String,
-    pub database: String,
-}
-
-/// A role, a database or a role in one database whose commits wait for no standby. With neither, it applies to all roles.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SessionDefault {
-    pub role: Option<String>,
-    pub database: Option<String>,
-}
-
-impl Hazards {
-    /// `is_synchronous` says whether the cluster promises to keep commits in a failover.
-    #[must_use]
-    pub fn findings(&self, is_synchronous: bool) -> Vec<Finding> {
-        let subscriptions = self.unwaiting_subscriptions.iter().map(of_subscription);
-        let sessions = self.unwaiting_sessions.iter().map(of_session_default);
-        let commits = subscriptions.chain(sessions).filter(|_| is_synchronous);
-        let conflicts = (self.cancelled_queries > 0).then(|| Finding {
+/// `is_synchronous` says whether the cluster promises to keep commits in a failover.
+#[must_use]
+pub fn findings(hazards: &Hazards, is_synchronous: bool) -> Vec<Finding> {
+    let subscriptions = hazards.unwaiting_subscriptions.iter().map(of_subscription);
+    let sessions = hazards.unwaiting_sessions.iter().map(of_session_default);
+    let commits = subscriptions.chain(sessions).filter(|_| is_synchronous);
+    let conflicts = (hazards.cancelled_queries > 0).then(|| Finding {
             check: "recovery-conflicts",
             problem: "queries on a standby were cancelled, because the primary removed rows that they needed".to_owned(),
             remedy: "Run `patronictl edit-config -p hot_standby_feedback=on`. A long query on a standby then delays vacuum, as it would on the primary."
                 .to_owned(),
         });
-        let closed = self.closed_databases.iter().map(|name| Finding {
-check: "database",
-problem: format!("the database {name} accepts no connections"),
-remedy: format!("Run `ALTER DATABASE {name} ALLOW_CONNECTIONS true CONNECTION LIMIT -1`, or drop it."),
-});
-        let aged = self.aged_databases.iter().map(|name| Finding {
+    let closed = hazards.closed_databases.iter().map(|name| Finding {
+        check: "database",
+        problem: format!("the database {name} accepts no connections"),
+        remedy: format!(
+            "Run `ALTER DATABASE {name} ALLOW_CONNECTIONS true CONNECTION LIMIT -1`, or drop it."
+        ),
+    });
+    let aged = hazards.aged_databases.iter().map(|name| Finding {
 check: "wraparound",
 problem: format!("the database {name} is running out of transaction IDs, after which the whole cluster refuses writes"),
 remedy: "End old transactions, prepared transactions and unused replication slots, and run `VACUUM` in that database.".to_owned(),
 });
-        commits.chain(conflicts).chain(closed).chain(aged).collect()
-    }
+    commits.chain(conflicts).chain(closed).chain(aged).collect()
 }
 
 fn of_subscription(Subscription { name, database }: &Subscription) -> Finding {
@@ -175,7 +138,7 @@ mod tests {
             ..Hazards::default()
         };
         let checks = |is_synchronous| {
-            let found = hazards.findings(is_synchronous);
+            let found = findings(&hazards, is_synchronous);
             found.iter().map(|it| it.check).collect::<Vec<_>>()
         };
         assert_eq!(checks(true), ["synchronous-commit", "recovery-conflicts"]);

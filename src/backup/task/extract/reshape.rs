@@ -4,8 +4,8 @@ use anyhow::{Context as _, bail};
 
 use crate::postgres::Settings;
 use crate::postgres::bootstrap::quote_identifier;
-use crate::postgres::loader::Surrounding;
 use crate::postgres::sql::{Session, Target};
+use howdah_moving::loader::Surrounding;
 
 /// The role that detaches tables from their parents.
 const DETACHER: &str = "howdah_detacher";

@@ -9,9 +9,9 @@ use std::time::Duration;
 use anyhow::{Context as _, bail};
 use sha2::{Digest as _, Sha256};
 
-use super::super::program::{self, ProgramError};
-use crate::backup::gate::{self, Verdict};
-use crate::backup::options::{Address, WorkDirectory};
+use crate::gate::{self, Verdict};
+use crate::options::{Address, WorkDirectory};
+use crate::pgbackrest::{self, ProgramError};
 use crate::postgres::sql::Target;
 use crate::postgres::wal::content::LocalWal;
 use crate::postgres::wal::spool::Spool;
@@ -30,7 +30,7 @@ const FETCH_TIMEOUT: Duration = Duration::from_secs(120);
 ///
 /// # Errors
 /// Fails if the file exists and cannot be removed.
-pub(in crate::host) fn close_gate(data_dir: &Path) -> io::Result<()> {
+pub fn close_gate(data_dir: &Path) -> io::Result<()> {
     if_present(fs::remove_file(
         WorkDirectory::of(data_dir).dir().join(gate::RUNNING),
     ))
@@ -42,7 +42,7 @@ pub(super) async fn set(settings: &Settings, name: &str, text: Option<String>) -
     let setting = move |path: &std::path::PathBuf| {
         let is_new = if_present(fs::read_to_string(path))? != text;
         match text {
-            Some(text) if is_new => program::place(path, &text)?,
+            Some(text) if is_new => pgbackrest::place(path, &text)?,
             None if is_new => fs::remove_file(path)?,
             Some(_) | None => {}
         }
@@ -176,7 +176,7 @@ pub(super) async fn conflicts(
         }
         false => return Ok(false),
     };
-    match program::push(address, &own).await {
+    match pgbackrest::push(address, &own).await {
         Err(ProgramError::Failed(reason)) if reason.contains("already exists in the") => {}
         Err(_) => return Ok(false),
         Ok(()) => return Ok(wake(settings).await.map(|()| false)?),

@@ -4,19 +4,19 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::anyhow;
 
-use super::super::archiving;
-use super::super::histories::Histories;
-use super::super::program::{self, ProgramError};
-use super::super::wal_archive::{self, WalArchive};
+use super::super::archiver_status;
 use super::{LISTING_INTERVAL, local};
-use crate::backup::inventory::{Inventory, Repository};
-use crate::backup::options::Address;
 use crate::clock;
+use crate::inventory::{Inventory, Repository};
+use crate::options::Address;
+use crate::pgbackrest::{self, ProgramError};
 use crate::postgres::Settings;
 use crate::postgres::upgrade::marks;
 use crate::postgres::wal::beside;
 use crate::postgres::wal::content::Lineage;
 use crate::postgres::wal::spool::Spool;
+use crate::repository::history_cache::Histories;
+use crate::repository::wal_archive::{self, WalArchive};
 use crate::stanza::Record;
 use crate::stanza::branch::{Branch, Foreign, Listing, OwnWal};
 use crate::stanza::ownership::{Contents, Stanza};
@@ -70,10 +70,10 @@ impl Repositories {
         let is_whole = |it: &Inventory| is_fresh || it.usable().count() == it.repositories.len();
         self.listed = None;
         // A cluster that archives elsewhere or not at all has no claim.
-        archiving::check_settings(settings).await?;
+        archiver_status::check_settings(settings).await?;
         let inventory = match self.inventory.take().filter(|it| is_same && is_whole(it)) {
             Some(inventory) => inventory,
-            None => program::info(address).await?,
+            None => pgbackrest::info(address).await?,
         };
         let wal = local::wal(settings, timeline).await?;
         let predecessor = beside(&settings.data_dir, |it| Ok(marks::predecessor(it))).await?;

@@ -1,7 +1,7 @@
 //! Which of the allowed servers a session goes to, and whether it may go there yet.
 
 use super::*;
-use crate::clients::router::routing::is_loopback_name;
+use crate::router::routing::is_loopback_name;
 
 impl Forwarder {
     /// Returns the server for a session, or `None` if it has to wait.

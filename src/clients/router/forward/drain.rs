@@ -2,8 +2,8 @@
 //! a server that has lost its role. Nothing passes the router unseen, so no request can come between its decision and the end.
 
 use super::*;
-use crate::clients::router::protocol::Use;
 use crate::postgres::drain::HEALTH_CHECK_GRACE;
+use crate::router::protocol::Use;
 
 /// How long a dismissed client may take to read what its server has sent.
 const SLOW_READER_TIMEOUT: Duration = Duration::from_secs(30);

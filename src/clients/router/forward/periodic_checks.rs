@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 
 use super::*;
-use crate::clients::router::tcp_health::TcpHealth;
+use crate::router::tcp_health::TcpHealth;
 use crate::support::silent_peers::Keepalive;
 
 /// The key in `due` that marks the timer of the next round instead of a session.

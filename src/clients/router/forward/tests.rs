@@ -3,8 +3,8 @@
 use std::io::Write as _;
 
 use super::*;
-use crate::clients::router::report::{Availability, ClusterSnapshot, ListedMember, Report};
-use crate::clients::router::routing::{RoutingState, Rules};
+use crate::router::report::{Availability, ClusterSnapshot, ListedMember, Report};
+use crate::router::routing::{RoutingState, Rules};
 use crate::types::Revision;
 
 const STARTUP: &[u8] = b"\0\0\0\x10\0\x03\0\0user\0me\0";

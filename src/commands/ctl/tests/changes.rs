@@ -1,7 +1,7 @@
 //! The commands that change a cluster.
 
 use super::super::*;
-use crate::api::tests::FixedStore;
+use super::fixed_store::FixedStore;
 use crate::config::FakeEnvironment;
 use crate::stores::Document;
 use crate::types::Revision;

@@ -1,7 +1,6 @@
 //! What the commands do on a terminal: colours, watches, the pager and the editor.
 
-use crate::api::tests::FixedStore;
-
+use super::fixed_store::FixedStore;
 use super::{CapturedOutput, VARIABLES, name, plain, run_in, run_on, run_with};
 
 #[tokio::test]

@@ -7,8 +7,8 @@ use std::io;
 use std::path::Path;
 use std::sync::{Mutex, MutexGuard};
 
-use crate::postgres::directory::{disk, name_of};
-use crate::postgres::files::write::FileError;
+use crate::directory::{disk, name_of};
+use crate::files::write::FileError;
 
 /// The journal's file name. It is not hidden, because a directory with only hidden files counts as empty.
 const JOURNAL: &str = "howdah-exchange";
@@ -36,7 +36,7 @@ pub(super) fn exchange(data_dir: &Path, aside: &str, ready: &str) -> Result<(), 
     complete(data_dir)
 }
 
-pub(in crate::postgres) fn is_pending(data_dir: &Path) -> bool {
+pub fn is_pending(data_dir: &Path) -> bool {
     data_dir.join(JOURNAL).exists()
 }
 

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use crate::postgres::files::newer_history;
-use crate::postgres::files::quantity;
-use crate::postgres::files::version_rules::{self, Problem, Verdict};
+use crate::files::newer_history;
+use crate::files::quantity;
+use crate::files::version_rules::{self, Problem, Verdict};
 use crate::types::PgVersion;
 
 use super::{Parameters, is_known};

@@ -9,14 +9,14 @@ use serde_json::{Value, json};
 use super::faults::{self, Fault};
 use super::layouts::{Data, KEY, Layout, MEMBERSHIP, Machine, OUTSIDE_TABLE, SEGMENT, TABLESPACE};
 use super::{power, programs};
-use crate::postgres::clone::{self, CloneRequest, CustomMethod, Method, Progress, Source};
-use crate::postgres::directory::exchange::{Replacement, contents};
-use crate::postgres::directory::{self, Contents, Removal, unusable};
-use crate::postgres::files::conninfo::Conninfo;
-use crate::postgres::rewind::RewindRequest;
-use crate::postgres::upgrade::{self, marks};
-use crate::postgres::{Settings, bootstrap, operations};
+use crate::clone::{self, CloneRequest, CustomMethod, Method, Progress, Source};
+use crate::directory::exchange::{Replacement, contents};
+use crate::directory::{self, Contents, Removal, unusable};
+use crate::files::conninfo::Conninfo;
+use crate::rewind::RewindRequest;
 use crate::types::{PgVersion, SystemId};
+use crate::upgrade::{self, marks};
+use crate::{Settings, bootstrap, operations};
 
 const VERSION: PgVersion = PgVersion(150_000);
 

@@ -9,7 +9,7 @@ use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use crate::postgres::directory::disk;
+use crate::directory::disk;
 
 #[derive(Default)]
 struct Disks {

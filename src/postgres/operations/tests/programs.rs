@@ -13,8 +13,8 @@ use rustix::io::Errno;
 
 use super::layouts::{CONTROL, Data, KEY, Machine, TABLESPACE};
 use super::{faults, power};
-use crate::postgres::directory::{disk, name_of};
-use crate::postgres::test_hooks::{HOOKS, Hooks, Program};
+use crate::directory::{disk, name_of};
+use crate::test_hooks::{HOOKS, Hooks, Program};
 
 const CONTROL_DATA: &str = "Database system identifier: 1234567890\nDatabase cluster state: shut down\nLatest checkpoint location: 0/1000028\n\
     Latest checkpoint's REDO location: 0/1000028\nLatest checkpoint's TimeLineID: 1\nBytes per WAL segment: 16777216\n";

@@ -32,24 +32,24 @@ pub(crate) struct Shared {
     pub(crate) last_written: watch::Sender<Option<LogId<NodeId>>>,
     pub(super) clock: fn() -> Moment,
     /// Counts the changes that are visible to readers.
-    pub(crate) changes: watch::Sender<u64>,
+    pub changes: watch::Sender<u64>,
     /// Index up to which the log is applied.
-    pub(crate) index: watch::Sender<u64>,
+    pub index: watch::Sender<u64>,
     /// How long the recent flushes of the log took.
     pub(crate) flush_latency: watch::Sender<FlushLatency>,
     /// An artificial delay for each write to the log.
     #[cfg(test)]
-    pub(crate) lag: Mutex<std::time::Duration>,
+    pub lag: Mutex<std::time::Duration>,
 }
 
 /// The applied state and its position in the log.
 #[derive(Default)]
 pub(crate) struct AppliedState {
-    pub(crate) state: State,
+    pub state: State,
     /// When keys were renewed, as far as this node knows.
     pub(crate) renewals: Renewals,
     /// The last entry in `state`.
-    pub(crate) last: Option<LogId<NodeId>>,
+    pub last: Option<LogId<NodeId>>,
     pub(super) membership: Membership,
 }
 

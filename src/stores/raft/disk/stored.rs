@@ -10,10 +10,10 @@ use openraft::{BasicNode, LogId, SnapshotMeta, StoredMembership};
 
 use super::machine::{AppliedState, SnapshotFile, read_snapshot};
 use super::{DIRECTORY_NAME, Directory, LogMemory, NodeFile, NodeId, frame, parse_log, replace};
+use crate::AloneRequest;
 use crate::cluster::Cluster;
 use crate::holdings::StoreCopy;
-use crate::stores::AloneRequest;
-use crate::stores::notes::NoteFiles;
+use crate::notes::NoteFiles;
 
 /// The file with which an operator asks the node to become the store's only voter.
 const ALONE_REQUEST: &str = "continue-alone";
@@ -25,7 +25,7 @@ fn request_file(data_dir: &Path) -> PathBuf {
     data_dir.join(DIRECTORY_NAME).join(ALONE_REQUEST)
 }
 
-pub(in crate::stores) fn notes(data_dir: &Path) -> NoteFiles {
+pub(crate) fn notes(data_dir: &Path) -> NoteFiles {
     NoteFiles(data_dir.join(DIRECTORY_NAME))
 }
 
@@ -33,13 +33,13 @@ pub(in crate::stores) fn notes(data_dir: &Path) -> NoteFiles {
 ///
 /// # Errors
 /// The node's directory cannot be written.
-pub(in crate::stores) fn request_alone(data_dir: &Path, request: &AloneRequest) -> io::Result<()> {
+pub(crate) fn request_alone(data_dir: &Path, request: &AloneRequest) -> io::Result<()> {
     notes(data_dir).request(ALONE_REQUEST, &request.text())
 }
 
 /// Whether the node has yet to carry out [`request_alone`].
 #[must_use]
-pub(in crate::stores) fn is_alone_requested(data_dir: &Path) -> bool {
+pub(crate) fn is_alone_requested(data_dir: &Path) -> bool {
     request_file(data_dir).exists()
 }
 
@@ -47,10 +47,7 @@ pub(in crate::stores) fn is_alone_requested(data_dir: &Path) -> bool {
 ///
 /// # Errors
 /// The directory is in use, damaged or cannot be written.
-pub(in crate::stores) fn inspect(
-    data_dir: &Path,
-    address: &str,
-) -> anyhow::Result<Option<StoreCopy>> {
+pub(crate) fn inspect(data_dir: &Path, address: &str) -> anyhow::Result<Option<StoreCopy>> {
     let directory = Directory::open(data_dir)?;
     directory.continue_alone_if_requested(address)?;
     let (mut applied, log) = load(&directory.path)?;
@@ -70,7 +67,7 @@ pub(in crate::stores) fn inspect(
 ///
 /// # Errors
 /// The directory is in use or cannot be renamed.
-pub(in crate::stores) fn set_aside(data_dir: &Path) -> anyhow::Result<PathBuf> {
+pub(crate) fn set_aside(data_dir: &Path) -> anyhow::Result<PathBuf> {
     let directory = Directory::open(data_dir)?;
     let mut names = (1..u32::MAX).map(|it| data_dir.join(format!("{DIRECTORY_NAME}.old{it}")));
     let name = names.find(|it| !it.exists()).context("no name is free")?;
@@ -83,17 +80,14 @@ pub(in crate::stores) fn set_aside(data_dir: &Path) -> anyhow::Result<PathBuf> {
 ///
 /// # Errors
 /// The directory is damaged or cannot be read.
-pub(in crate::stores) fn peek(
-    data_dir: &Path,
-    prefix: &str,
-) -> io::Result<(Option<StoreCopy>, Cluster)> {
+pub(crate) fn peek(data_dir: &Path, prefix: &str) -> io::Result<(Option<StoreCopy>, Cluster)> {
     let (mut applied, log) = load(&data_dir.join(DIRECTORY_NAME))?;
     applied.apply_new(log.entries.values());
     Ok((applied.copy(), applied.state.cluster(prefix)))
 }
 
 /// The ids of the voters that the node knows of. The node may be running.
-pub(in crate::stores::raft) fn voter_ids(data_dir: &Path) -> io::Result<BTreeSet<NodeId>> {
+pub(in crate::raft) fn voter_ids(data_dir: &Path) -> io::Result<BTreeSet<NodeId>> {
     let (mut applied, log) = load(&data_dir.join(DIRECTORY_NAME))?;
     applied.apply_new(log.entries.values());
     Ok(applied.membership.voter_ids().collect())

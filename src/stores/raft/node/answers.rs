@@ -17,7 +17,7 @@ use super::Node;
 use super::{Heartbeat, Route, propose, read_index};
 
 impl Node {
-    pub(in crate::stores::raft) async fn answer(self: &Arc<Self>, request: Request) -> Reply {
+    pub(in crate::raft) async fn answer(self: &Arc<Self>, request: Request) -> Reply {
         let Some(raft) = self.raft() else {
             return match request {
                 Request::Status if self.id().is_none() => Reply::Status(Status {

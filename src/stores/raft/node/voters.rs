@@ -15,7 +15,7 @@ use super::super::disk::{NodeId, TypeConfig};
 use super::super::messages::{Reply, Request};
 use super::{Node, Route};
 use crate::mutex::lock;
-use crate::stores::voters::{StoreNode, VoterChange};
+use crate::voters::{StoreNode, VoterChange};
 
 /// How long a node may take to answer. A listing waits twice, and must end within a client's timeout.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(900);

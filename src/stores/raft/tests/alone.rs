@@ -1,8 +1,8 @@
 //! A node that continues alone, and the nodes that return to it.
 
 use super::*;
+use crate::AloneRequest;
 use crate::cluster::Intent;
-use crate::stores::AloneRequest;
 
 async fn continue_alone(nodes: &Nodes, at: usize, intent: Intent) -> Cluster {
     let (path, store) = (nodes.disks[at].path(), nodes.store(at, "a"));

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::PathBuf;
 
 use super::*;
-use crate::stores::AloneRequest;
+use crate::AloneRequest;
 
 impl Nodes {
     fn file(&self, index: usize, name: &str) -> PathBuf {

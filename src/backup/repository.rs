@@ -1,0 +1,9 @@
+//! Reads what a stanza's repositories hold, and the files that Howdah keeps there.
+
+pub mod commits;
+pub mod gaps;
+pub(crate) mod history_cache;
+pub(crate) mod saved_configuration;
+pub mod scan;
+pub(crate) mod unmounted;
+pub(crate) mod wal_archive;

@@ -1,0 +1,12 @@
+//! Restores. [`choice`] decides which backup a restore starts from, and [`source`] applies that to all repositories.
+//!
+//! [`new_cluster`] recovers the backup in the data directory, and `recovery` beside it.
+
+pub mod choice;
+pub mod end_of_archive;
+pub(crate) mod half_dropped;
+mod lost_cluster;
+pub mod new_cluster;
+pub mod recovery;
+pub(crate) mod scratch;
+pub mod source;

@@ -1,0 +1,35 @@
+//! All that the task of a move gets from the agent.
+
+use std::sync::Arc;
+
+use howdah_member::task::ViewReceiver;
+use tokio::sync::watch;
+
+use crate::config::{Config, Dynamic};
+use crate::peers::Client;
+use crate::postgres::Settings;
+
+/// The task's connection to the rest of the agent.
+#[derive(Clone)]
+pub struct Context {
+    pub view: ViewReceiver,
+    pub settings: watch::Receiver<Settings>,
+    /// The client for other members' REST APIs.
+    pub client: Client,
+    pub host: Arc<dyn Host>,
+}
+
+impl Context {
+    /// The settings in force for reaching the local server.
+    pub fn settings(&self) -> Settings {
+        self.settings.borrow().clone()
+    }
+}
+
+pub trait Host: Send + Sync {
+    /// Makes the loop take a turn at once.
+    fn wake(&self);
+
+    /// The lines of pg_hba.conf that a primary gets with this configuration.
+    fn access_rules(&self, config: &Config, dynamic: &Dynamic) -> Vec<String>;
+}

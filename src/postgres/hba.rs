@@ -1,0 +1,3 @@
+//! The rules of pg_hba.conf.
+
+pub mod exposure;

@@ -1,0 +1,32 @@
+//! The size of the async runtimes.
+
+/// The limit on threads for blocking calls, which are created on demand. The C library resolves names on them, and a silent name server blocks
+/// one for up to 20 s. Several lookups a second of a lost member's name must leave threads for disk access and for other names.
+pub const BLOCKING_THREADS: usize = 512;
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc::channel;
+    use std::time::Duration;
+
+    #[test]
+    fn name_servers_that_say_nothing_hold_up_no_disk() {
+        let mut builder = tokio::runtime::Builder::new_current_thread();
+        builder
+            .enable_all()
+            .max_blocking_threads(super::BLOCKING_THREADS);
+        let runtime = builder.build().unwrap();
+        let (answer, silence) = channel::<()>();
+        let silence = std::sync::Arc::new(std::sync::Mutex::new(silence));
+        // Two members are asked twice a second, and each lookup takes 20 s.
+        for _ in 0..80 {
+            let silence = silence.clone();
+            runtime.spawn_blocking(move || silence.lock().unwrap().recv());
+        }
+        let write = runtime.spawn_blocking(|| "written");
+        let written =
+            runtime.block_on(async { tokio::time::timeout(Duration::from_secs(10), write).await });
+        drop(answer);
+        assert_eq!(written.expect("a thread is free").unwrap(), "written");
+    }
+}

@@ -15,6 +15,7 @@ use std::fmt;
 use crate::cluster::{Cluster, Member};
 use crate::types::{MemberName, PgState, Role};
 
+use crate::postgres::sql::quote_literal;
 pub use crate::types::COORDINATOR;
 
 /// The suffix for the host name of a primary that is about to stop.
@@ -145,7 +146,13 @@ impl Change {
     /// The SQL statement for this change. `cooldown_ms` is how long a change of a primary waits for running queries before it ends them.
     #[must_use]
     pub fn sql(&self, cooldown_ms: u32) -> String {
-        let place = |address: &Address| format!("{}, {}", literal(&address.host), address.port);
+        let place = |address: &Address| {
+            format!(
+                "{}, {}",
+                quote_literal(&address.host).trim_start(),
+                address.port
+            )
+        };
         match self {
             Change::Add {
                 address,
@@ -164,16 +171,6 @@ impl Change {
                 format!("SELECT pg_catalog.citus_remove_node({})", place(address))
             }
         }
-    }
-}
-
-/// Quotes a text as an SQL literal that is valid with either value of `standard_conforming_strings`.
-fn literal(text: &str) -> String {
-    let quoted = text.replace('\'', "''");
-    if quoted.contains('\\') {
-        format!("E'{}'", quoted.replace('\\', "\\\\"))
-    } else {
-        format!("'{quoted}'")
     }
 }
 

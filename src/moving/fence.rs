@@ -6,8 +6,7 @@ use anyhow::{Context as _, bail};
 use super::{
     CONTROL_DATABASE, POLL_INTERVAL, Source, listed, publication, relations, slots, texts,
 };
-use crate::postgres::bootstrap::{quote_identifier, quote_literal};
-use crate::postgres::sql::{Session, SqlError};
+use crate::postgres::sql::{Session, SqlError, quote_identifier, quote_literal};
 
 /// The first half of the advisory lock's key.
 const LOCK_CLASS: i32 = 0x686f_7764;

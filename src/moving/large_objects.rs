@@ -3,8 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::texts;
-use crate::postgres::bootstrap::quote_identifier;
-use crate::postgres::sql::{Session, SqlError};
+use crate::postgres::sql::{Session, SqlError, quote_identifier};
 
 /// How many objects are compared at once.
 const PAGE: i64 = 1000;

@@ -11,8 +11,7 @@ use super::relations::{self, Relation};
 use super::{SESSION_SQL, pipe, texts};
 use crate::loader;
 use crate::postgres::Settings;
-use crate::postgres::bootstrap::{quote_identifier, quote_literal};
-use crate::postgres::sql::{Session, SqlError};
+use crate::postgres::sql::{Session, SqlError, quote_identifier, quote_literal};
 
 /// How many sequences one statement reads.
 const SEQUENCE_BATCH: usize = 200;

@@ -23,9 +23,8 @@ use self::plan::{Batch, Rights};
 use self::role::Role;
 use crate::config::Secret;
 use crate::config::cluster_secret::ClusterSecret;
-use crate::postgres::bootstrap::quote_identifier;
 use crate::postgres::process::binaries;
-use crate::postgres::sql::{Session, SqlError};
+use crate::postgres::sql::{Session, SqlError, quote_identifier};
 use crate::postgres::{Settings, provision, session_settings};
 use crate::types::PgVersion;
 

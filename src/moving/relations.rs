@@ -1,8 +1,7 @@
 //! The users' tables and sequences in one database, and what each needs in order to move.
 
 use crate::moving::Route;
-use crate::postgres::bootstrap::quote_identifier;
-use crate::postgres::sql::{Session, SqlError};
+use crate::postgres::sql::{Session, SqlError, quote_identifier};
 
 /// The condition that the relation `c` is a user's. What belongs to an extension is not.
 pub(super) const IS_USERS: &str = "c.oid >= 16384 AND c.relpersistence <> 't'

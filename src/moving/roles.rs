@@ -2,8 +2,8 @@
 //! ordinary roles write parts of it. So the source builds each statement from its catalogs, and quotes every name and value.
 
 use super::check::Survey;
-use crate::postgres::bootstrap::{quote_literal, suppress_logging};
-use crate::postgres::sql::Session;
+use crate::postgres::bootstrap::suppress_logging;
+use crate::postgres::sql::{Session, quote_literal};
 use crate::types::PgVersion;
 
 /// The names of roles have no encoding of their own, so they are read in the database that `pg_dumpall` prefers, if the login may enter it.

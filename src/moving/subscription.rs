@@ -9,10 +9,9 @@ use std::path::{Path, PathBuf};
 use super::{Broken, Source, catalog, position, publication, relations, slots, texts};
 use crate::config::Secret;
 use crate::postgres::Settings;
-use crate::postgres::bootstrap::quote_literal;
 use crate::postgres::files::conninfo::Conninfo;
 use crate::postgres::files::write::write_passwords;
-use crate::postgres::sql::{Session, SqlError};
+use crate::postgres::sql::{Session, SqlError, quote_literal};
 use crate::types::{Lsn, PgVersion};
 
 /// Selects the source's position up to which all commits have been applied. It is that of the last keepalive, which the worker reads only between them.

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use super::bootstrap::{encrypted, quote_identifier, quote_literal, suppress_logging};
+use super::bootstrap::{encrypted, suppress_logging};
 use super::files::conninfo::Upstream;
-use super::sql::{Session, SqlError, Target};
+use super::sql::{Session, SqlError, Target, quote_identifier, quote_literal};
 use super::{Credentials, Settings};
 use crate::config::superusers::is_password;
 use crate::config::{Application, Secret};

@@ -27,6 +27,7 @@ use crate::files::write::{FileError, ManagedFiles, place_bytes, write_member_pas
 use crate::process::binaries::{self, ChildKind, ToolError};
 use crate::process::hooks::{self, HookError};
 use crate::process::output::in_message;
+use crate::sql::{quote_identifier, quote_literal};
 use crate::types::PgVersion;
 use crate::{Credentials, Settings};
 
@@ -583,19 +584,6 @@ pub fn grants_for_rewind(user: &str) -> String {
     }
     statements.push_str("RESET synchronous_commit;");
     statements
-}
-
-pub fn quote_identifier(name: &str) -> String {
-    format!("\"{}\"", name.replace('"', "\"\""))
-}
-
-/// Quotes a string literal. The result is safe whether `standard_conforming_strings` is on or off.
-pub fn quote_literal(text: &str) -> String {
-    let escape = if text.contains('\\') { " E" } else { "" };
-    format!(
-        "{escape}'{}'",
-        text.replace('\\', "\\\\").replace('\'', "''")
-    )
 }
 
 /// A dollar quote that does not occur in the text.

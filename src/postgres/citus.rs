@@ -1,10 +1,10 @@
 //! Sets up Citus in a new cluster: the database, the extension, and the credentials for connections between nodes (spec/ha.md §20).
 
 use super::Settings;
-use super::bootstrap::{quote_literal, suppress_logging};
+use super::bootstrap::suppress_logging;
 use super::files::conninfo::Conninfo;
 use super::provision::create_database;
-use super::sql::{SqlError, Target};
+use super::sql::{SqlError, Target, quote_literal};
 use crate::config::Secret;
 
 /// Creates the database if it does not exist, and the Citus extension in it. On a node of the coordinator's group, `coordinator` is the host and port

@@ -8,8 +8,7 @@
 use std::time::Duration;
 
 use crate::Settings;
-use crate::bootstrap::{quote_identifier, quote_literal};
-use crate::sql::{Session, SqlError, Target};
+use crate::sql::{Session, SqlError, Target, quote_identifier, quote_literal};
 use crate::types::PgVersion;
 
 /// The timeout for examining the indexes of one database, which may have very many.

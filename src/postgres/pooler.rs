@@ -1,9 +1,9 @@
 //! The server's side of pooling: the role with which poolers look up users. Its sessions also show that poolers are connected.
 
 use super::Settings;
-use super::bootstrap::{create_role, quote_identifier};
+use super::bootstrap::create_role;
 use super::provision::session;
-use super::sql::{Session, SqlError};
+use super::sql::{Session, SqlError, quote_identifier};
 use crate::config::Secret;
 use crate::config::defaults::Release;
 use crate::config::superusers::is_password;

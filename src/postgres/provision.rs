@@ -6,8 +6,8 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 
 use super::Settings;
-use super::bootstrap::{BootstrapError, create_role, quote_identifier};
-use super::sql::{Session, SqlError, Target};
+use super::bootstrap::{BootstrapError, create_role};
+use super::sql::{Session, SqlError, Target, quote_identifier};
 use crate::config::{Application, Secret};
 use crate::files::write::FileError;
 

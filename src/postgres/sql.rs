@@ -9,6 +9,10 @@ use std::fmt;
 use std::sync::OnceLock;
 use std::time::Duration;
 
+// A quoted literal is safe whether `standard_conforming_strings` is on or off.
+pub use postgres_protocol::escape::{
+    escape_identifier as quote_identifier, escape_literal as quote_literal,
+};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio_postgres::config::ChannelBinding;

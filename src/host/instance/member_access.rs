@@ -3,8 +3,8 @@
 
 use crate::config::production::CERTIFICATE_MAP;
 use crate::config::{Config, Production};
-use crate::postgres::bootstrap::quote_identifier;
 use crate::postgres::pooler::ROLE as POOLER_ROLE;
+use crate::postgres::sql::quote_identifier;
 use crate::tls::issued::{MEMBER_NAME, POOLER_NAME};
 
 /// The map in pg_ident.conf for the operating system's user.

@@ -3,8 +3,7 @@
 
 use anyhow::Context as _;
 
-use crate::postgres::bootstrap::quote_identifier;
-use crate::postgres::sql::SqlError;
+use crate::postgres::sql::{SqlError, quote_identifier};
 use crate::postgres::{Settings, pooler, provision};
 
 /// The name that the superuser has while the source's role has its own.

@@ -8,8 +8,8 @@ use super::contents::Entry;
 use super::plan::{Class, Grant, Rights};
 use crate::clock;
 use crate::config::Secret;
-use crate::postgres::bootstrap::{create_role, quote_identifier};
-use crate::postgres::sql::{Session, SqlError};
+use crate::postgres::bootstrap::create_role;
+use crate::postgres::sql::{Session, SqlError, quote_identifier};
 
 /// The beginning of the names of these roles.
 pub(super) const PREFIX: &str = "howdah_load_";

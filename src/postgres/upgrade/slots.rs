@@ -10,11 +10,10 @@ use anyhow::{Context as _, bail};
 use serde::{Deserialize, Serialize};
 
 use crate::Settings;
-use crate::bootstrap::quote_literal;
 use crate::clock;
 use crate::control::{self, ControlData};
 use crate::process::pidfile::{self, Found};
-use crate::sql::{Session, SqlError, Target};
+use crate::sql::{Session, SqlError, Target, quote_literal};
 use crate::types::{Lsn, PgVersion};
 use crate::wal::commits;
 use crate::wal::consumers::UPGRADE_CATCH_UP_TIMEOUT;

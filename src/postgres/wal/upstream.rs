@@ -7,8 +7,7 @@ use std::time::Duration;
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, BufStream};
 
-use crate::bootstrap::quote_identifier;
-use crate::sql::{Session, SqlError};
+use crate::sql::{Session, SqlError, quote_identifier};
 use crate::types::{Lsn, Timeline};
 use crate::wire::{Stream, error_code};
 

@@ -3,8 +3,7 @@
 use anyhow::{Context as _, bail};
 
 use crate::postgres::Settings;
-use crate::postgres::bootstrap::quote_identifier;
-use crate::postgres::sql::{Session, Target};
+use crate::postgres::sql::{Session, Target, quote_identifier};
 use howdah_moving::loader::Surrounding;
 
 /// The role that detaches tables from their parents.

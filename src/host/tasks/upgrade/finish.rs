@@ -5,9 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::postgres::Settings;
-use crate::postgres::bootstrap::quote_identifier;
 use crate::postgres::process::binaries;
-use crate::postgres::sql::{Session, SqlError, Target};
+use crate::postgres::sql::{Session, SqlError, Target, quote_identifier};
 use crate::support::causes;
 use crate::types::PgVersion;
 

@@ -19,7 +19,7 @@ use crate::backup::replica::Task;
 use crate::backup::report::{BackupRequest, Backups, Report, RequestOutcome, Restoration};
 use crate::backup::restore::choice::RestoreSpec;
 use crate::clock;
-use crate::config::restore::{LATEST, TARGETS, Target, is_timeline};
+use crate::config::restore::{TARGETS, Target, TargetTimeline};
 use crate::support::causes;
 use crate::timestamps::iso_utc;
 use crate::types::WallTime;
@@ -264,10 +264,11 @@ pub(super) fn parse_restore(body: &Map<String, Value>) -> Result<RestoreSpec, St
             TARGETS.join(", ")
         ));
     };
-    let timeline = text("target_timeline")?.unwrap_or_else(|| LATEST.to_owned());
-    if !is_timeline(&timeline) {
-        return Err("target_timeline is neither a number nor latest or current".to_owned());
-    }
+    let timeline = text("target_timeline")?
+        .map_or(Some(TargetTimeline::Latest), |it| {
+            TargetTimeline::parse(&it)
+        })
+        .ok_or("target_timeline is neither a number nor latest or current")?;
     let inclusive = match body.get("target_inclusive") {
         None | Some(Value::Null) => true,
         Some(word) => crate::config::value::parse_bool(word)

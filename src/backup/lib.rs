@@ -3,7 +3,8 @@
 //! | module | purpose |
 //! |---|---|
 //! | [`task`] | what runs beside the loop: backups, trial restores, the stanza's ownership and restores in place |
-//! | [`restore`] | which timeline and backup a restore takes, and its recovery |
+//! | [`restore`] | which backup a restore takes, and its recovery |
+//! | [`target_timeline`] | which timeline a restore follows |
 //! | [`repository`] | reads what the repositories hold |
 //! | [`pgbackrest`] | runs the program |
 //!
@@ -30,6 +31,7 @@ pub mod replica;
 pub mod report;
 pub mod repository;
 pub mod restore;
+pub mod target_timeline;
 pub mod task;
 pub mod timelines;
 

@@ -8,7 +8,7 @@ use super::Backup;
 use super::backup::{Repository, Stanza, plain, repository, stanza};
 use super::reader::Reader;
 use crate::timestamps::{self, Parsed};
-use crate::types::Lsn;
+use crate::types::{Lsn, Timeline};
 
 /// The source cluster and the point in its history with which a new cluster begins.
 #[derive(Debug, Clone, PartialEq)]
@@ -21,8 +21,7 @@ pub struct Restore {
     pub target: Target,
     /// Whether recovery stops just after the target rather than just before it.
     pub inclusive: bool,
-    /// The timeline to follow: a number, `latest` or `current`.
-    pub timeline: String,
+    pub timeline: TargetTimeline,
     /// Whether the new cluster is a standby cluster that keeps following the archive.
     pub follow: bool,
     /// Whether the new cluster replaces its source, so that subscriptions and `pg_cron` jobs stay enabled.
@@ -47,15 +46,48 @@ pub enum Target {
     Backup(String),
 }
 
-/// Selects the cluster's last timeline, or the one that it was on at the target's time.
-pub const LATEST: &str = "latest";
-/// Selects the timeline of the backup.
-pub const CURRENT: &str = "current";
+/// The timeline that a restore is asked to follow. `backup/target_timeline.rs` decides which one that is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TargetTimeline {
+    /// The cluster's last timeline, or the one that it was on at the target's time.
+    Latest,
+    /// The timeline of the backup.
+    Current,
+    Number(Timeline),
+    /// The timeline that the last restore abandoned. Only `restore --undo` asks for it.
+    Abandoned,
+}
 
-/// Whether this names a timeline.
-#[must_use]
-pub fn is_timeline(text: &str) -> bool {
-    [LATEST, CURRENT].contains(&text) || text.parse::<u32>().is_ok()
+impl TargetTimeline {
+    /// Parses a number, `latest` or `current`.
+    #[must_use]
+    pub fn parse(text: &str) -> Option<TargetTimeline> {
+        match text {
+            "latest" => Some(TargetTimeline::Latest),
+            "current" => Some(TargetTimeline::Current),
+            number => Some(TargetTimeline::Number(Timeline(number.parse().ok()?))),
+        }
+    }
+
+    #[must_use]
+    pub fn number(self) -> Option<Timeline> {
+        match self {
+            TargetTimeline::Number(timeline) => Some(timeline),
+            TargetTimeline::Latest | TargetTimeline::Current | TargetTimeline::Abandoned => None,
+        }
+    }
+}
+
+/// The value of `recovery_target_timeline`, for all but [`TargetTimeline::Abandoned`].
+impl fmt::Display for TargetTimeline {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            TargetTimeline::Latest => f.write_str("latest"),
+            TargetTimeline::Current => f.write_str("current"),
+            TargetTimeline::Number(timeline) => timeline.0.fmt(f),
+            TargetTimeline::Abandoned => f.write_str("abandoned"),
+        }
+    }
 }
 
 /// The keys that give a target, in the configuration and in requests.
@@ -156,12 +188,13 @@ pub(super) fn section(
         Some(key) => target(reader, key)?,
     };
     let timeline = plain(reader, "restore.target_timeline").unwrap_or_default();
-    if !is_timeline(&timeline) {
+    let timeline = TargetTimeline::parse(&timeline).unwrap_or_else(|| {
         reader.fault(
             "restore.target_timeline",
             "is neither a number nor latest or current",
         );
-    }
+        TargetTimeline::Latest
+    });
     let follow = reader.boolean("restore.follow").unwrap_or(false);
     if follow && target != Target::End {
         reader.fault(

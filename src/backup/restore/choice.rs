@@ -1,8 +1,9 @@
 //! Chooses the backup that a restore starts from, and checks that the target can be reached, before hours are spent on copying.
 
 use crate::config::Backup;
-use crate::config::restore::{CURRENT, Restore, Target};
+use crate::config::restore::{Restore, Target, TargetTimeline};
 use crate::inventory::{BackupInfo, Inventory, Part};
+use crate::target_timeline::NoTimeline;
 use crate::timelines::{Epoch, Gap, after};
 use crate::timestamps::{self, iso_utc};
 use crate::types::{Lsn, PgVersion, SystemId, Timeline, WallTime};
@@ -89,6 +90,15 @@ pub enum Unreachable {
     },
 }
 
+impl From<NoTimeline> for Unreachable {
+    fn from(reason: NoTimeline) -> Unreachable {
+        match reason {
+            NoTimeline::Ambiguous { choices } => Unreachable::Ambiguous { choices },
+            NoTimeline::NotRestored => Unreachable::NotRestored,
+        }
+    }
+}
+
 /// The point to which a running cluster is to be restored.
 #[derive(Debug, Clone, PartialEq)]
 pub struct RestoreSpec {
@@ -97,12 +107,8 @@ pub struct RestoreSpec {
     pub inclusive: bool,
     /// The backup to start from, or `None` to choose one that suits the target.
     pub backup: Option<String>,
-    /// The timeline to follow, as in [`Restore`].
-    pub timeline: String,
+    pub timeline: TargetTimeline,
 }
-
-/// The value of `timeline` that selects the timeline which the last restore abandoned.
-pub const ABANDONED_TIMELINE: &str = "left";
 
 impl RestoreSpec {
     /// A request to return the cluster to its state before the last restore.
@@ -112,7 +118,7 @@ impl RestoreSpec {
             target: Target::End,
             inclusive: true,
             backup: None,
-            timeline: ABANDONED_TIMELINE.to_owned(),
+            timeline: TargetTimeline::Abandoned,
         }
     }
 
@@ -124,7 +130,7 @@ impl RestoreSpec {
             stanza: own.stanza.clone(),
             target: self.target.clone(),
             inclusive: self.inclusive,
-            timeline: self.timeline.clone(),
+            timeline: self.timeline,
             follow: false,
             replaces: true,
             backup: self.target.backup().or(self.backup.clone()),
@@ -155,30 +161,6 @@ pub fn nothing(restore: &Restore) -> Unreachable {
         stanza: restore.stanza.as_str().to_owned(),
         others: String::new(),
     }
-}
-
-/// The epoch that contains the target, for a restore that names no timeline. A target time refers to the cluster as it was at that time, even if a
-/// later restore abandoned that history. Returns `None` if the timelines are not known.
-#[must_use]
-pub fn epoch<'a>(restore: &Restore, part: &'a Part) -> Option<&'a Epoch> {
-    let named = restore.backup.as_ref();
-    let named = named.and_then(|label| part.backups.iter().find(|made| made.label == *label));
-    let suits = |epoch: &&Epoch| {
-        let is_its_time = match &restore.target {
-            // The ends of an epoch are whole milliseconds, and a target has microseconds.
-            Target::Time(time) => [*time, *time + chrono::TimeDelta::microseconds(999)]
-                .into_iter()
-                .all(|time| epoch.contains(timestamps::wall(time))),
-            Target::End
-            | Target::Name(_)
-            | Target::Position(_)
-            | Target::Transaction(_)
-            | Target::Backup(_) => true,
-        };
-        is_its_time && named.is_none_or(|made| made.is_in(epoch))
-    };
-    let epochs = part.epochs.iter();
-    epochs.rev().find(suits).or(part.epochs.last())
 }
 
 /// Chooses the backup to start from. `epoch` is the epoch that contains the target; with `None`, a backup on any timeline qualifies. `newest` is when
@@ -245,7 +227,7 @@ pub fn choose<'a>(
                 timeline: epoch.timeline,
                 own: named.timeline,
             }),
-            None if is_too_early && restore.timeline.parse::<u32>().is_err() => Err(outside()),
+            None if is_too_early && restore.timeline.number().is_none() => Err(outside()),
             None => obstacle(named).map_or(Ok(named), |gap| Err(beyond(gap))),
         };
     }
@@ -338,33 +320,6 @@ fn is_in_the_way(gap: &Gap, made: &BackupInfo, target: &Target) -> bool {
         }
 }
 
-/// Returns the restore as it must be given to PostgreSQL when it starts from this backup. The timeline is pinned, because newer ones may exist by the
-/// time PostgreSQL looks for the latest.
-#[must_use]
-pub fn with_pinned_timeline(
-    restore: &Restore,
-    made: &BackupInfo,
-    epoch: Option<&Epoch>,
-) -> Restore {
-    let mut settled = restore.clone();
-    let Some(epoch) = epoch else {
-        return settled;
-    };
-    settled.timeline =
-        match epoch.timeline == made.timeline || matches!(restore.target, Target::Backup(_)) {
-            // The archive of a copied cluster lacks the history file of its first timeline.
-            true => CURRENT.to_owned(),
-            false => epoch.timeline.0.to_string(),
-        };
-    if let (Target::End, None, Some((left, _))) = (&restore.target, &epoch.newest, epoch.restore())
-    {
-        // The archive has no WAL from after the restore. Without a target, PostgreSQL would replay the WAL that the restore abandoned.
-        settled.target = Target::Position(left.switch_point);
-        settled.inclusive = false;
-    }
-    settled
-}
-
 /// The settings for a recovery that stops at the target and promotes. `major` is the version of the data.
 #[must_use]
 pub fn recovery(
@@ -377,8 +332,8 @@ pub fn recovery(
         ("recovery_target_action", "promote".to_owned()),
     ];
     // Before PostgreSQL 12, `current` is not a valid value, but it is the default behaviour.
-    if restore.timeline != CURRENT || major.is_none_or(|major| major.at_least(12)) {
-        settings.push(("recovery_target_timeline", restore.timeline.clone()));
+    if restore.timeline != TargetTimeline::Current || major.is_none_or(|major| major.at_least(12)) {
+        settings.push(("recovery_target_timeline", restore.timeline.to_string()));
     }
     let target = match &restore.target {
         Target::End => return settings,
@@ -422,7 +377,15 @@ mod tests {
     use super::*;
     use crate::config::{Config, FakeEnvironment};
     use crate::inventory::Repository;
+    use crate::target_timeline::{self, Followed, with_pinned_timeline};
     use crate::types::history::HistoryEntry;
+
+    fn epoch<'a>(restore: &Restore, part: &'a Part) -> Option<&'a Epoch> {
+        match target_timeline::choose(restore, part).unwrap() {
+            Followed::Epoch(epoch) => Some(epoch),
+            Followed::Named(_) | Followed::OfBackup => None,
+        }
+    }
 
     fn made(label: &str, ended: i64, end: u64) -> BackupInfo {
         BackupInfo {
@@ -512,6 +475,38 @@ mod tests {
     }
 
     #[test]
+    fn each_kind_of_target_timeline_selects_its_own() {
+        let mut part = Part {
+            archive: Some("17-1".to_owned()),
+            ..restored()
+        };
+        let asking = |timeline| Restore {
+            timeline,
+            ..restore_spec(Target::End, None)
+        };
+        let first = TargetTimeline::Number(Timeline(1));
+        for (timeline, followed) in [
+            (TargetTimeline::Latest, Followed::Epoch(&part.epochs[1])),
+            (TargetTimeline::Abandoned, Followed::Epoch(&part.epochs[0])),
+            (TargetTimeline::Current, Followed::OfBackup),
+            (first, Followed::Named(Timeline(1))),
+        ] {
+            assert_eq!(
+                target_timeline::choose(&asking(timeline), &part),
+                Ok(followed)
+            );
+        }
+        part.epochs.remove(0);
+        let undo = target_timeline::choose(&asking(TargetTimeline::Abandoned), &part);
+        assert_eq!(undo, Err(NoTimeline::NotRestored));
+        // Only the user can choose between two clusters' timelines.
+        part.rivals.push(Timeline(3));
+        let latest = target_timeline::choose(&asking(TargetTimeline::Latest), &part);
+        assert!(matches!(latest, Err(NoTimeline::Ambiguous { .. })));
+        assert!(target_timeline::choose(&asking(first), &part).is_ok());
+    }
+
+    #[test]
     fn no_backup_leads_to_a_timeline_without_its_history() {
         let mut part = restored();
         let mut epoch = part.epochs[1].clone();
@@ -552,7 +547,7 @@ mod tests {
             let made = choose(&restore, &part, epoch, None).unwrap();
             let settled = with_pinned_timeline(&restore, made, epoch);
             assert_eq!(
-                (made.label.as_str(), settled.timeline.as_str()),
+                (made.label.as_str(), settled.timeline.to_string().as_str()),
                 (label, timeline)
             );
             let is_all_there = restore.target != Target::End;

@@ -8,7 +8,7 @@ use super::new_cluster::NewCluster;
 use super::new_cluster::succeeds_source;
 use crate::clock;
 use crate::config::Backup;
-use crate::config::restore::{LATEST, Restore, Target};
+use crate::config::restore::{Restore, Target, TargetTimeline};
 use crate::inventory::{self, Inventory};
 use crate::options::Address;
 use crate::origin::{Origin, Repository, Wishes};
@@ -50,7 +50,7 @@ impl NewCluster<'_> {
                     target: Target::End,
                     inclusive: true,
                     backup: None,
-                    timeline: LATEST.to_owned(),
+                    timeline: TargetTimeline::Latest,
                 };
                 Ok(Some(newest.of(backup)))
             }

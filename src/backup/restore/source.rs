@@ -1,18 +1,19 @@
 //! Chooses the backup for a restore, from any repository that has one from which the target can be reached.
 
-use crate::config::restore::{CURRENT, Restore, Target};
+use crate::config::restore::{Restore, Target};
 use crate::inventory::{BackupInfo, Inventory, Part, Repository};
 use crate::options::Address;
 use crate::restore::choice::{self, Unreachable};
 use crate::stanza::branch::Foreign;
 use crate::timelines::{Gap, NewestSegment};
-use crate::types::{PgVersion, SystemId, Timeline};
+use crate::types::{PgVersion, SystemId};
 
 use crate::pgbackrest::ProgramError;
 use crate::repository::history_cache::Histories;
 use crate::repository::saved_configuration;
 use crate::repository::scan::{Reader, survey};
 use crate::repository::wal_archive::WalArchive;
+use crate::target_timeline::{self, Followed};
 
 /// The backup with which a restore begins.
 #[derive(Debug)]
@@ -213,28 +214,12 @@ async fn find_in(
     part: &Part,
 ) -> Result<Found, SourceError> {
     let archive = (part.archive.as_ref()).map(|id| WalArchive::new(address, repository, id));
-    // Whoever names a backup of another history means that history.
-    let stray = part
-        .strays
-        .iter()
-        .find(|it| Some(&it.label) == restore.backup.as_ref());
-    let named = restore
-        .timeline
-        .parse()
-        .ok()
-        .map(Timeline)
-        .or(stray.map(|it| it.timeline));
-    let is_open = named.is_none() && !matches!(restore.target, Target::Backup(_));
-    if let Some(choices) = part
-        .choices()
-        .filter(|_| is_open && restore.timeline != CURRENT)
-    {
-        return Err(Unreachable::Ambiguous { choices }.into());
-    }
+    let followed = target_timeline::choose(restore, part).map_err(Unreachable::from)?;
     let as_named;
     let mut part = part;
-    let epoch = match (named, &archive) {
-        (Some(timeline), Some(archive)) => {
+    let epoch = match (followed, &archive) {
+        (Followed::Epoch(epoch), _) => Some(epoch.clone()),
+        (Followed::Named(timeline), Some(archive)) => {
             let mut epoch = archive.history(timeline).await?;
             as_named = part.as_named(&epoch);
             part = &as_named;
@@ -242,12 +227,7 @@ async fn find_in(
             epoch.gaps = crate::repository::gaps::find(part, &epoch, &part.segments, None);
             Some(epoch)
         }
-        _ if restore.timeline == CURRENT => None,
-        _ if restore.timeline == choice::ABANDONED_TIMELINE => {
-            let left = part.epochs.iter().rev().nth(1);
-            Some(left.ok_or(Unreachable::NotRestored)?.clone())
-        }
-        _ => choice::epoch(restore, part).cloned(),
+        (Followed::OfBackup, _) | (Followed::Named(_), None) => None,
     };
     let newest = match (&archive, epoch.as_ref().or(part.epochs.last())) {
         (Some(archive), Some(epoch)) => archive.newest(epoch).await?,
@@ -272,7 +252,7 @@ async fn find_in(
             configuration: saved_configuration::load(address, part, last.unwrap_or(backup)).await?,
             barred: epoch.map_or(&part.foreign, |it| &it.barred).clone(),
             warnings: warnings(backup, gap),
-            restore: choice::with_pinned_timeline(restore, backup, epoch),
+            restore: target_timeline::with_pinned_timeline(restore, backup, epoch),
             backup: backup.clone(),
             major: part.major,
             range: choice::range(part, latest),

@@ -13,7 +13,6 @@ use crate::ha::observation::Upstream;
 use crate::host::instance::plan::address_of;
 use crate::postgres::clone::{CustomMethod, Method};
 use crate::postgres::sql::Target;
-use crate::types::Timeline;
 
 use super::JobContext;
 
@@ -98,8 +97,8 @@ impl JobContext {
         let timeline = found
             .restore
             .timeline
-            .parse()
-            .map_or(found.backup.timeline, Timeline);
+            .number()
+            .unwrap_or(found.backup.timeline);
         (self.view).send_modify(|view| Arc::make_mut(view).followed_timeline = Some(timeline));
         Ok(Some(method(address.restore(&found.backup, data_dir))))
     }

@@ -1,0 +1,241 @@
+//! Decides which timeline a restore follows, without I/O.
+//!
+//! [`trace_history`] finds the timelines of the stanza's owner among all that an archive has, by the rules of `core/stanza/succession.rs`. [`choose`]
+//! picks the one that a restore asks for, and [`with_pinned_timeline`] makes PostgreSQL keep to it.
+
+use std::collections::BTreeMap;
+
+use crate::config::restore::{Restore, Target, TargetTimeline};
+use crate::inventory::{BackupInfo, Part};
+use crate::stanza::branch::{Branch, Foreign};
+use crate::stanza::succession::{self, Evidence, LastCommit};
+use crate::timelines::{Epoch, Tree};
+use crate::timestamps;
+use crate::types::history::HistoryEntry;
+use crate::types::{Segment, Timeline};
+use crate::wal::history::{Layout, Lineage};
+
+/// The history that a restore follows.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Followed<'a> {
+    /// A period of the owner's history.
+    Epoch(&'a Epoch),
+    /// The history of a timeline that the user has named, whoever wrote it.
+    Named(Timeline),
+    /// The timeline of whichever backup suits the target.
+    OfBackup,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum NoTimeline {
+    /// Two clusters have written to the archive. `choices` has their timelines, as text for users.
+    Ambiguous { choices: String },
+    /// There is no restore to undo.
+    NotRestored,
+}
+
+/// Chooses the history for a restore from a part that has been through [`trace_history`].
+///
+/// # Errors
+/// Fails if the archive does not show which history is meant.
+pub fn choose<'a>(restore: &Restore, part: &'a Part) -> Result<Followed<'a>, NoTimeline> {
+    // Whoever names a backup of another history means that history.
+    let stray = (part.strays.iter()).find(|it| Some(&it.label) == restore.backup.as_ref());
+    let named = restore.timeline.number().or(stray.map(|it| it.timeline));
+    if let Some(timeline) = named.filter(|_| part.archive.is_some()) {
+        return Ok(Followed::Named(timeline));
+    }
+    let needs_owner =
+        restore.timeline != TargetTimeline::Current && !matches!(restore.target, Target::Backup(_));
+    if let Some(choices) = part.choices().filter(|_| needs_owner) {
+        return Err(NoTimeline::Ambiguous { choices });
+    }
+    let epoch = match restore.timeline {
+        TargetTimeline::Current => None,
+        TargetTimeline::Abandoned => Some(
+            part.epochs
+                .iter()
+                .nth_back(1)
+                .ok_or(NoTimeline::NotRestored)?,
+        ),
+        TargetTimeline::Latest | TargetTimeline::Number(_) => epoch_of_target(restore, part),
+    };
+    Ok(epoch.map_or(Followed::OfBackup, Followed::Epoch))
+}
+
+/// The epoch that contains the target, for a restore that names no timeline. A target time refers to the cluster as it was at that time, even if a
+/// later restore abandoned that history. Returns `None` if the timelines are not known.
+fn epoch_of_target<'a>(restore: &Restore, part: &'a Part) -> Option<&'a Epoch> {
+    let named = restore.backup.as_ref();
+    let named = named.and_then(|label| part.backups.iter().find(|made| made.label == *label));
+    let suits = |epoch: &&Epoch| {
+        let is_its_time = match &restore.target {
+            // The ends of an epoch are whole milliseconds, and a target has microseconds.
+            Target::Time(time) => [*time, *time + chrono::TimeDelta::microseconds(999)]
+                .into_iter()
+                .all(|time| epoch.contains(timestamps::wall(time))),
+            Target::End
+            | Target::Name(_)
+            | Target::Position(_)
+            | Target::Transaction(_)
+            | Target::Backup(_) => true,
+        };
+        is_its_time && named.is_none_or(|made| made.is_in(epoch))
+    };
+    let epochs = part.epochs.iter();
+    epochs.rev().find(suits).or(part.epochs.last())
+}
+
+/// Returns the restore as it must be given to PostgreSQL when it starts from this backup. The timeline is pinned, because newer ones may exist by the
+/// time PostgreSQL looks for the latest.
+#[must_use]
+pub fn with_pinned_timeline(
+    restore: &Restore,
+    made: &BackupInfo,
+    epoch: Option<&Epoch>,
+) -> Restore {
+    let mut settled = restore.clone();
+    let Some(epoch) = epoch else {
+        return settled;
+    };
+    settled.timeline =
+        match epoch.timeline == made.timeline || matches!(restore.target, Target::Backup(_)) {
+            // The archive of a copied cluster lacks the history file of its first timeline.
+            true => TargetTimeline::Current,
+            false => TargetTimeline::Number(epoch.timeline),
+        };
+    if let (Target::End, None, Some((left, _))) = (&restore.target, &epoch.newest, epoch.restore())
+    {
+        // The archive has no WAL from after the restore. Without a target, PostgreSQL would replay the WAL that the restore abandoned.
+        settled.target = Target::Position(left.switch_point);
+        settled.inclusive = false;
+    }
+    settled
+}
+
+/// What has been read of one archive.
+pub struct Archive<'a> {
+    pub tree: &'a Tree,
+    /// The owner's history according to the stanza's record.
+    pub branch: Option<&'a Branch>,
+    /// The timeline of an owner that was replaced and has run again.
+    pub disputed: Option<Timeline>,
+    /// No higher timeline can be the owner's.
+    pub highest: Option<Timeline>,
+    /// The entries of each timeline's history file.
+    pub ancestors: BTreeMap<Timeline, Vec<HistoryEntry>>,
+    pub commits: BTreeMap<Segment, LastCommit>,
+}
+
+/// What has to be read before the history can be traced. Every file costs a request, so none is read in advance.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Missing {
+    History(Timeline),
+    LastCommit(Segment),
+}
+
+/// Returns the part with the owner's epochs, the timelines that compete with them, and the WAL and backups of other clusters set apart.
+///
+/// # Errors
+/// Names the next file that `archive` lacks.
+pub fn trace_history(archive: &Archive<'_>, part: &Part) -> Result<Part, Missing> {
+    let mut part = part.clone();
+    part.foreign = archive
+        .branch
+        .map(|it| it.foreign.clone())
+        .unwrap_or_default();
+    let mut epochs = archive.epochs(&mut part)?;
+    let recorded = archive.branch.map(|it| it.lineage.clone());
+    let lineages = epochs
+        .last()
+        .map(Epoch::lineage)
+        .into_iter()
+        .chain(recorded);
+    if let Some(own) = lineages.max_by_key(Lineage::timeline) {
+        archive.add_foreign_timelines(&own, &mut part)?;
+        epochs = archive.epochs(&mut part)?;
+    }
+    if let Some(head) = epochs.last() {
+        part.rivals = archive.rivals(archive.branch, head.lineage(), &part)?;
+        part.rivals
+            .extend(archive.disputed.filter(|it| !part.rivals.contains(it)));
+        part.set_strays_apart(head);
+    }
+    for epoch in &mut epochs {
+        epoch.bar(&part.foreign);
+    }
+    part.epochs = epochs;
+    Ok(part)
+}
+
+impl Archive<'_> {
+    fn ancestors(&self, timeline: Timeline) -> Result<&[HistoryEntry], Missing> {
+        let ancestors = self.ancestors.get(&timeline);
+        Ok(ancestors.ok_or(Missing::History(timeline))?)
+    }
+
+    /// The owner's epochs, oldest first. Adds the timelines that it passes over to the part's foreign WAL.
+    fn epochs(&self, part: &mut Part) -> Result<Vec<Epoch>, Missing> {
+        let (tree, mut epochs) = (self.tree, Vec::new());
+        let mut next = tree.newest();
+        while let Some(timeline) = next {
+            next = tree.before(timeline);
+            let ancestors = self.ancestors(timeline)?;
+            let is_placeholder = ancestors.is_empty() && tree.last_folder(timeline).is_none();
+            if is_placeholder || part.is_foreign(timeline) {
+                continue;
+            }
+            if self.highest.is_none_or(|highest| timeline <= highest)
+                && succession::is_candidate(self.branch, &Lineage::new(ancestors, timeline))
+            {
+                let until = epochs.last().and_then(Epoch::end_of_previous);
+                let epoch = tree.epoch(timeline, ancestors.to_vec(), until);
+                next = tree.previous(&epoch);
+                epochs.push(epoch);
+            } else {
+                part.foreign.push(Foreign::whole(timeline));
+            }
+        }
+        epochs.reverse();
+        Ok(epochs)
+    }
+
+    /// Adds the earlier timelines to the part's foreign WAL that have branched off `own` while that went on.
+    fn add_foreign_timelines(&self, own: &Lineage, part: &mut Part) -> Result<(), Missing> {
+        // All histories are asked for first, because each comparison goes through every segment.
+        let unjudged = (self.tree.histories().keys())
+            .filter(|&&it| succession::is_unjudged(self.branch, own, it) && !part.is_foreign(it))
+            .map(|&it| Ok((it, self.ancestors(it)?)));
+        for (timeline, ancestors) in unjudged.collect::<Result<Vec<_>, Missing>>()? {
+            let lineage = Lineage::new(ancestors, timeline);
+            let is_shared = |it: &Timeline| own.has(*it) && lineage.has(*it);
+            if !ancestors.is_empty()
+                && self
+                    .rivals(None, lineage.clone(), part)?
+                    .iter()
+                    .any(is_shared)
+            {
+                part.foreign.push(Foreign::whole(timeline));
+            }
+        }
+        Ok(())
+    }
+
+    fn rivals(
+        &self,
+        branch: Option<&Branch>,
+        head: Lineage,
+        part: &Part,
+    ) -> Result<Vec<Timeline>, Missing> {
+        let head = Layout::new(head, part.segment_size());
+        let segments = part
+            .arrivals()
+            .filter(|(it, _)| !part.is_foreign(it.timeline));
+        let evidence = Evidence {
+            histories: self.tree.histories(),
+            segments: &segments.collect(),
+            commits: &self.commits,
+        };
+        succession::rivals(branch, &head, evidence).map_err(Missing::LastCommit)
+    }
+}

@@ -43,6 +43,7 @@ mod properties;
 pub mod provision;
 pub mod ready;
 pub mod rewind;
+pub mod scratch;
 pub mod scripts;
 pub mod session_settings;
 pub mod single_user;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{anyhow, bail};
 use tokio::task::spawn_blocking;
 
-use super::scratch::{self, ScratchServer};
+use super::scratch::{self, RestoredServer};
 use super::source::Found;
 use super::{end_of_archive, half_dropped};
 use crate::config::limits;
@@ -17,7 +17,6 @@ use crate::pgbackrest;
 use crate::postgres::Settings;
 use crate::postgres::directory::{self, Removal};
 use crate::postgres::files::write::clean_auto_conf;
-use crate::postgres::process::pidfile;
 use crate::postgres::sql::Session;
 use crate::postgres::wal::archiver;
 use crate::postgres::wal::spool::Spool;
@@ -96,7 +95,7 @@ impl Recovery<'_> {
         check: impl Fn() -> anyhow::Result<()>,
         work: impl AsyncFn(&Settings) -> anyhow::Result<T>,
     ) -> anyhow::Result<(T, Vec<String>)> {
-        let scratch = ScratchServer::prepare(self.work_dir, self.data_dir, self.settings)?;
+        let scratch = RestoredServer::prepare(self.work_dir, self.data_dir, self.settings)?;
         let (mut found, mut restore) = (self.found, self.found.restore.clone());
         loop {
             pgbackrest::create_directory(self.data_dir)?;
@@ -132,7 +131,7 @@ impl Recovery<'_> {
     /// Runs the scratch server on the files of `found`, up to the target of `restore`.
     async fn replay<T>(
         &self,
-        scratch: &ScratchServer,
+        scratch: &RestoredServer,
         found: &Found,
         restore: &Restore,
         work: &impl AsyncFn(&Settings) -> anyhow::Result<T>,
@@ -150,10 +149,10 @@ impl Recovery<'_> {
             .iter()
             .map(|(name, value)| format!("{name}={value}"));
         let options: Vec<String> = recovery.chain(self.options.iter().cloned()).collect();
-        let mut server = std::pin::pin!(scratch.run(&options));
-        tokio::select! {
-            ended = &mut server => return Ok(Attempt::Missed(scratch::exit_reason(&ended?))),
-            recovered = scratch.recovered() => recovered.map_err(|reason| self.not_reached(&reason))?,
+        let mut server = scratch.start(&options);
+        match server.during(scratch.recovered()).await {
+            Ok(recovered) => recovered.map_err(|reason| self.not_reached(&reason))?,
+            Err(exit) => return Ok(Attempt::Missed(scratch::exit_reason(&exit?))),
         }
         let using = async {
             if end_of_archive::has_missed(&scratch.settings, &restore.target).await? {
@@ -182,14 +181,11 @@ impl Recovery<'_> {
                 [&found.warnings[..], &warnings].concat(),
             ))
         };
-        let attempt = tokio::select! {
-            ended = &mut server => return Err(self.not_reached(&scratch::exit_reason(&ended?))),
-            attempt = using => attempt?,
+        let attempt = match server.during(using).await {
+            Ok(attempt) => attempt?,
+            Err(exit) => return Err(self.not_reached(&scratch::exit_reason(&exit?))),
         };
-        if let pidfile::Found::Postmaster(server) = pidfile::find(&scratch.settings) {
-            server.signal(rustix::process::Signal::INT)?;
-        }
-        let ended = server.await?;
+        let ended = server.stop::<anyhow::Error>().await?;
         if !ended.status.success() || directory::is_standby(data_dir) {
             return Err(self.not_reached(&scratch::exit_reason(&ended)));
         }

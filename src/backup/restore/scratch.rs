@@ -14,8 +14,9 @@ use crate::options::PROGRAM;
 use crate::postgres::Settings;
 use crate::postgres::directory;
 use crate::postgres::needs::Needs;
-use crate::postgres::process::binaries::{self, ChildKind, ToolError, ToolOutput};
+use crate::postgres::process::binaries::{self, ChildKind, ToolOutput};
 use crate::postgres::process::priority;
+use crate::postgres::scratch::{self, Exit, ScratchServer};
 use crate::postgres::sql::{SqlError, Target};
 use crate::postgres::subscriptions::NO_WORKERS;
 
@@ -49,16 +50,16 @@ const SETTING_OVERRIDES: [(u32, &str); 15] = [
     (0, "ssl=off"),
 ];
 
-/// A scratch server, which may or may not be running.
+/// The configuration of a [`ScratchServer`] on restored files.
 #[derive(Debug)]
-pub(crate) struct ScratchServer {
+pub(crate) struct RestoredServer {
     /// The settings for connecting to the scratch server.
     pub settings: Settings,
     /// The directory of the server's socket and configuration.
     dir: PathBuf,
 }
 
-impl ScratchServer {
+impl RestoredServer {
     /// Writes the configuration for a server on the restored files in `data_dir`. Creates `dir` if it is missing.
     ///
     /// # Errors
@@ -67,26 +68,26 @@ impl ScratchServer {
         dir: &Path,
         data_dir: &Path,
         settings: &Settings,
-    ) -> io::Result<ScratchServer> {
+    ) -> io::Result<RestoredServer> {
         crate::pgbackrest::create_directory(dir)?;
         fs::write(access(dir), "local all all trust\n")?;
         fs::write(dir.join(CONFIG_FILE), "")?;
-        Ok(ScratchServer {
+        Ok(RestoredServer {
             settings: Settings {
-                data_dir: data_dir.to_owned(),
-                config_dir: data_dir.to_owned(),
-                unix_socket_directories: Some(vec![dir.display().to_string()]),
-                use_unix_socket: true,
                 // The server runs at low priority, so a busy machine makes it slow to answer.
                 connect_timeout: Some(Duration::from_secs(120)),
-                ..settings.clone()
+                ..scratch::settings(settings, data_dir, dir)
             },
             dir: dir.to_owned(),
         })
     }
 
-    /// Runs the server until it exits, with limits that are as high as the restored data needs. `more` holds additional settings as `name=value`.
-    pub(crate) async fn run(&self, more: &[String]) -> Result<ToolOutput, ToolError> {
+    /// Starts the server with limits that are as high as the restored data needs. `more` holds additional settings as `name=value`.
+    pub(crate) fn start(&self, more: &[String]) -> ScratchServer<'_, impl Future<Output = Exit>> {
+        ScratchServer::new(&self.settings, self.run(more))
+    }
+
+    async fn run(&self, more: &[String]) -> Exit {
         let mut needs = Needs::to_recover(&self.settings).await;
         loop {
             let options = [more, &needs.beyond(more)].concat();
@@ -102,13 +103,10 @@ impl ScratchServer {
         command
             .args(["-n", &priority::background()])
             .arg(self.settings.program("postgres"));
-        command.arg("-D").arg(&self.settings.data_dir);
+        scratch::confine(&mut command, &self.settings);
         let own = [
             format!("config_file={}", self.dir.join(CONFIG_FILE).display()),
             format!("hba_file={}", access(&self.dir).display()),
-            format!("unix_socket_directories={}", self.dir.display()),
-            "listen_addresses=".to_owned(),
-            format!("port={}", self.settings.port),
             "hot_standby=off".to_owned(),
             "shared_buffers=32MB".to_owned(),
             "autovacuum=off".to_owned(),
@@ -126,7 +124,7 @@ impl ScratchServer {
         }
         // An asynchronous fetch would share its lock and its spool with the member's own server, and times out if it loses that lock.
         command.env("PGBACKREST_ARCHIVE_ASYNC", "n");
-        command.env("LC_MESSAGES", "C").kill_on_drop(true);
+        command.env("LC_MESSAGES", "C");
         command
     }
 

@@ -14,7 +14,7 @@ use crate::postgres::{Settings, directory};
 use crate::support::causes::PRINTED;
 
 use crate::pgbackrest::{self, ProgramError};
-use crate::restore::scratch::{self, ScratchServer};
+use crate::restore::scratch::{self, RestoredServer};
 
 const DATABASES_QUERY: &str = "SELECT datname::text FROM pg_catalog.pg_database WHERE datallowconn";
 const DISABLE_EVENT_TRIGGERS: &str = "UPDATE pg_catalog.pg_event_trigger SET evtenabled = 'D'";
@@ -107,7 +107,7 @@ async fn restore_and_read(
 ) -> Result<(), TrialError> {
     let data_dir = dir.join("data");
     let prepared = pgbackrest::create_directory(&data_dir)
-        .and_then(|()| ScratchServer::prepare(dir, &data_dir, settings));
+        .and_then(|()| RestoredServer::prepare(dir, &data_dir, settings));
     let scratch = prepared.map_err(|source| TrialError::File {
         path: dir.to_owned(),
         source,
@@ -124,7 +124,7 @@ async fn restore_and_read(
     let mut options: Vec<String> = options.into_iter().map(str::to_owned).collect();
     // A dump needs as many locks as there are tables.
     options.extend(Needs::recorded(&scratch.settings).await.beyond(&[]));
-    let mut server = std::pin::pin!(scratch.run(&options));
+    let mut server = scratch.start(&options);
     let reading = async {
         scratch.recovered().await.map_err(TrialError::Server)?;
         let failed = |error: SqlError| TrialError::Server(error.to_string());
@@ -134,9 +134,9 @@ async fn restore_and_read(
         read(&scratch.settings).await
     };
     // Whichever finishes first, the server is killed when this function returns.
-    tokio::select! {
-        ended = &mut server => Err(TrialError::Server(scratch::exit_reason(&ended?))),
-        done = reading => done,
+    match server.during(reading).await {
+        Ok(done) => done,
+        Err(exit) => Err(TrialError::Server(scratch::exit_reason(&exit?))),
     }
 }
 

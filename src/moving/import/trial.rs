@@ -12,6 +12,7 @@ use crate::check::{DUMPS, Extension, Survey};
 use crate::config::extensions;
 use crate::postgres::files::validate;
 use crate::postgres::process::binaries;
+use crate::postgres::scratch::{self, ScratchServer};
 use crate::postgres::{Credentials, Settings, copies, provision, ready};
 use crate::support::causes;
 use crate::types::PgVersion;
@@ -45,21 +46,14 @@ async fn on_scratch_server(
         .permissions(private)
         .tempdir()
         .context("create a temporary directory")?;
-    let (sockets, data_dir) = (
-        directory.path().display().to_string(),
-        directory.path().join("data"),
-    );
+    let data_dir = directory.path().join("data");
     let scratch = Settings {
-        data_dir: data_dir.clone(),
-        config_dir: data_dir.clone(),
-        unix_socket_directories: Some(vec![sockets.clone()]),
-        use_unix_socket: true,
         database: DEFAULT_DATABASE.to_owned(),
         superuser: Credentials {
             username: Some(SUPERUSER.to_owned()),
             ..Credentials::default()
         },
-        ..settings.clone()
+        ..scratch::settings(settings, &data_dir, directory.path())
     };
     let mut initdb = scratch.tool("initdb");
     initdb
@@ -73,26 +67,19 @@ async fn on_scratch_server(
         .arg(&data_dir);
     binaries::run_checked(initdb).await?;
     let mut server = scratch.tool("postgres");
-    server.arg("-D").arg(&data_dir).args([
-        "-F",
-        "-h",
-        "",
-        "-k",
-        &sockets,
-        "-p",
-        &scratch.port.to_string(),
-    ]);
+    scratch::confine(server.arg("-F"), &scratch);
     server
         .args(copies::quiet(version))
         .args(options(survey, &scratch).await);
-    let mut server = std::pin::pin!(binaries::run(server));
-    let loaded = tokio::select! {
-        ended = &mut server => bail!("the scratch server has ended: {}", ended?.complaint()),
-        loaded = load(survey, &scratch, version, directory.path()) => loaded,
+    let mut server = ScratchServer::new(&scratch, binaries::run(server));
+    let loaded = match server
+        .during(load(survey, &scratch, version, directory.path()))
+        .await
+    {
+        Ok(loaded) => loaded,
+        Err(exit) => bail!("the scratch server has ended: {}", exit?.complaint()),
     };
-    let mut stop = scratch.tool("pg_ctl");
-    stop.args(["stop", "--mode=immediate", "-D"]).arg(&data_dir);
-    tokio::try_join!(binaries::run_checked(stop), server)?;
+    server.abort::<anyhow::Error>().await?;
     loaded
 }
 

@@ -14,7 +14,7 @@ use crate::clock;
 use crate::collations::{self, StaleObjects};
 use crate::files::write::FileError;
 use crate::process::binaries;
-use crate::process::pidfile::{self, Found};
+use crate::scratch::{self, ScratchServer};
 use crate::sql::Target;
 use crate::types::PgVersion;
 
@@ -74,29 +74,22 @@ pub(super) async fn rehearse(
     };
     let inside = Settings {
         superuser,
-        unix_socket_directories: Some(vec![work.display().to_string()]),
-        use_unix_socket: true,
         port: PORT,
-        ..empty.clone()
+        ..scratch::settings(empty, &empty.data_dir, work)
     };
     let mut command = inside.tool("postgres");
-    command
-        .current_dir(work)
-        .args(["-b", "-D"])
-        .arg(&inside.data_dir);
+    command.current_dir(work).arg("-b");
+    scratch::confine(&mut command, &inside);
     for option in [
         &format!("config_file={CONFIG_FILE}"),
         "hba_file=access.conf",
-        &format!("unix_socket_directories={}", work.display()),
-        "listen_addresses=",
-        &format!("port={PORT}"),
         "fsync=off",
         "lc_messages=C",
     ] {
         command.arg("-c").arg(option);
     }
-    command.stdin(Stdio::null()).kill_on_drop(true);
-    let mut server = std::pin::pin!(binaries::run(command));
+    command.stdin(Stdio::null());
+    let mut server = ScratchServer::new(&inside, binaries::run(command));
     let rehearsing = async {
         let file = work.join("schema");
         let printed = copy_schema(&programs, &inside, &databases, &file, version).await?;
@@ -124,18 +117,11 @@ pub(super) async fn rehearse(
             sorting: sorting::predict(&inside, &rules).await?,
         })
     };
-    let rehearsed = tokio::select! {
-        ended = &mut server => {
-            let ended = ended?;
-            return Err(UpgradeError::Refused(report_of(&ended.stderr)));
-        }
-        rehearsed = rehearsing => rehearsed?,
+    let rehearsed = match server.during(rehearsing).await {
+        Ok(rehearsed) => rehearsed?,
+        Err(exit) => return Err(UpgradeError::Refused(report_of(&exit?.stderr))),
     };
-    if let Found::Postmaster(postmaster) = pidfile::find(&inside) {
-        postmaster.signal(rustix::process::Signal::INT)?;
-    }
-    server.await?;
-
+    server.stop::<UpgradeError>().await?;
     Ok(rehearsed)
 }
 

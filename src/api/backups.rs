@@ -311,7 +311,7 @@ mod tests {
         let read = |body: Value| parse_restore(body.as_object().unwrap());
         let submitted = read(json!({"target_xid": 7, "target_inclusive": "off"})).unwrap();
         assert_eq!(submitted.target, Target::Transaction(7));
-        assert!(!submitted.inclusive && submitted.timeline == "latest");
+        assert!(!submitted.inclusive && submitted.timeline == TargetTimeline::Latest);
         assert_eq!(read(json!({"undo": true})).unwrap(), RestoreSpec::undo());
         for (body, reason) in [
             (json!({}), "exactly one target"),

@@ -2,7 +2,10 @@
 //!
 //! The API port opens before the store is reachable, and reports that state. Start-up waits out problems that may pass (`obstacle`).
 
+mod tasks;
+
 use std::future::ready;
+use std::net::SocketAddr;
 use std::path::Path;
 use std::rc::Rc;
 use std::sync::{Arc, OnceLock};
@@ -10,24 +13,26 @@ use std::sync::{Arc, OnceLock};
 use anyhow::Context as _;
 use howdah_member::agent::leadership::duplicate_name::Predecessor;
 use howdah_member::agent::{Leftover, Responder, Startup};
+use howdah_member::roll_call::Roll;
 use tokio::runtime::Handle;
-use tokio::sync::{mpsc, watch};
-use tokio::task::spawn_blocking;
+use tokio::sync::{Notify, mpsc, watch};
+use tokio::task::{JoinHandle, spawn_blocking};
 
 use crate::api;
 use crate::clock;
 use crate::config::dynamic::Dynamic;
 use crate::config::{self, Config, Environment as _, Loaded};
 use crate::init::Guard;
+use crate::peers::Client;
 use crate::postgres::directory::exchange::contents;
 use crate::postgres::directory::lock::DirectoryLock;
 use crate::postgres::directory::{self, DirectoryError};
 use crate::postgres::process::priority;
 use crate::postgres::{Settings, upgrade};
-use crate::stores::{self, Identity};
+use crate::stores::{self, Identity, Store};
 use crate::support::obstacle::{self, retry_while_transient};
 use crate::tls::issued;
-use crate::view::node::NodeView;
+use crate::view::node::{CommandReceiver, CommandSender, NodeView, ViewSender};
 
 use super::instance::Instance;
 use super::instance::effective::Effective;
@@ -35,64 +40,160 @@ use super::instance::plan::Plan;
 use super::instance::server_files::ServerFiles;
 use super::instance::serving::{CheckSettings, HealthChecker};
 use super::leadership::{duplicate_name, failsafe};
-use super::{Agent, End, Host};
-use super::{instance, leadership, roll_call, tasks};
+use super::tasks::variables::Variables;
+use super::tasks::{membership, pooler};
+use super::{Agent, End, Host, Signals};
+use super::{instance, leadership, roll_call};
 
 /// Runs one node until its end. Must be called inside a `tokio::task::LocalSet`.
 ///
 /// # Errors
 /// Returns an error if the agent cannot start, for example because of the passwords, the port, a certificate or the store's settings, or because the
 /// member's name is taken.
-pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
-    let data_dir = loaded.config.postgresql.data_dir.clone();
-    if let Err(error) = guard.data_dir(&data_dir) {
+pub async fn start(loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
+    match run(loaded, guard).await {
+        Err(error) if error.is::<Stopped>() => Ok(End::Clean),
+        end => end,
+    }
+}
+
+async fn run(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
+    let config = &mut loaded.config;
+    prepare_process(config, &guard);
+    howdah_moving::task::prepare(config)?;
+    // One listener lasts until the agent exits, so that no signal is lost between two listeners.
+    let mut signals = Signals::new().context("listen for signals")?;
+    prepare_ports(config, &guard)?;
+    let (api, commands) = open_api(config, &mut signals).await?;
+    let lock = take_volume(config, &api, &mut signals).await?;
+    crate::backup::task::follow_archive(config);
+    crate::backup::task::configure(config);
+    let mut settings = InitialSettings::read(config, &guard);
+
+    let joined = join_cluster(config, &settings, &api, commands, &guard, &mut signals).await?;
+    let store = joined.store.clone();
+    choose_binaries(config, &mut settings, &mut signals).await?;
+    let variables = apply_variables(config, &settings, &joined, &mut signals).await?;
+    let instance = open_instance(config, &settings, lock, &mut signals).await?;
+    let previous_variables = variables.previous.clone();
+    let tasks = tasks::start(config, &settings, &api, &store, variables, &mut signals).await?;
+
+    let server = settings.effective.settings.clone();
+    let parts = Parts {
+        loaded,
+        settings,
+        api,
+        guard,
+        signals,
+        instance,
+        tasks,
+        previous_variables,
+    };
+    let (agent, mut host, commands, contradiction) = assemble(parts, joined);
+    host.systemd.notify(crate::support::systemd::Notice::Ready);
+    let end = agent.run(&mut host, commands).await;
+
+    drop(host);
+    store.leave().await;
+    if contradiction.is_finished() {
+        roll_call::stop_server(&server).await;
+        anyhow::bail!("{}", contradiction.await?);
+    }
+    Ok(end)
+}
+
+/// A signal has asked the agent to stop before its loop began.
+#[derive(Debug, thiserror::Error)]
+#[error("asked to stop")]
+struct Stopped;
+
+async fn unless_stopped<T>(
+    signals: &mut Signals,
+    step: impl Future<Output = T>,
+) -> Result<T, Stopped> {
+    tokio::select! {
+        done = step => Ok(done),
+        () = signals.stop() => Err(Stopped),
+    }
+}
+
+/// Tells init where the data is, and gives the agent its priority.
+fn prepare_process(config: &Config, guard: &Guard) {
+    if let Err(error) = guard.data_dir(&config.postgresql.data_dir) {
         tracing::warn!("{error}");
     }
-
     // Elsewhere, PostgreSQL may share its processors with applications, and must not give way to those.
     let is_container = config::ProcessEnvironment
         .variables()
         .contains_key(config::IN_CONTAINER);
-    let is_apart =
-        is_container || (loaded.config.production.is_some() && priority::has_own_share());
-    if is_apart && loaded.config.may_have_other_members() {
+    let is_apart = is_container || (config.production.is_some() && priority::has_own_share());
+    if is_apart && config.may_have_other_members() {
         priority::put_agent_first();
     }
-    howdah_moving::task::prepare(&mut loaded.config)?;
-    // One listener lasts until the agent exits, so that no signal is lost between two listeners.
-    let mut signals = super::Signals::new().context("listen for signals")?;
-    if let Some(production) = loaded.config.production.clone() {
+}
+
+/// Issues the production mode's certificates, and asks init for the router.
+fn prepare_ports(config: &Config, guard: &Guard) -> anyhow::Result<()> {
+    if let Some(production) = config.production.clone() {
         let edition = issued::provide(&production)?;
         tokio::spawn(issued::keep(production, edition));
     }
     // The certificates are among the router's settings. With a move, only the dynamic configuration says whether it may run.
-    if !crate::moving::is_closed(&loaded.config.bootstrap.dcs) {
-        super::settings::want_router(&guard, &loaded.config, &Dynamic::default());
+    if !crate::moving::is_closed(&config.bootstrap.dcs) {
+        super::settings::want_router(guard, config, &Dynamic::default());
     }
+    Ok(())
+}
+
+/// The channels to the REST API, which is being served.
+struct OpenApi {
+    address: watch::Receiver<SocketAddr>,
+    began: crate::types::Moment,
+    view: ViewSender,
+    settings: watch::Sender<Arc<api::Settings>>,
+    commands: CommandSender,
+    store: api::StoreSlot,
+    client: Client,
+}
+
+async fn open_api(
+    config: &Config,
+    signals: &mut Signals,
+) -> anyhow::Result<(OpenApi, CommandReceiver)> {
     let now = clock::now();
-    let mut view = NodeView::starting(loaded.config.name.clone(), &loaded.config.scope, now);
-    view.group = loaded.config.citus.as_ref().map(|citus| citus.group);
-    view.volumes = crate::view::space::Volumes::of(&loaded.config);
-    let instance_id = view.instance.clone();
+    let mut view = NodeView::starting(config.name.clone(), &config.scope, now);
+    view.group = config.citus.as_ref().map(|citus| citus.group);
+    view.volumes = crate::view::space::Volumes::of(config);
     let (view, views) = watch::channel(Arc::new(view));
     let (sender, commands) = mpsc::channel(64);
-    let (api_settings, api_watch) =
-        watch::channel(Arc::new(api::Settings::from_config(&loaded.config)));
+    let (api_settings, api_watch) = watch::channel(Arc::new(api::Settings::from_config(config)));
     let slot: api::StoreSlot = Arc::new(OnceLock::new());
     let binding = retry_while_transient(|| {
         let (settings, views, sender) = (api_watch.clone(), views.clone(), sender.clone());
         api::bind(settings, views, sender, Arc::clone(&slot))
     });
-    let bound = tokio::select! {
-        bound = binding => bound?,
-        () = signals.stop() => return Ok(End::Clean),
+    let bound = unless_stopped(signals, binding).await??;
+    let api = OpenApi {
+        address: bound.address(),
+        began: now,
+        view,
+        settings: api_settings,
+        commands: sender,
+        store: slot,
+        client: bound.client(),
     };
-    let (own_api, client) = (bound.address(), bound.client());
     tokio::spawn(bound.serve());
+    Ok((api, commands))
+}
 
-    // Take the directory lock before anything is written to the volume.
+/// Locks the data directory, and then completes the passwords, which are the first thing that is written to the volume.
+async fn take_volume(
+    config: &mut Config,
+    api: &OpenApi,
+    signals: &mut Signals,
+) -> anyhow::Result<DirectoryLock> {
     let lock = DirectoryLock::default();
-    let (as_configured, _) = Effective::build(&loaded.config, &Dynamic::default(), None);
+    let (as_configured, _) = Effective::build(config, &Dynamic::default(), None);
     let alone = retry_while_transient(|| {
         let (lock, settings) = (lock.clone(), as_configured.settings.clone());
         let runtime = Handle::current();
@@ -100,39 +201,85 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
         let taking = spawn_blocking(move || runtime.block_on(alone(&lock, &settings)));
         async { Ok(taking.await??) }
     });
-    tokio::select! {
-        alone = alone => alone?,
-        () = signals.stop() => return Ok(End::Clean),
-    }
-    let volume = retry_while_transient(|| ready(passwords(&mut loaded.config)));
-    let origin = tokio::select! {
-        origin = volume => origin?,
-        () = signals.stop() => return Ok(End::Clean),
-    };
+    unless_stopped(signals, alone).await??;
+    let volume = retry_while_transient(|| ready(passwords(config)));
+    let origin = unless_stopped(signals, volume).await??;
     tracing::info!("{origin}");
-    api_settings.send_replace(Arc::new(api::Settings::from_config(&loaded.config)));
-    if let Some(warning) = loaded.config.open_ports() {
+    api.settings
+        .send_replace(Arc::new(api::Settings::from_config(config)));
+    if let Some(warning) = config.open_ports() {
         tracing::warn!("{warning}");
     }
-    crate::backup::task::follow_archive(&mut loaded.config);
-    let config = loaded.config.clone();
-    crate::backup::task::configure(&config);
+    Ok(lock)
+}
 
-    let initial =
-        cached_dynamic(&config.postgresql.data_dir).unwrap_or_else(|| config.bootstrap.dcs.clone());
-    let dynamic = match Dynamic::read(&initial) {
-        Ok((dynamic, warnings)) => {
-            for warning in warnings {
-                tracing::warn!("initial dynamic configuration: {warning}");
+/// The settings that hold until the store has been read.
+struct InitialSettings {
+    dynamic: Dynamic,
+    effective: Effective,
+    server_files: ServerFiles,
+}
+
+impl InitialSettings {
+    fn read(config: &Config, guard: &Guard) -> InitialSettings {
+        let initial = cached_dynamic(&config.postgresql.data_dir)
+            .unwrap_or_else(|| config.bootstrap.dcs.clone());
+        let dynamic = match Dynamic::read(&initial) {
+            Ok((dynamic, warnings)) => {
+                for warning in warnings {
+                    tracing::warn!("initial dynamic configuration: {warning}");
+                }
+                dynamic
             }
-            dynamic
+            Err(error) => {
+                tracing::error!("{error}");
+                Dynamic::default()
+            }
+        };
+        super::settings::want_router(guard, config, &dynamic);
+        let (mut effective, warnings) = Effective::build(config, &dynamic, None);
+        let mut server_files =
+            ServerFiles::read(&effective.settings, effective.custom_conf.as_deref());
+        server_files.apply_overrides(&mut effective, &config.bootstrap);
+        for warning in warnings {
+            tracing::warn!("{warning}");
         }
-        Err(error) => {
-            tracing::error!("{error}");
-            Dynamic::default()
+        InitialSettings {
+            dynamic,
+            effective,
+            server_files,
         }
-    };
-    super::settings::want_router(&guard, &config, &dynamic);
+    }
+}
+
+/// A member that has opened its store, and is the only one with its name.
+struct Joined {
+    store: Store,
+    startup: Startup,
+    predecessor: Predecessor,
+    roll: Option<Rc<Roll>>,
+    probe: Rc<instance::service::LocalProbe>,
+    commands: CommandReceiver,
+    /// The responder has been put between the API and the loop.
+    answers_failsafe: bool,
+    /// Ends, and notifies `contradicted`, when the listed members show that this member must stop.
+    contradiction: Contradiction,
+    contradicted: Rc<Notify>,
+}
+
+type Contradiction = JoinHandle<crate::holdings::opening::Hindrance>;
+
+async fn join_cluster(
+    config: &Config,
+    InitialSettings {
+        dynamic, effective, ..
+    }: &InitialSettings,
+    api: &OpenApi,
+    mut commands: CommandReceiver,
+    guard: &Guard,
+    signals: &mut Signals,
+) -> anyhow::Result<Joined> {
+    let view = &api.view;
     let identity = Identity {
         name: Some(config.name.clone()),
         base: config.base_path(),
@@ -140,12 +287,6 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
         ttl: dynamic.ttl,
         retry_timeout: dynamic.retry_timeout,
     };
-    let (mut effective, warnings) = Effective::build(&config, &dynamic, None);
-    let mut server_files = ServerFiles::read(&effective.settings, effective.custom_conf.as_deref());
-    server_files.apply_overrides(&mut effective, &config.bootstrap);
-    for warning in warnings {
-        tracing::warn!("{warning}");
-    }
     let guarded = crate::init::enforces_earlier_deadline();
     let leftover = Leftover::of(
         leadership::leftover::LocalServer(&effective.settings),
@@ -153,19 +294,15 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
         dynamic.pause,
         guarded,
     );
-    tokio::select! {
-        cleared = tasks::membership::set_stale_copy_aside(&config) => cleared.context("set an outdated copy of the embedded store aside")?,
-        () = signals.stop() => return Ok(End::Clean),
-    }
-    let roll = tokio::select! {
-        roll = roll_call::begin(&config, &effective.settings, &client, &view, &slot) => roll?,
-        () = signals.stop() => return Ok(End::Clean),
-    };
-    let store = tokio::select! {
-        store = roll_call::retry_start(&view, async || stores::open(&config, identity.clone()).await) => store?,
-        () = signals.stop() => return Ok(End::Clean),
-    };
-    if slot.set(Arc::clone(&store)).is_err() {
+    unless_stopped(signals, membership::set_stale_copy_aside(config))
+        .await?
+        .context("set an outdated copy of the embedded store aside")?;
+    let roll = roll_call::begin(config, &effective.settings, &api.client, view, &api.store);
+    let roll = unless_stopped(signals, roll).await??;
+    let opening =
+        roll_call::retry_start(view, async || stores::open(config, identity.clone()).await);
+    let store = unless_stopped(signals, opening).await??;
+    if api.store.set(Arc::clone(&store)).is_err() {
         anyhow::bail!("the store was opened twice");
     }
     let responder = Responder::new(config.name.clone(), store.clone());
@@ -175,15 +312,14 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
         verdict: view.borrow().verdict.clone(),
         me: config.name.clone(),
         scope: config.scope.clone(),
-        instance: instance_id,
-        began: now,
+        instance: view.borrow().instance.clone(),
+        began: api.began,
         store: store.clone(),
-        peers: Rc::new(super::peers::RestPeers(client.keeping_connections())),
+        peers: Rc::new(super::peers::RestPeers(api.client.keeping_connections())),
         init: Rc::new(guard.clone()),
         ledger: view.borrow().ledger.clone(),
         responder: responder.clone(),
     };
-    let mut commands = commands;
     let answers_failsafe =
         responder.open_early(dynamic.failsafe_mode, dynamic.ttl, leftover.as_ref());
     if answers_failsafe {
@@ -193,9 +329,9 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
             next.settings.ttl = dynamic.ttl;
             *view = Arc::new(next);
         });
-        commands = failsafe::spawn_responder(commands, responder.clone());
+        commands = failsafe::spawn_responder(commands, responder);
     }
-    let contradicted = Rc::new(tokio::sync::Notify::new());
+    let contradicted = Rc::new(Notify::new());
     let mut contradiction =
         tokio::task::spawn_local(roll_call::watch(roll.clone(), Rc::clone(&contradicted)));
     let predecessor = tokio::select! {
@@ -203,43 +339,65 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
         free = startup.ensure_unique_name(leftover) => free.map_err(anyhow::Error::msg)?,
         () = signals.stop() => {
             tracing::info!("asked to stop while waiting for the store");
-            return Ok(End::Clean);
+            return Err(Stopped.into());
         }
     };
-    let scheduled_restart = match &predecessor {
-        Predecessor::Known(Some(member)) => duplicate_name::published_restart(member),
-        Predecessor::Known(None) | Predecessor::Unknown => None,
-    };
+    Ok(Joined {
+        store,
+        startup,
+        predecessor,
+        roll,
+        probe,
+        commands,
+        answers_failsafe,
+        contradiction,
+        contradicted,
+    })
+}
 
-    let programs = instance::programs::of_data(&effective.settings);
-    let programs = tokio::select! {
-        programs = programs => programs,
-        () = signals.stop() => return Ok(End::Clean),
-    };
-    let (config, effective) = match programs {
-        None => (config, effective),
-        programs @ Some(_) => {
-            loaded.config.postgresql.programs = programs;
-            let (mut effective, _) = Effective::build(&loaded.config, &dynamic, None);
-            server_files.apply_overrides(&mut effective, &loaded.config.bootstrap);
-            (loaded.config.clone(), effective)
-        }
-    };
+/// Switches to the binaries of the data's major version, if the configured ones are of another.
+async fn choose_binaries(
+    config: &mut Config,
+    settings: &mut InitialSettings,
+    signals: &mut Signals,
+) -> Result<(), Stopped> {
+    let programs = instance::programs::of_data(&settings.effective.settings);
+    if let Some(programs) = unless_stopped(signals, programs).await? {
+        config.postgresql.programs = Some(programs);
+        settings.effective = Effective::build(config, &settings.dynamic, None).0;
+        settings
+            .server_files
+            .apply_overrides(&mut settings.effective, &config.bootstrap);
+    }
+    Ok(())
+}
 
+/// Writes the cluster-wide variables that have changed since this member's last start to the store.
+async fn apply_variables(
+    config: &Config,
+    settings: &InitialSettings,
+    joined: &Joined,
+    signals: &mut Signals,
+) -> Result<Variables, Stopped> {
     let applying = async {
-        let mut variables =
-            tasks::variables::Variables::read(&config, &effective.settings, store.clone()).await;
-        if matches!(predecessor, Predecessor::Known(_)) {
+        let server = &settings.effective.settings;
+        let mut variables = Variables::read(config, server, joined.store.clone()).await;
+        if matches!(joined.predecessor, Predecessor::Known(_)) {
             variables.apply_before_start().await;
         }
         variables
     };
-    let variables = tokio::select! {
-        variables = applying => variables,
-        () = signals.stop() => return Ok(End::Clean),
-    };
-    let previous_variables = variables.previous.clone();
+    unless_stopped(signals, applying).await
+}
 
+async fn open_instance(
+    config: &Config,
+    InitialSettings {
+        dynamic, effective, ..
+    }: &InitialSettings,
+    lock: DirectoryLock,
+    signals: &mut Signals,
+) -> anyhow::Result<Instance> {
     let plan = Plan {
         me: config.name.clone(),
         slot: config.name.slot_name(),
@@ -258,99 +416,70 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
         member_slots: instance::awaited_slots::MemberSlots::default(),
         sparse_wal: false,
         host_addresses: std::collections::BTreeMap::new(),
-        citus: instance::plan::Citus::of(&config),
-        pooler_password: tasks::pooler::lookup_password(&config),
+        citus: instance::plan::Citus::of(config),
+        pooler_password: pooler::lookup_password(config),
         backup: config.backup.clone(),
     };
-    let instance = tokio::select! {
-        instance = Instance::open(plan, lock) => instance?,
-        () = signals.stop() => {
-            tracing::info!("asked to stop before PostgreSQL could be checked");
-            return Ok(End::Clean);
-        }
+    let opened = unless_stopped(signals, Instance::open(plan, lock)).await;
+    opened.inspect_err(|_| tracing::info!("asked to stop before PostgreSQL could be checked"))?
+}
+
+/// What the steps of the start have made.
+struct Parts {
+    loaded: Loaded,
+    settings: InitialSettings,
+    api: OpenApi,
+    guard: Guard,
+    signals: Signals,
+    instance: Instance,
+    tasks: tasks::Started,
+    previous_variables: serde_json::Map<String, serde_json::Value>,
+}
+
+fn assemble(parts: Parts, joined: Joined) -> (Agent, Host, CommandReceiver, Contradiction) {
+    let Parts {
+        loaded,
+        settings,
+        api,
+        guard,
+        signals,
+        instance,
+        tasks,
+        previous_variables,
+    } = parts;
+    let InitialSettings {
+        dynamic,
+        effective,
+        server_files,
+    } = settings;
+    let Joined {
+        store,
+        startup,
+        predecessor,
+        mut commands,
+        ..
+    } = joined;
+    let (config, view, client) = (&loaded.config, api.view, api.client);
+    let scheduled_restart = match &predecessor {
+        Predecessor::Known(Some(member)) => duplicate_name::published_restart(member),
+        Predecessor::Known(None) | Predecessor::Unknown => None,
     };
     let settings =
-        super::settings::core_settings(&config, &dynamic, &effective, instance.rewindable());
+        super::settings::core_settings(config, &dynamic, &effective, instance.rewindable());
     let checks = CheckSettings::of(&dynamic, &config.postgresql.data_dir);
-    let (live_settings, live_watch) = watch::channel(effective.settings.clone());
-    let live = tasks::live::start(live_watch);
-    let (backup, backup_config) = watch::channel(config.backup.clone().map(Arc::new));
-    let (pooler, pooler_password) = watch::channel(tasks::pooler::lookup_password(&config));
-    let context = tasks::Context {
-        view: view.subscribe(),
-        settings: live_settings.subscribe(),
-        commands: sender,
-        client: client.clone(),
-    };
-    let (membership, former_store, store_check) = tokio::select! {
-        former = tasks::membership::start(&config, context.clone()) => former,
-        () = signals.stop() => return Ok(End::Clean),
-    };
-    let moves = howdah_moving::task::start(
-        context.for_moves(),
-        store.clone(),
-        &config,
-        dynamic.document.clone(),
-        pooler_password.clone(),
-    );
-    tokio::task::spawn_local(tasks::pooler::provide(pooler_password, context.clone()));
-    if config.production.is_some() {
-        tokio::task::spawn_local(tasks::replication_role::provide(context.clone()));
-    }
-    tokio::task::spawn_local(tasks::copy::switch_effects(
-        context.clone(),
-        Arc::clone(&store),
-    ));
-    tokio::task::spawn_local(crate::clients::router::loopback::confirm_reloads(
-        Arc::new(config.clone()),
-        context.settings.clone(),
-    ));
-    tokio::task::spawn_local(variables.keep(context.clone()));
-    tokio::task::spawn_local(tasks::certificates::follow(context.clone()));
-    tokio::task::spawn_local(tasks::prewarm::keep_warm(context.clone()));
-    tokio::task::spawn_local(tasks::statistics::recount_after_promotions(context.clone()));
-    tasks::readings::start(&config, api_settings.subscribe(), context.clone());
-    let custody = tasks::custody::start(context.clone());
-    let (parameters, configured) = watch::channel(effective.parameters.clone());
-    tokio::task::spawn_local(tasks::silent_clients::end_sessions(
-        configured.clone(),
-        context.clone(),
-    ));
-    let upgrades = tasks::upgrade::start(context.clone(), configured);
-    if let Some(followed) = config.bootstrap.restore.clone().filter(|it| it.follow) {
-        tokio::task::spawn_local(crate::backup::task::followed_stanza::watch(
-            followed,
-            context.for_backups(&view),
-        ));
-    }
-    let backups =
-        crate::backup::task::start(context.for_backups(&view), store.clone(), backup_config);
-    view.send_modify(|view| {
-        let mut next = (**view).clone();
-        next.live = Some(live);
-        next.backups = Some(backups);
-        next.upgrades = Some(upgrades);
-        next.moves = Some(moves);
-        *view = Arc::new(next);
-    });
     let watchdog = crate::host::watchdog::Watchdog::new(
         Box::new(crate::host::watchdog::HostDriver),
         leadership::watchdog::rules(&config.watchdog, dynamic.ttl, dynamic.loop_wait),
         crate::init::watchdog_left_armed(),
     );
-    let leaving = Arc::clone(&store);
-    if !answers_failsafe {
-        commands = failsafe::spawn_responder(commands, responder.clone());
+    if !joined.answers_failsafe {
+        commands = failsafe::spawn_responder(commands, startup.responder.clone());
     }
-    let citus = config
-        .citus
-        .as_ref()
-        .map(|citus| tasks::citus::Citus::start(citus, &config.name, &store, context));
-    let (tags, addresses) = (config.tags.clone(), super::addresses(&config));
+    let (tags, addresses) = (config.tags.clone(), super::addresses(config));
     let mut agent = Agent::new(startup, &predecessor, settings, tags, addresses, watchdog);
-    (agent.roll, agent.former_store) = (roll, former_store);
-    agent.store_check = store_check;
-    let mut host = Host {
+    (agent.roll, agent.former_store) = (joined.roll, tasks.former_store);
+    agent.store_check = tasks.store_check;
+    let host = Host {
         systemd: crate::support::systemd::Notifier::new(
             config::ProcessEnvironment
                 .variables()
@@ -381,40 +510,25 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
         ),
         client,
         replication: super::ReplicationTimes::default(),
-        serving: HealthChecker::start(own_api, checks),
-        health: super::health::Health::start(probe),
+        serving: HealthChecker::start(api.address, checks),
+        health: super::health::Health::start(joined.probe),
         disk: instance::disk::Disk::default(),
         guard,
-        task_settings: super::TaskSettings {
-            postgres: live_settings,
-            api: api_settings,
-            backup,
-            pooler,
-            held_sorter: crate::postgres::drain::HeldSorter::default(),
-            parameters,
-        },
+        task_settings: tasks.settings,
         view,
         scheduled_restart,
         reload_requested: false,
         signals,
-        contradicted,
+        contradicted: joined.contradicted,
         frozen_commits: leadership::frozen_commits::FrozenCommits::default(),
-        citus,
-        custody,
-        membership,
+        citus: tasks.citus,
+        custody: tasks.custody,
+        membership: tasks.membership,
         slots: instance::slots::Slots::default(),
         retention: crate::slots::Retention::default(),
         server_files,
     };
-    host.systemd.notify(crate::support::systemd::Notice::Ready);
-    let end = agent.run(&mut host, commands).await;
-    drop(host);
-    leaving.leave().await;
-    if contradiction.is_finished() {
-        roll_call::stop_server(&effective.settings).await;
-        anyhow::bail!("{}", contradiction.await?);
-    }
-    Ok(end)
+    (agent, host, commands, joined.contradiction)
 }
 
 /// Locks the data directory for this agent, and finishes or abandons what an earlier agent left half done.

@@ -13,8 +13,8 @@ use axum::http::request::Parts;
 use howdah_member::dcs::Freshness;
 use serde_json::{Map, Value, json};
 
-use crate::backup::inventory::{BackupInfo, Kind};
-use crate::backup::inventory::{Inventory, Part};
+use crate::backup::document;
+use crate::backup::inventory::{BackupInfo, Inventory, Kind, Part, Repository};
 use crate::backup::replica::Task;
 use crate::backup::report::{BackupRequest, Backups, Report, RequestOutcome, Restoration};
 use crate::backup::restore::choice::RestoreSpec;
@@ -23,6 +23,7 @@ use crate::config::restore::{TARGETS, Target, TargetTimeline};
 use crate::support::causes;
 use crate::timestamps::iso_utc;
 use crate::types::WallTime;
+use crate::view::documents::Remark;
 use crate::view::node::NodeView;
 
 use super::actions::Answer;
@@ -33,104 +34,122 @@ const WORKER_TIMEOUT: Duration = Duration::from_secs(20);
 /// The timeout for the leader's check that a restore target can be reached. The leader archives its WAL before that check.
 const RESTORE_CHECK_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Converts the report to JSON.
-pub(super) fn document(report: &Report) -> Value {
+fn document(report: &Report) -> document::Backups {
     let time = |at: Option<WallTime>| at.map(iso_utc);
-    let ranges = report.ranges();
-
-    let backups = report.inventory.as_ref().map(|inventory| {
-        let backups = inventory.backups().into_iter().map(entry);
-        backups.collect::<Vec<Value>>()
-    });
-    let repositories = report.inventory.as_ref().map(|inventory| {
-        let repositories = inventory.repositories.iter();
-        let listed = repositories.map(|it| json!({"number": it.number, "trouble": it.trouble}));
-        listed.collect::<Vec<Value>>()
-    });
-    json!({
-        "repository": report.repository,
-        "stanza": report.stanza,
-        "repositories": repositories,
-        "backups": backups,
-        "earlier": report.inventory.iter().flat_map(Inventory::earlier).filter(|it| !it.backups.is_empty()).map(earlier).collect::<Vec<Value>>(),
-        "gaps": report.gaps().into_iter().map(|(is_open, text)| json!({"text": text, "needs_backup": is_open})).collect::<Vec<Value>>(),
-        "foreign": report.foreign().into_iter().map(|(is_news, text)| json!({"text": text, "reviewed": !is_news})).collect::<Vec<Value>>(),
-        "contested": report.is_contested,
-        "extraction": report.extraction.as_ref().map(|it| json!({
-            "since": iso_utc(it.since),
-            "done": it.end.as_ref().and_then(|end| end.as_ref().ok()),
-            "failed": it.end.as_ref().and_then(|end| end.as_ref().err()),
-        })),
-        "earliest": time(ranges.first().map(|range| range.0)),
-        "latest": time(ranges.last().map(|range| range.1)),
-        "ranges": periods(&ranges),
-        "trial": report.trial().map(|(at, failed)| json!({"at": iso_utc(at), "failed": failed})),
-        "running": report.running.map(|(kind, since)| json!({"type": kind.word(), "since": iso_utc(since)})),
-        "next": time(report.next),
-        "warnings": report.doubts,
-        "trouble": report.trouble,
-        "archive": report.archive.as_ref().map(|archive| json!({
-            "waiting": archive.waiting,
-            "since": time(archive.since),
-            "disk_full_at": time(archive.full_at(clock::wall())),
-        })),
-        "restore": report.restore.as_ref().map(restoration),
-        "read_at": time(report.read_at),
-    })
+    let (ranges, inventory) = (report.ranges(), report.inventory.as_ref());
+    let repository = |it: &Repository| document::Repository {
+        number: it.number,
+        trouble: it.trouble.clone(),
+    };
+    let earlier_parts = inventory.into_iter().flat_map(Inventory::earlier);
+    let gaps = report.gaps().into_iter();
+    let foreign = report.foreign().into_iter();
+    document::Backups {
+        repository: Some(report.repository.clone()),
+        stanza: Some(report.stanza.clone()),
+        repositories: inventory.map(|it| it.repositories.iter().map(repository).collect()),
+        backups: inventory.map(|it| it.backups().into_iter().map(entry).collect()),
+        earlier: earlier_parts
+            .filter(|it| !it.backups.is_empty())
+            .map(earlier)
+            .collect(),
+        gaps: gaps
+            .map(|(needs_backup, text)| document::Gap { text, needs_backup })
+            .collect(),
+        foreign: foreign
+            .map(|(is_news, text)| document::ForeignWal {
+                text,
+                reviewed: !is_news,
+            })
+            .collect(),
+        contested: report.is_contested,
+        extraction: report.extraction.as_ref().map(|it| document::Extraction {
+            since: iso_utc(it.since),
+            done: it.end.clone().and_then(Result::ok),
+            failed: it.end.clone().and_then(Result::err),
+        }),
+        earliest: time(ranges.first().map(|range| range.0)),
+        latest: time(ranges.last().map(|range| range.1)),
+        ranges: periods(&ranges),
+        trial: report.trial().map(|(at, failed)| document::Trial {
+            at: iso_utc(at),
+            failed: failed.map(|it| it.to_string()),
+        }),
+        running: report.running.map(|(kind, since)| document::Running {
+            kind: kind.word().to_owned(),
+            since: iso_utc(since),
+        }),
+        next: time(report.next),
+        warnings: report.doubts.clone(),
+        trouble: report.trouble.clone(),
+        archive: report.archive.as_ref().map(|archive| document::Archive {
+            waiting: archive.waiting,
+            since: time(archive.since),
+            disk_full_at: time(archive.full_at(clock::wall())),
+        }),
+        restore: report.restore.as_ref().map(restoration),
+        read_at: time(report.read_at),
+    }
 }
 
-fn periods(ranges: &[(WallTime, WallTime)]) -> Vec<Value> {
-    ranges
-        .iter()
-        .map(|(from, to)| json!({"from": iso_utc(*from), "to": iso_utc(*to)}))
-        .collect()
+fn periods(ranges: &[(WallTime, WallTime)]) -> Vec<document::Range> {
+    let range = |&(from, to)| document::Range {
+        from: iso_utc(from),
+        to: iso_utc(to),
+    };
+    ranges.iter().map(range).collect()
 }
 
-/// The backups from before an upgrade.
-fn earlier(part: &Part) -> Value {
-    json!({
-        "version": part.major.map(crate::types::PgVersion::major),
-        "backups": part.backups.iter().map(entry).collect::<Vec<Value>>(),
-        "ranges": periods(&part.ranges(part.segments.values().max().copied())),
-    })
+fn earlier(part: &Part) -> document::EarlierVersion {
+    document::EarlierVersion {
+        version: part.major.map(crate::types::PgVersion::major),
+        backups: part.backups.iter().map(entry).collect(),
+        ranges: periods(&part.ranges(part.segments.values().max().copied())),
+    }
 }
 
-fn restoration(restore: &Restoration) -> Value {
-    json!({
-        "target": restore.target,
-        "since": iso_utc(restore.since),
-        "disabled_subscriptions": restore.disabled,
-        "warnings": restore.warnings,
-        "kept": restore.end.as_ref().and_then(|end| Some(end.as_ref().ok()?.display().to_string())),
-        "failed": restore.end.as_ref().and_then(|end| end.as_ref().err()),
-    })
+fn restoration(restore: &Restoration) -> document::Restore {
+    document::Restore {
+        target: restore.target.clone(),
+        since: iso_utc(restore.since),
+        disabled_subscriptions: restore.disabled.clone(),
+        warnings: restore.warnings.clone(),
+        kept: restore
+            .end
+            .as_ref()
+            .and_then(|end| Some(end.as_ref().ok()?.display().to_string())),
+        failed: restore.end.clone().and_then(Result::err),
+    }
 }
 
-fn entry(made: &BackupInfo) -> Value {
-    json!({
-        "repository": made.repository,
-        "label": made.label,
-        "type": made.kind.word(),
-        "began": iso_utc(made.began),
-        "ended": iso_utc(made.ended),
-        "size": made.size,
-        "stored": made.stored,
-        "damaged": made.damaged,
-        "kept": made.is_kept,
-    })
+fn entry(made: &BackupInfo) -> document::Backup {
+    document::Backup {
+        repository: Some(made.repository),
+        label: made.label.clone(),
+        kind: made.kind.word().to_owned(),
+        began: iso_utc(made.began),
+        ended: iso_utc(made.ended),
+        size: made.size,
+        stored: made.stored,
+        damaged: made.damaged,
+        kept: made.is_kept,
+    }
 }
 
 /// Returns notes and warnings about the backups for users, if backups are configured.
-pub(super) fn remarks(view: &NodeView) -> Vec<Value> {
+pub(super) fn remarks(view: &NodeView) -> Vec<Remark> {
     let report = view.backups.as_ref().map(|it| it.report.borrow().clone());
     let remarks = report.map(|report| report.remarks(clock::wall()));
     let remarks = remarks.into_iter().flatten();
-    let outdated = view
-        .outdated
-        .iter()
-        .map(|text| json!({"text": text, "warning": true}));
+    let outdated = view.outdated.clone().map(|text| Remark {
+        text,
+        warning: true,
+    });
     remarks
-        .map(|remark| json!({"text": causes::without_output(&remark.text), "warning": remark.is_warning}))
+        .map(|remark| Remark {
+            text: causes::without_output(&remark.text),
+            warning: remark.is_warning,
+        })
         .chain(outdated)
         .collect()
 }
@@ -162,7 +181,7 @@ pub(super) async fn get(State(api): State<Arc<Api>>, request: Parts) -> Answer {
         look(&backups, Freshness::Recent).await;
     }
     let report = backups.report.borrow().clone();
-    Ok(api.json(&api.shown_to(&request, document(&report)).await))
+    Ok(api.json(&api.shown_to(&request, json!(document(&report))).await))
 }
 
 /// `POST /backup`. The body is `{"type": "full" | "diff" | "incr"}`, or empty for the kind that is due.

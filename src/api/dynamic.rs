@@ -10,7 +10,7 @@ use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::http::header::WARNING;
 use axum::http::{HeaderValue, Response};
-use serde_json::{Map, Value, json};
+use serde_json::{Map, Value};
 use tokio::sync::oneshot;
 
 use crate::clock;
@@ -129,7 +129,7 @@ pub(super) async fn put(State(api): State<Arc<Api>>, request: Request) -> Answer
 pub(super) async fn check(State(api): State<Arc<Api>>, request: Request) -> Answer {
     let data = read_object(request, BodyRequirement::Body).await?;
     match objections(&api, &data).await {
-        Some(refused) => Ok(api.json(&json!({ "refused": refused }))),
+        Some(refused) => Ok(api.json(&crate::view::documents::ConfigCheck { refused })),
         None => Err(error_page(
             503,
             "Service Unavailable",

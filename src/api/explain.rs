@@ -7,9 +7,9 @@ use std::sync::Arc;
 use axum::body::Body;
 use axum::extract::{RawQuery, State};
 use axum::http::Response;
-use serde_json::json;
 
 use crate::clock;
+use crate::view::documents::Explain;
 use crate::view::topology;
 
 use super::{Api, PEER_STATUS_TIMEOUT, backups, health};
@@ -39,15 +39,15 @@ pub(super) async fn explain(
         members.extend(topology::explanations(&cluster, &view.name, &answers));
     }
     let disk = view.volumes.full().await;
-    api.json(&json!({
-        "scope": view.scope,
-        "name": view.name.as_str(),
-        "members": members,
-        "failover": view.leader_unwatched.as_ref().map(|why| {
+    api.json(&Explain {
+        scope: view.scope.clone(),
+        name: view.name.to_string(),
+        members: Some(members),
+        failover: view.leader_unwatched.as_ref().map(|why| {
             format!("a failover would wait for the lease, because the leader's container cannot be watched from here ({why})")
         }),
-        "disk": disk,
-        "backups": backups::remarks(&view),
-        "collations": view.upgrades.as_ref().map(|it| it.report.borrow().collations.clone()),
-    }))
+        disk,
+        backups: backups::remarks(&view),
+        collations: view.upgrades.as_ref().map(|it| it.report.borrow().collations.clone()),
+    })
 }

@@ -5,12 +5,13 @@ use std::time::Duration;
 
 use axum::Extension;
 use axum::extract::{Request, State};
-use serde_json::{Map, Value, json};
+use serde_json::{Map, Value};
 use tokio::sync::oneshot;
 
 use super::actions::Answer;
 use super::backups::parse_restore;
 use super::{Api, BodyRequirement, Context, ask_through, read_object};
+use crate::backup::document;
 use crate::backup::extraction::{self, Destination, Extraction};
 use crate::clock;
 use crate::timestamps::{self, Parsed};
@@ -110,7 +111,16 @@ pub(super) async fn drops(
     let removals = ask(&api, |reply| extraction::Request::Removals(period, reply)).await?;
     let drops = removals.found.iter().map(|it| {
         let at = chrono::DateTime::from_timestamp_micros(it.at.0).unwrap_or_default();
-        json!({"at": at.to_rfc3339(), "lsn": it.lsn.to_string(), "xid": it.xid, "database": it.database, "what": it.what})
+        document::Drop {
+            at: at.to_rfc3339(),
+            lsn: it.lsn.to_string(),
+            xid: it.xid,
+            database: it.database.clone(),
+            what: it.what.clone(),
+        }
     });
-    Ok(api.json(&json!({"drops": drops.collect::<Vec<Value>>(), "warnings": removals.warnings})))
+    Ok(api.json(&document::Drops {
+        drops: drops.collect(),
+        warnings: removals.warnings,
+    }))
 }

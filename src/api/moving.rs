@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::{Extension, Request, State};
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use crate::clock;
 use howdah_core::moving::Wish;
-use howdah_moving::report::MoveRequest;
+use howdah_moving::report::{MoveRequest, Status};
 
 use super::actions::Answer;
 use super::{Api, BodyRequirement, Context, ask_through, read_object};
@@ -36,16 +36,18 @@ pub(super) async fn post(
         Some("status") => {
             let report = moves.report.borrow().clone();
             let copied = view.job.as_ref().and_then(|job| job.bytes);
-            return Ok(api.json(&json!({
-                "activity": report.activity,
-                "copied_bytes": copied.map(|(done, _)| done),
-                "total_bytes": copied.map(|(_, total)| total),
-                "lag_bytes": report.lag,
-                "held_bytes": report.held,
-                "rehearsed_seconds": report.rehearsed.map(|it| it.as_secs_f64()),
-                "measured_seconds_ago": report.measured_at.map(|it| clock::now().since(it).as_secs()),
-                "problem": report.trouble(clock::now()),
-            })));
+            return Ok(api.json(&Status {
+                activity: report.activity.clone(),
+                copied_bytes: copied.map(|(done, _)| done),
+                total_bytes: copied.map(|(_, total)| total),
+                lag_bytes: report.lag,
+                held_bytes: report.held,
+                rehearsed_seconds: report.rehearsed.map(|it| it.as_secs_f64()),
+                measured_seconds_ago: report
+                    .measured_at
+                    .map(|it| clock::now().since(it).as_secs()),
+                problem: report.trouble(clock::now()),
+            }));
         }
         Some("probe") => {
             let _long = api.long_call(&context)?;

@@ -7,6 +7,7 @@ use serde_json::{Map, Value, json};
 use crate::cluster::{CONTRACT_VERSION, Cluster, PendingChange, wire};
 use crate::timestamps::of_postgres;
 use crate::types::Moment;
+use crate::view::documents::{self, PendingValue, Software, Status};
 use crate::view::node::{NodeView, PostgresStatus, Xlog};
 
 use super::health::{self, SyncRole};
@@ -15,138 +16,88 @@ use super::health::{self, SyncRole};
 #[must_use]
 pub fn document(view: &NodeView, now: Moment) -> Map<String, Value> {
     let cluster: Option<&Cluster> = view.current_cluster(now).map(AsRef::as_ref);
-    let mut out = Map::new();
-    let mut put = |key: &str, value: Value| {
-        out.insert(key.to_owned(), value);
+    let postgres = view.postgres.as_ref();
+    let sync_role = health::sync_role(view, cluster);
+    let tenure = cluster.and_then(|it| it.tenure.as_ref());
+    let is_heard = tenure.is_some_and(|tenure| tenure.heard_by.contains(&view.name));
+    let grant = is_heard
+        .then(|| view.ledger.grantor().report(now))
+        .flatten();
+    let log = Some(&view.log).filter(|it| it.queued > 2);
+    let state = health::json_state(view).map_or("unknown", wire::state_text);
+    let status = Status {
+        state: Some(state.to_owned()),
+        postmaster_start_time: postgres.map(|it| of_postgres(it.postmaster_start_time)),
+        role: wire::role_text(health::json_role(view)).into(),
+        server_version: postgres.map(|it| it.server_version.0),
+        xlog: postgres.map(xlog),
+        sync_standby: matches!(sync_role, SyncRole::Sync),
+        quorum_standby: matches!(sync_role, SyncRole::Quorum),
+        timeline: postgres.map(|it| it.timeline.map(|timeline| timeline.0).into()),
+        replication_state: postgres
+            .and_then(|it| it.replication_state)
+            .map(|it| wire::replication_state_text(it).into()),
+        replication: postgres
+            .filter(|it| !it.replication.is_empty())
+            .map(walsenders),
+        pause: view.settings.pause,
+        cluster_unlocked: cluster.is_none_or(Cluster::is_unlocked),
+        failsafe_mode_is_active: view.failsafe_active(now),
+        dcs_last_seen: (view.dcs_last_seen.0 / 1000).into(),
+        tags: (!view.effective_tags.is_empty()).then(|| view.effective_tags.clone().into()),
+        database_system_identifier: view.system_id.as_ref().map(|it| it.as_str().to_owned()),
+        pending_restart: view.pending_restart.is_some(),
+        pending_restart_reason: view.pending_restart.as_ref().map(pending_reasons),
+        patroni: Software {
+            version: Some(CONTRACT_VERSION.to_owned()),
+            scope: view.scope.as_str().into(),
+            name: view.name.as_str().into(),
+        },
+        site: view.site.as_deref().map(Value::from),
+        scheduled_restart: view
+            .scheduled_restart
+            .as_ref()
+            .map(|it| it.document.clone().into()),
+        watchdog_failed: view.watchdog_failed,
+        cannot_serve: view.cannot_serve.as_deref().map(Value::from),
+        last_failure: view.last_failure.as_ref().map(wire::failure_value),
+        cut: wire::wal_link_value(view.wal_link),
+        leader_watched: view.leader_watched,
+        members_lease: grant.map(wire::grant_value),
+        suspects: view.suspects.as_ref().map(|it| it.as_str().into()),
+        received_from: view
+            .received
+            .as_ref()
+            .map(|it| json!({"leader": it.from.as_str(), "timeline": it.timeline.0})),
+        replaying: postgres.is_some_and(|it| it.replaying),
+        logger_queue_size: log.map(|it| it.queued.into()),
+        logger_records_lost: log.filter(|it| it.lost > 0).map(|it| it.lost.into()),
     };
-    put(
-        "state",
-        health::json_state(view)
-            .map_or("unknown", wire::state_text)
-            .into(),
-    );
-    if let Some(postgres) = &view.postgres {
-        put(
-            "postmaster_start_time",
-            of_postgres(postgres.postmaster_start_time).into(),
-        );
+    match json!(status) {
+        Value::Object(fields) => fields,
+        _ => Map::new(),
     }
-    put("role", wire::role_text(health::json_role(view)).into());
-    if let Some(postgres) = &view.postgres {
-        put("server_version", postgres.server_version.0.into());
-        put("xlog", xlog(postgres));
-    }
-    match health::sync_role(view, cluster) {
-        SyncRole::None => {}
-        SyncRole::Sync => put("sync_standby", true.into()),
-        SyncRole::Quorum => put("quorum_standby", true.into()),
-    }
-    if let Some(postgres) = &view.postgres {
-        put(
-            "timeline",
-            postgres.timeline.map(|timeline| timeline.0).into(),
-        );
-        if let Some(state) = postgres.replication_state {
-            put(
-                "replication_state",
-                wire::replication_state_text(state).into(),
-            );
-        }
-        if !postgres.replication.is_empty() {
-            put("replication", walsenders(postgres));
-        }
-    }
-    if view.settings.pause {
-        put("pause", true.into());
-    }
-    if cluster.is_none_or(Cluster::is_unlocked) {
-        put("cluster_unlocked", true.into());
-    }
-    if view.failsafe_active(now) {
-        put("failsafe_mode_is_active", true.into());
-    }
-    put("dcs_last_seen", (view.dcs_last_seen.0 / 1000).into());
-    if !view.effective_tags.is_empty() {
-        put("tags", view.effective_tags.clone().into());
-    }
-    if let Some(system_id) = &view.system_id {
-        put("database_system_identifier", system_id.as_str().into());
-    }
-    if let Some(reasons) = &view.pending_restart {
-        put("pending_restart", true.into());
-        put("pending_restart_reason", pending_reasons(reasons));
-    }
-    put(
-        "patroni",
-        json!({"version": CONTRACT_VERSION, "scope": view.scope, "name": view.name.as_str()}),
-    );
-    if let Some(site) = &view.site {
-        put("site", site.as_str().into());
-    }
-    if let Some(restart) = &view.scheduled_restart {
-        put("scheduled_restart", restart.document.clone().into());
-    }
-    if view.watchdog_failed {
-        put("watchdog_failed", true.into());
-    }
-    if let Some(because) = &view.cannot_serve {
-        put("cannot_serve", because.as_str().into());
-    }
-    if let Some(failure) = &view.last_failure {
-        put("last_failure", wire::failure_value(failure));
-    }
-    if let Some(wal_link) = wire::wal_link_value(view.wal_link) {
-        put("cut", wal_link);
-    }
-    if view.leader_watched {
-        put("leader_watched", true.into());
-    }
-    let tenure = view.current_cluster(now).and_then(|it| it.tenure.as_ref());
-    if tenure.is_some_and(|tenure| tenure.heard_by.contains(&view.name))
-        && let Some(grant) = view.ledger.grantor().report(now)
-    {
-        put("members_lease", wire::grant_value(grant));
-    }
-    if let Some(leader) = &view.suspects {
-        put("suspects", leader.as_str().into());
-    }
-    if let Some(received) = &view.received {
-        put(
-            "received_from",
-            json!({"leader": received.from.as_str(), "timeline": received.timeline.0}),
-        );
-    }
-    if view
-        .postgres
-        .as_ref()
-        .is_some_and(|postgres| postgres.replaying)
-    {
-        put("replaying", true.into());
-    }
-    if view.log.queued > 2 {
-        put("logger_queue_size", view.log.queued.into());
-        if view.log.lost > 0 {
-            put("logger_records_lost", view.log.lost.into());
-        }
-    }
-    out
 }
 
-fn xlog(postgres: &PostgresStatus) -> Value {
+fn xlog(postgres: &PostgresStatus) -> documents::Xlog {
     match postgres.xlog {
-        Xlog::Primary { location } => json!({"location": location.0}),
+        Xlog::Primary { location } => documents::Xlog {
+            location: Some(location.0),
+            ..documents::Xlog::default()
+        },
         Xlog::Standby {
             received,
             replayed,
             replayed_timestamp,
             paused,
             ..
-        } => json!({
-            "received_location": received.0,
-            "replayed_location": replayed.0,
-            "replayed_timestamp": replayed_timestamp.map(of_postgres),
-            "paused": paused,
-        }),
+        } => documents::Xlog {
+            location: None,
+            received_location: Some(received.0),
+            replayed_location: Some(replayed.0),
+            replayed_timestamp: Some(replayed_timestamp.map(of_postgres).into()),
+            paused: Some(paused.into()),
+        },
     }
 }
 
@@ -165,7 +116,7 @@ fn walsenders(postgres: &PostgresStatus) -> Value {
 }
 
 /// `{param: {"old_value": …, "new_value": …}}`, `?` for an unknown value (spec §7; the store keeps it empty).
-fn pending_reasons(reasons: &BTreeMap<String, PendingChange>) -> Value {
+fn pending_reasons(reasons: &BTreeMap<String, PendingChange>) -> BTreeMap<String, PendingValue> {
     let known = |value: &str| {
         if value.is_empty() {
             "?".to_owned()
@@ -174,13 +125,13 @@ fn pending_reasons(reasons: &BTreeMap<String, PendingChange>) -> Value {
         }
     };
     let shown = reasons.iter().map(|(name, change)| {
-        let change = PendingChange {
-            old_value: known(&change.old_value),
-            new_value: known(&change.new_value),
+        let change = PendingValue {
+            old_value: known(&change.old_value).into(),
+            new_value: known(&change.new_value).into(),
         };
         (name.clone(), change)
     });
-    wire::pending_restart_object(&shown.collect()).into()
+    shown.collect()
 }
 
 /// What this member holds, by its view and its store.

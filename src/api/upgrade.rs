@@ -12,7 +12,8 @@ use serde_json::{Map, Value, json};
 
 use crate::timestamps::iso_utc;
 use crate::types::PgVersion;
-use crate::view::upgrade::{Finding, Report, Upgrade, UpgradeRequest, Upgrades};
+use crate::view::documents;
+use crate::view::upgrade::{Report, Upgrade, UpgradeRequest, Upgrades};
 
 use super::actions::Answer;
 use super::{Api, BodyRequirement, Context, ask_through, read_object};
@@ -24,33 +25,28 @@ const UPGRADE_CHECK_TIMEOUT: Duration = Duration::from_secs(600);
 /// The timeout for checking the indexes of all databases.
 const INDEX_CHECK_TIMEOUT: Duration = Duration::from_secs(120);
 
-fn document(report: &Report) -> Value {
-    let majors: Vec<String> = report.majors.iter().map(|major| major.major()).collect();
-    json!({
-        "majors": majors,
-        "succeeds": report.succeeds.as_ref().map(crate::types::SystemId::as_str),
-        "upgrade": report.last.as_ref().map(upgrade),
-        "collations": report.collations,
-        "reindex": report.rebuilt.as_ref().map(|end| json!({
-            "done": matches!(end, Some(Ok(()))),
-            "failed": end.as_ref().and_then(|end| end.as_ref().err()),
-        })),
-    })
+fn document(report: &Report) -> documents::Upgrades {
+    documents::Upgrades {
+        majors: report.majors.iter().map(|major| major.major()).collect(),
+        succeeds: report.succeeds.as_ref().map(|it| it.as_str().to_owned()),
+        upgrade: report.last.as_ref().map(upgrade),
+        collations: report.collations.clone(),
+        reindex: report.rebuilt.clone().map(|end| documents::Reindex {
+            done: matches!(end, Some(Ok(()))),
+            failed: end.and_then(Result::err),
+        }),
+    }
 }
 
-fn upgrade(upgrade: &Upgrade) -> Value {
-    let without = upgrade.end.as_ref().and_then(|end| end.as_ref().ok());
-    json!({
-        "to": upgrade.to.major(),
-        "since": iso_utc(upgrade.since),
-        "notes": upgrade.notes,
-        "seconds_without_writes": without.map(|it| it.as_millis() as f64 / 1000.0),
-        "failed": upgrade.end.as_ref().and_then(|end| end.as_ref().err()),
-    })
-}
-
-fn finding(finding: &Finding) -> Value {
-    json!({"text": finding.text, "blocks": finding.blocks})
+fn upgrade(upgrade: &Upgrade) -> documents::Upgrade {
+    let without = upgrade.end.clone().and_then(Result::ok);
+    documents::Upgrade {
+        to: upgrade.to.major(),
+        since: iso_utc(upgrade.since),
+        notes: upgrade.notes.clone(),
+        seconds_without_writes: without.map(|it| it.as_millis() as f64 / 1000.0),
+        failed: upgrade.end.clone().and_then(Result::err),
+    }
 }
 
 impl Api {
@@ -66,7 +62,7 @@ pub(super) async fn get(State(api): State<Arc<Api>>, request: Parts) -> Answer {
     // On a timeout, answer with the previous report.
     ask_through(&upgrades.requests, time_limit, UpgradeRequest::Look).await;
     let report = upgrades.report.borrow().clone();
-    Ok(api.json(&api.shown_to(&request, document(&report)).await))
+    Ok(api.json(&api.shown_to(&request, json!(document(&report))).await))
 }
 
 /// `POST /upgrade` with `{"to": "18"}`. With `"check": true` nothing is changed. Returns the findings, with status 202 if the upgrade has begun.
@@ -92,8 +88,10 @@ pub(super) async fn post(
     let found = ask_through(&upgrades.requests, Some(UPGRADE_CHECK_TIMEOUT), request).await;
     let found = found.ok_or_else(|| api.text(503, "Checking PostgreSQL timed out"))?;
     let begun = !check && !found.iter().any(|finding| finding.blocks);
-    let findings: Vec<Value> = found.iter().map(finding).collect();
-    let mut answer = api.json(&json!({"findings": findings, "begun": begun}));
+    let mut answer = api.json(&documents::UpgradeCheck {
+        findings: found,
+        begun,
+    });
     if begun {
         *answer.status_mut() = axum::http::StatusCode::ACCEPTED;
     }

@@ -20,6 +20,7 @@ use howdah_support as support;
 
 pub mod configuration;
 mod context;
+pub mod document;
 pub mod extraction;
 pub mod gate;
 pub mod inventory;

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::moving::Wish;
@@ -26,6 +27,20 @@ pub struct Report {
     pub stall: Option<Stall>,
     /// The source counts the move as a synchronous standby.
     pub confirms_commits: bool,
+}
+
+/// The answer to the action `status` of `POST /move`. An earlier release lacks some fields.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Status {
+    pub activity: Option<String>,
+    pub copied_bytes: Option<u64>,
+    pub total_bytes: Option<u64>,
+    pub lag_bytes: Option<u64>,
+    pub held_bytes: Option<u64>,
+    pub rehearsed_seconds: Option<f64>,
+    pub measured_seconds_ago: Option<u64>,
+    pub problem: Option<String>,
 }
 
 /// Why the source's changes do not arrive.

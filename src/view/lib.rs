@@ -9,6 +9,7 @@ use howdah_postgres as postgres;
 use howdah_stores as stores;
 use howdah_support as support;
 
+pub mod documents;
 pub mod node;
 pub mod page;
 pub mod production;

@@ -7,6 +7,7 @@ use serde_json::{Map, Value, json};
 
 use crate::cluster::{Cluster, Member, PendingChange, Schedule, lag, wire};
 use crate::config::value;
+use crate::documents::MemberExplanation;
 use crate::ha::explain::{Explanation, of_other};
 use crate::ha::observation::Peer;
 use crate::node::SynchronousMode;
@@ -99,20 +100,28 @@ pub struct Row {
 
 /// One explanation as `GET /explain` and `patronictl explain` show it.
 #[must_use]
-pub fn explanation(explanation: &Explanation, role: Option<Role>, told_by: &MemberName) -> Value {
-    json!({
-        "member": explanation.member.as_str(),
-        "role": role.map(wire::role_text),
-        "leader": explanation.leads,
-        "sentence": explanation.sentence,
-        "waits_for": explanation.waits_for,
-        "told_by": told_by.as_str(),
-    })
+pub fn explanation(
+    explanation: &Explanation,
+    role: Option<Role>,
+    told_by: &MemberName,
+) -> MemberExplanation {
+    MemberExplanation {
+        member: explanation.member.to_string(),
+        role: role.map(|it| wire::role_text(it).to_owned()),
+        leader: explanation.leads,
+        sentence: explanation.sentence.clone(),
+        waits_for: explanation.waits_for.clone(),
+        told_by: told_by.to_string(),
+    }
 }
 
 /// Explains the members other than `me`, from the snapshot and from their answers.
 #[must_use]
-pub fn explanations(cluster: &Cluster, me: &MemberName, answers: &[Peer]) -> Vec<Value> {
+pub fn explanations(
+    cluster: &Cluster,
+    me: &MemberName,
+    answers: &[Peer],
+) -> Vec<MemberExplanation> {
     let others = cluster.members.values().filter(|member| member.name != *me);
     others
         .map(|member| {

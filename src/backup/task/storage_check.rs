@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hyper::Method;
-use serde_json::Value;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 
@@ -21,6 +20,7 @@ use crate::report::Report;
 use howdah_member::task::MemberView;
 
 use super::REFRESH_INTERVAL;
+use crate::document::Backups;
 use howdah_member::agent::log_dedup::LogDedup;
 
 /// How long to wait for another member's list of backups. That member reads its repository before it answers.
@@ -120,21 +120,21 @@ async fn members_with_other_repository(
     others
 }
 
-async fn ask(client: &Client, api_url: &str) -> Option<Value> {
+async fn ask(client: &Client, api_url: &str) -> Option<Backups> {
     let asking = client.call(Method::GET, api_url, "backups", None, REQUEST_TIMEOUT);
     serde_json::from_str(&asking.await.ok()?.body).ok()
 }
 
 /// Whether the other member's answer `reported` lists none of our backups, although at least one had ended before that member read its repository.
-fn lists_none_of_ours(ours: &Inventory, reported: &Value) -> bool {
-    let (ours, Some(theirs)) = (ours.backups(), reported["backups"].as_array()) else {
+fn lists_none_of_ours(ours: &Inventory, reported: &Backups) -> bool {
+    let (ours, Some(theirs)) = (ours.backups(), &reported.backups) else {
         return false;
     };
-    let Some(known) = reported["read_at"].as_str().and_then(inventory::time) else {
+    let Some(known) = reported.read_at.as_deref().and_then(inventory::time) else {
         return false;
     };
     let mut seen = ours.iter().filter(|made| made.ended < known).peekable();
-    let is_there = |label: &str| theirs.iter().any(|made| made["label"] == label);
+    let is_there = |label: &str| theirs.iter().any(|made| made.label == label);
     seen.peek().is_some() && !seen.any(|made| is_there(&made.label))
 }
 
@@ -153,7 +153,7 @@ fn is_on(directory: &Path, other: &Path) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     use super::*;
     use crate::inventory::{BackupInfo, Part, Repository};
@@ -173,7 +173,8 @@ mod tests {
         };
         let reported = |labels: &[&str], read_at: &str| {
             let backups: Vec<Value> = labels.iter().map(|label| json!({"label": label})).collect();
-            json!({"backups": backups, "read_at": read_at})
+            serde_json::from_value::<Backups>(json!({"backups": backups, "read_at": read_at}))
+                .unwrap()
         };
         let later = "1970-01-01T01:00:00+00:00";
         assert!(lists_none_of_ours(&ours, &reported(&[], later)));
@@ -192,7 +193,10 @@ mod tests {
         ));
         assert!(!lists_none_of_ours(
             &ours,
-            &json!({"backups": null, "read_at": later})
+            &Backups {
+                backups: None,
+                ..reported(&[], later)
+            }
         ));
         assert!(!lists_none_of_ours(
             &Inventory::default(),

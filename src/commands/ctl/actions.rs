@@ -18,6 +18,7 @@ use super::leader::{in_an_hour, leader_role};
 use super::members::{local_time, names_of};
 use super::rolling::Rolling;
 use super::{ClusterArgument, Done, Failure, RoleChoice, Session, Target, View, error};
+use crate::view::documents::Status;
 
 /// The timeout for requests that a node answers at once.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -544,8 +545,8 @@ impl Session<'_> {
                 let state = answer
                     .as_ref()
                     .ok()
-                    .and_then(|answer| serde_json::from_str::<Value>(&answer.body).ok())
-                    .and_then(|status| status.get("state")?.as_str().map(str::to_owned));
+                    .and_then(|answer| serde_json::from_str::<Status>(&answer.body).ok())
+                    .and_then(|status| status.state);
                 looks += 1;
                 let silent_since = match state {
                     Some(_) => None,

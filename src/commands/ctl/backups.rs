@@ -4,8 +4,10 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
 use hyper::Method;
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
+use crate::backup::document::{self, Backups, Range};
 use crate::cluster::Cluster;
 use crate::peers::{Answer, CallError, Client, Members};
 use crate::support::json_text;
@@ -134,40 +136,38 @@ impl Leader {
         }
     }
 
-    /// Polls an endpoint until `is_over` accepts the response, and returns that response.
-    async fn follow(
+    /// Polls an endpoint until `end` finds the end of the work in its answer.
+    async fn follow<D: DeserializeOwned, T>(
         &self,
         endpoint: &str,
-        is_over: impl Fn(&Value) -> bool,
-    ) -> Result<Value, Failure> {
+        end: impl Fn(D) -> Option<T>,
+    ) -> Result<T, Failure> {
         let mut silences = 0;
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
-            match get_json(&self.client, &self.api_url, endpoint).await {
-                Ok(reported) if is_over(&reported) => return Ok(reported),
-                Ok(_) => silences = 0,
+            match get_json(&self.client, &self.api_url, endpoint)
+                .await
+                .map(&end)
+            {
+                Ok(Some(end)) => return Ok(end),
+                Ok(None) => silences = 0,
                 Err(_) if silences < MAX_FAILED_POLLS => silences += 1,
                 Err(error) => return Err(error),
             }
         }
     }
 
-    /// Waits for the work that `endpoint` reports under `key`, and returns its report or why it failed. `forgotten` is the reason if the
-    /// leader no longer reports it.
-    pub(super) async fn outcome(
+    /// Waits for the `work` that `endpoint` reports, and returns its `end`: the result, or why it failed. `forgotten` is the reason if the leader no
+    /// longer reports it.
+    pub(super) async fn outcome<D: DeserializeOwned, W, T>(
         &self,
         endpoint: &str,
-        key: &str,
-        is_done: fn(&Value) -> bool,
+        work: fn(D) -> Option<W>,
+        end: fn(W) -> Option<Result<T, String>>,
         forgotten: &str,
-    ) -> Result<Result<Value, String>, Failure> {
-        let is_over = |work: &Value| is_done(work) || work["failed"].is_string() || work.is_null();
-        let reported = self.follow(endpoint, |it| is_over(&it[key])).await?;
-        let work = &reported[key];
-        Ok(match is_done(work) {
-            true => Ok(work.clone()),
-            false => Err(work["failed"].as_str().unwrap_or(forgotten).to_owned()),
-        })
+    ) -> Result<Result<T, String>, Failure> {
+        let end = |answer| work(answer).map_or_else(|| Some(Err(forgotten.to_owned())), end);
+        self.follow(endpoint, end).await
     }
 }
 
@@ -277,15 +277,20 @@ impl Session<'_> {
             column("Database"),
             column("What"),
         ];
-        let row = |it: &Value| {
-            ["at", "lsn", "xid", "database", "what"]
-                .map(|key| it[key].clone())
-                .to_vec()
+        let reported: document::Drops = typed(reported)?;
+        let row = |it: document::Drop| {
+            vec![
+                it.at.into(),
+                it.lsn.into(),
+                it.xid.into(),
+                it.database.into(),
+                it.what.into(),
+            ]
         };
-        let rows: Vec<Vec<Value>> = items(&reported["drops"]).map(row).collect();
+        let rows: Vec<Vec<Value>> = reported.drops.into_iter().map(row).collect();
         self.screen
             .text(&table::render(&columns, &rows, arguments.format, "\t"))?;
-        for warning in texts(&reported["warnings"]) {
+        for warning in reported.warnings {
             self.screen.line(&format!("Warning: {warning}"))?;
         }
         match rows.is_empty() || arguments.format == Format::Tsv {
@@ -298,7 +303,8 @@ impl Session<'_> {
 
     async fn list_backups(&mut self, arguments: List) -> Done {
         let target = self.open_default(&arguments.cluster).await?;
-        let reported = ask(&target).await?;
+        // JSON and YAML show the answer as it is, also from a later release.
+        let reported: Value = ask(&target).await?;
         match arguments.format {
             Format::Json => return self.screen.exact_line(&json_text::render(&reported)),
             Format::Yaml => return self.screen.exact_line(&yaml::document(&reported)),
@@ -312,21 +318,26 @@ impl Session<'_> {
             numbers("Stored"),
             column("Notes"),
         ];
-        let earlier = items(&reported["earlier"])
-            .flat_map(|part| items(&part["backups"]).map(|made| (made, part["version"].as_str())));
-        let made = earlier.chain(items(&reported["backups"]).map(|made| (made, None)));
+        let reported: Backups = typed(reported)?;
+        let earlier = (reported.earlier.iter()).flat_map(|part| {
+            part.backups
+                .iter()
+                .map(|made| (made, part.version.as_deref()))
+        });
+        let made = earlier.chain(reported.backups.iter().flatten().map(|made| (made, None)));
         let mut rows: Vec<Vec<Value>> = made
             .clone()
             .map(|(made, version)| row(made, version))
             .collect();
         let mut columns = columns.to_vec();
-        if reported["repositories"]
-            .as_array()
+        if reported
+            .repositories
+            .as_ref()
             .is_some_and(|it| it.len() > 1)
         {
             columns.insert(1, numbers("Repository"));
             for (row, (made, _)) in rows.iter_mut().zip(made) {
-                row.insert(1, made["repository"].clone());
+                row.insert(1, made.repository.into());
             }
         }
         let text = table::render(&columns, &rows, arguments.format, "\t");
@@ -352,20 +363,22 @@ impl Session<'_> {
                 Kind::Diff => "diff",
                 Kind::Incr => "incr",
             });
-        let before = newest(&ask(&target).await?);
+        let before: Backups = ask(&target).await?;
         self.screen.line(
             &leader
                 .post("backup", &json!({ "type": kind }), REQUEST_TIMEOUT)
                 .await?,
         )?;
-        let is_over = |reported: &Value| !reported["running"].is_object();
+        let is_over = |reported: Backups| reported.running.is_none().then_some(reported);
         let reported = leader.follow("backups", is_over).await?;
-        let Some(label) = newest(&reported).filter(|made| Some(made) != before.as_ref()) else {
+        let is_new =
+            |made: &&document::Backup| before.newest().is_none_or(|it| it.label != made.label);
+        let Some(made) = reported.newest().filter(is_new) else {
             let cancelled = format!("{name} cancelled the backup: it is no longer the leader");
-            return error(reported["trouble"].as_str().unwrap_or(&cancelled));
+            return error(reported.trouble.as_ref().unwrap_or(&cancelled));
         };
-        let last = items(&reported["backups"]).last();
-        if last.is_some_and(|last| last["damaged"] == true) {
+        let label = made.label.clone();
+        if made.damaged {
             return error(format!(
                 "Backup {label} is complete, but has damaged pages: the log of {name} names the files. A restore starts from an earlier backup if it can"
             ));
@@ -379,13 +392,8 @@ impl Session<'_> {
     }
 }
 
-fn newest(reported: &Value) -> Option<String> {
-    let label = &reported["backups"].as_array()?.last()?["label"];
-    Some(label.as_str()?.to_owned())
-}
-
 /// Fetches the backup report from the leader, or else from any other member.
-pub(super) async fn ask(target: &Target) -> Result<Value, Failure> {
+pub(super) async fn ask<D: DeserializeOwned>(target: &Target) -> Result<D, Failure> {
     let view = target.load().await?;
     let peers = target.peers(view.system_ids())?;
     let cluster = view.cluster;
@@ -402,7 +410,11 @@ pub(super) async fn ask(target: &Target) -> Result<Value, Failure> {
     Err(failure)
 }
 
-async fn get_json(client: &Client, api_url: &str, endpoint: &str) -> Result<Value, Failure> {
+async fn get_json<D: DeserializeOwned>(
+    client: &Client,
+    api_url: &str,
+    endpoint: &str,
+) -> Result<D, Failure> {
     let call = client.call(Method::GET, api_url, endpoint, None, REQUEST_TIMEOUT);
     let mut answer = call
         .await
@@ -427,38 +439,32 @@ async fn get_json(client: &Client, api_url: &str, endpoint: &str) -> Result<Valu
     })
 }
 
-pub(super) fn items(list: &Value) -> impl Iterator<Item = &Value> + Clone {
-    list.as_array().into_iter().flatten()
-}
-
-pub(super) fn texts(list: &Value) -> impl Iterator<Item = &str> {
-    items(list).filter_map(Value::as_str)
+fn typed<D: DeserializeOwned>(answer: Value) -> Result<D, Failure> {
+    serde_json::from_value(answer)
+        .or_else(|why| error(format!("the member gave no usable answer: {why}")))
 }
 
 /// `version` is the major version of a backup from before an upgrade.
-fn row(made: &Value, version: Option<&str>) -> Vec<Value> {
-    let flags = [("damaged", "has damaged pages"), ("kept", "kept")].into_iter();
-    let flags = flags
-        .filter(|(key, _)| made[key] == true)
-        .map(|(_, note)| note.to_owned());
-    let notes: Vec<String> = version
-        .map(|it| format!("PostgreSQL {it}"))
-        .into_iter()
-        .chain(flags)
-        .collect();
+fn row(made: &document::Backup, version: Option<&str>) -> Vec<Value> {
+    let notes = [
+        version.map(|it| format!("PostgreSQL {it}")),
+        made.damaged.then(|| "has damaged pages".to_owned()),
+        made.kept.then(|| "kept".to_owned()),
+    ];
     vec![
-        made["label"].clone(),
-        made["type"].clone(),
-        time(&made["ended"]).into(),
-        size(&made["size"]).into(),
-        size(&made["stored"]).into(),
-        notes.join(", ").into(),
+        made.label.as_str().into(),
+        made.kind.as_str().into(),
+        time(&made.ended).into(),
+        size(made.size).into(),
+        size(made.stored).into(),
+        Vec::from_iter(notes.into_iter().flatten())
+            .join(", ")
+            .into(),
     ]
 }
 
 /// Formats a time from the API in this machine's time zone, to the second.
-pub(super) fn time(at: &Value) -> String {
-    let text = at.as_str().unwrap_or_default();
+pub(super) fn time(text: &str) -> String {
     match chrono::DateTime::parse_from_rfc3339(text) {
         Ok(at) => at
             .with_timezone(&chrono::Local)
@@ -468,8 +474,8 @@ pub(super) fn time(at: &Value) -> String {
     }
 }
 
-fn size(bytes: &Value) -> String {
-    let mut size = bytes.as_f64().unwrap_or_default();
+fn size(bytes: u64) -> String {
+    let mut size = bytes as f64;
     let mut unit = 0;
     while size >= 1024.0 && unit < 4 {
         size /= 1024.0;
@@ -479,64 +485,63 @@ fn size(bytes: &Value) -> String {
     format!("{size:.digits$} {}", ["B", "kB", "MB", "GB", "TB"][unit])
 }
 
-/// Describes the periods in which every point in time can be restored. A member of an older release reports only the earliest and latest time.
-fn ranges(reported: &Value) -> String {
-    let whole = json!({"from": reported["earliest"], "to": reported["latest"]});
-    let ranges = reported["ranges"]
-        .as_array()
-        .filter(|ranges| !ranges.is_empty());
-    let ranges = ranges.map_or(std::slice::from_ref(&whole), |ranges| &ranges[..]);
+fn periods(ranges: &[Range]) -> String {
     let ranges = ranges.iter();
-    let ranges = ranges.map(|it| format!("from {} to {}", time(&it["from"]), time(&it["to"])));
+    let ranges = ranges.map(|it| format!("from {} to {}", time(&it.from), time(&it.to)));
     ranges.collect::<Vec<String>>().join(", and ")
 }
 
 /// Returns the lines that are printed below the table.
-fn remarks(reported: &Value) -> Vec<String> {
-    let mut lines = Vec::new();
-    match &reported["earliest"] {
-        Value::String(_) => lines.push(format!(
-            "Can be restored: every moment {}",
-            ranges(reported)
-        )),
-        _ => lines.push("Nothing can be restored yet".to_owned()),
-    }
-    for part in items(&reported["earlier"]).filter(|part| items(&part["ranges"]).count() > 0) {
-        let version = part["version"].as_str().unwrap_or_default();
+fn remarks(reported: &Backups) -> Vec<String> {
+    let mut lines = vec![match reported.earliest.clone() {
+        None => "Nothing can be restored yet".to_owned(),
+        Some(from) => {
+            // A member of an older release reports only the earliest and latest time.
+            let whole = [Range {
+                from,
+                to: reported.latest.clone().unwrap_or_default(),
+            }];
+            let ranges = if reported.ranges.is_empty() {
+                &whole
+            } else {
+                &reported.ranges[..]
+            };
+            format!("Can be restored: every moment {}", periods(ranges))
+        }
+    }];
+    for part in reported.earlier.iter().filter(|it| !it.ranges.is_empty()) {
+        let version = part.version.as_deref().unwrap_or_default();
         lines.push(format!(
             "Can be restored into a new cluster of PostgreSQL {version}: every moment {}",
-            ranges(part)
+            periods(&part.ranges)
         ));
     }
-    lines.extend(
-        items(&reported["gaps"])
-            .chain(items(&reported["foreign"]))
-            .filter_map(|gap| Some(format!("Warning: {}", gap["text"].as_str()?))),
-    );
-    if let Value::Object(running) = &reported["running"] {
-        let kind = running["type"].as_str().unwrap_or_default();
-        let since = time(&running["since"]);
-        lines.push(format!("Being made since {since}: {kind}"));
+    let warning = |text: &String| format!("Warning: {text}");
+    lines.extend(reported.gaps.iter().map(|it| warning(&it.text)));
+    lines.extend(reported.foreign.iter().map(|it| warning(&it.text)));
+    if let Some(running) = &reported.running {
+        let since = time(&running.since);
+        lines.push(format!("Being made since {since}: {}", running.kind));
     }
-    if let Value::String(_) = &reported["next"] {
-        lines.push(format!("Next backup: {}", time(&reported["next"])));
+    if let Some(next) = &reported.next {
+        lines.push(format!("Next backup: {}", time(next)));
     }
-    let waiting = reported["archive"]["waiting"].as_u64().unwrap_or_default();
-    if waiting > 0 {
-        let since = time(&reported["archive"]["since"]);
+    if let Some(archive) = reported.archive.as_ref().filter(|it| it.waiting > 0) {
+        let since = time(archive.since.as_deref().unwrap_or_default());
         lines.push(format!(
-            "WAL segments waiting to be archived: {waiting}, since {since}"
+            "WAL segments waiting to be archived: {}, since {since}",
+            archive.waiting
         ));
     }
-    if let Value::Object(trial) = &reported["trial"] {
-        let at = time(&trial["at"]);
-        lines.push(match trial["failed"].as_str() {
+    if let Some(trial) = &reported.trial {
+        let at = time(&trial.at);
+        lines.push(match &trial.failed {
             None => format!("Last verified restore: {at}"),
             Some(reason) => format!("The trial restore on {at} failed: {reason}"),
         });
     }
-    lines.extend(texts(&reported["warnings"]).map(|warning| format!("Warning: {warning}")));
-    if let Some(trouble) = reported["trouble"].as_str() {
+    lines.extend(reported.warnings.iter().map(warning));
+    if let Some(trouble) = &reported.trouble {
         lines.push(format!("Trouble: {trouble}"));
     }
     lines
@@ -547,6 +552,30 @@ mod tests {
     use super::*;
 
     #[test]
+    fn the_answers_of_the_first_release_with_backups_and_of_patroni_are_read() {
+        let first = json!({
+            "repository": "/b", "stanza": "demo", "earliest": "early", "latest": "late", "trial": null, "running": null, "next": null,
+            "backups": [{"label": "F", "type": "full", "began": "a", "ended": "b", "size": 2048, "stored": 1, "damaged": true}],
+            "trouble": null, "archive": {"waiting": 0, "since": null, "disk_full_at": null}, "restore": null, "read_at": "c",
+        });
+        let first: Backups = serde_json::from_value(first).unwrap();
+        assert_eq!(
+            remarks(&first),
+            ["Can be restored: every moment from early to late"]
+        );
+        assert_eq!(
+            row(first.newest().unwrap(), None),
+            ["F", "full", "b", "2.0 kB", "1 B", "has damaged pages"]
+        );
+        let status =
+            json!({"state": "running", "xlog": {"location": 1}, "patroni": {"version": "4.1.0"}});
+        assert_eq!(
+            serde_json::from_value(status).ok(),
+            Some(Backups::default())
+        );
+    }
+
+    #[test]
     fn sizes_are_short() {
         for (bytes, text) in [
             (0_u64, "0 B"),
@@ -555,7 +584,7 @@ mod tests {
             (3_057_028, "2.9 MB"),
             (5 << 50, "5120 TB"),
         ] {
-            assert_eq!(size(&json!(bytes)), text);
+            assert_eq!(size(bytes), text);
         }
     }
 }

@@ -15,6 +15,7 @@ use crate::view::production::{Facts, hazards};
 
 use super::table::{self, Format, column};
 use super::{ClusterArgument, Done, Session, error};
+use crate::backup::document::Backups;
 
 /// The timeout for a request. The leader may have to read the repository of backups.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(25);
@@ -246,7 +247,11 @@ pub(super) async fn cost_of_leader_change(peers: &Members, leader: &Member) -> O
 async fn of_backups(peers: &Members, leader: Option<&Member>) -> Result<Vec<Finding>, String> {
     let leader = leader.ok_or("the cluster has no leader")?;
     let report = ask(peers, leader, Method::GET, "backups").await?;
+    let report: Option<Backups> = report
+        .map(serde_json::from_value)
+        .transpose()
+        .map_err(|error| error.to_string())?;
     // Patroni answers an unknown path with its status.
-    let report = report.filter(|report| report.get("repository").is_some());
+    let report = report.filter(|report| report.repository.is_some());
     Ok(findings::of_backups(report.as_ref()))
 }

@@ -16,6 +16,7 @@ use super::table::{self, Format, column, numbers};
 use super::{
     ClusterArgument, Done, Failure, GROUP_MISSING, Part, RoleChoice, Session, error, yaml,
 };
+use crate::view::documents::Status;
 
 #[derive(Debug, Args)]
 pub(super) struct History {
@@ -165,25 +166,19 @@ impl Session<'_> {
 
 /// `Patroni 4.1.5 PostgreSQL 17.2`.
 fn versions(body: &str) -> Result<String, String> {
-    let status: Value = serde_json::from_str(body).map_err(|error| error.to_string())?;
-    let patroni = status
-        .pointer("/patroni/version")
-        .and_then(Value::as_str)
-        .ok_or("no version in its status")?;
-    let server = status
-        .get("server_version")
-        .and_then(Value::as_u64)
-        .map(|number| {
-            if number >= 100_000 {
-                format!(" PostgreSQL {}.{}", number / 10_000, number % 10_000)
-            } else {
-                format!(
-                    " PostgreSQL {}.{}.{}",
-                    number / 10_000,
-                    number / 100 % 100,
-                    number % 100
-                )
-            }
-        });
+    let status: Status = serde_json::from_str(body).map_err(|error| error.to_string())?;
+    let patroni = status.patroni.version.ok_or("no version in its status")?;
+    let server = status.server_version.map(|number| {
+        if number >= 100_000 {
+            format!(" PostgreSQL {}.{}", number / 10_000, number % 10_000)
+        } else {
+            format!(
+                " PostgreSQL {}.{}.{}",
+                number / 10_000,
+                number / 100 % 100,
+                number % 100
+            )
+        }
+    });
     Ok(format!("Patroni {patroni}{}", server.unwrap_or_default()))
 }

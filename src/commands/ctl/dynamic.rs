@@ -16,11 +16,11 @@ use crate::support::printable::on_terminal;
 use crate::types::{PgState, Role};
 use crate::view::topology;
 
-use super::backups::texts;
 use super::calls::{call, leader_first};
 use super::leader::leader_role;
 use super::members::{local_time, names_of};
 use super::{ClusterArgument, Done, Failure, Session, Target, error, interrupt, yaml};
+use crate::view::documents::ConfigCheck;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// The timeout for a member to return or check a configuration.
@@ -123,12 +123,12 @@ pub(super) async fn in_force(peers: &Members, cluster: &Cluster) -> Option<Map<S
 }
 
 /// Asks a member to return or check a configuration. Returns `None` unless it does.
-async fn query_config(
+async fn query_config<D: serde::de::DeserializeOwned>(
     peers: &Members,
     member: &Member,
     method: Method,
     body: Option<&Value>,
-) -> Option<Value> {
+) -> Option<D> {
     let answer = call(peers, member, method, "config", body, CONFIG_QUERY_TIMEOUT).await;
     serde_json::from_str(&answer.ok().filter(|it| it.status == 200)?.body).ok()
 }
@@ -160,10 +160,10 @@ async fn refused_by_postgresql(
     };
     let body = Value::Object(data.clone());
     for member in leader_first(cluster) {
-        if let Some(answer) = query_config(&peers, member, Method::POST, Some(&body)).await
-            && answer["refused"].is_array()
+        if let Some(ConfigCheck { refused }) =
+            query_config(&peers, member, Method::POST, Some(&body)).await
         {
-            return texts(&answer["refused"]).map(str::to_owned).collect();
+            return refused;
         }
     }
     Vec::new()

@@ -9,7 +9,7 @@ use std::time::Duration;
 use clap::Args;
 use futures_util::future::join_all;
 use hyper::Method;
-use serde_json::{Map, Value};
+use serde_json::Value;
 use tokio::time::timeout;
 
 use crate::cluster::{Cluster, Member, wire};
@@ -17,6 +17,7 @@ use crate::ha::explain::of_other;
 use crate::mutex::lock;
 use crate::peers::Members;
 use crate::types::MemberName;
+use crate::view::documents::{self, MemberExplanation};
 
 use super::table::{self, Format, column};
 use super::{ClusterArgument, Done, Session};
@@ -75,18 +76,24 @@ impl Session<'_> {
         if is_pretty {
             let leader = cluster.leader.as_ref().map(|leader| leader.name.as_str());
             let reported = (reports.iter()).find(|report| Some(report.by.as_str()) == leader);
-            for line in reported.into_iter().flat_map(|report| &report.backups) {
-                self.screen.line(&format!("Backups: {line}"))?;
+            for line in reported
+                .into_iter()
+                .flat_map(|report| &report.answer.backups)
+            {
+                self.screen.line(&format!("Backups: {}", line.text))?;
             }
             for member in cluster.members.keys() {
                 let reported = (reports.iter()).find(|report| report.by == member.as_str());
-                for line in reported.into_iter().flat_map(|report| &report.collations) {
+                for line in reported
+                    .into_iter()
+                    .flat_map(|report| report.answer.collations.iter().flatten())
+                {
                     self.screen.line(&format!("Collations: {member}: {line}"))?;
                 }
-                if let Some(line) = reported.and_then(|report| report.disk.as_ref()) {
+                if let Some(line) = reported.and_then(|report| report.answer.disk.as_ref()) {
                     self.screen.line(&format!("Disk: {member}: {line}"))?;
                 }
-                if let Some(line) = reported.and_then(|report| report.failover.as_ref()) {
+                if let Some(line) = reported.and_then(|report| report.answer.failover.as_ref()) {
                     self.screen.line(&format!("Failover: {member}: {line}"))?;
                 }
             }
@@ -98,18 +105,17 @@ impl Session<'_> {
 /// Why members could not be asked.
 type Errors = Mutex<BTreeMap<MemberName, String>>;
 
-/// One member's answer. Its own explanation comes first.
+/// One member's answer.
 struct Report {
     by: String,
-    members: Vec<Map<String, Value>>,
-    /// Notes and warnings about the backups.
-    backups: Vec<String>,
-    /// Warnings about objects that were sorted with a different collation than this member has.
-    collations: Vec<String>,
-    /// Why a failover to this member would wait for the lease.
-    failover: Option<String>,
-    /// Which of its volumes is full.
-    disk: Option<String>,
+    answer: documents::Explain,
+}
+
+impl Report {
+    fn on(&self, name: &str) -> Option<&MemberExplanation> {
+        let mut members = self.answer.members.iter().flatten();
+        members.find(|it| it.member == name)
+    }
 }
 
 /// Collects each member's report on itself. If a member does not answer, a few others are also asked to report on all members.
@@ -126,8 +132,8 @@ async fn reports(peers: &Members, cluster: &Cluster, errors: &Errors) -> Vec<Rep
     let mut witnesses: Vec<&Member> = members().collect();
     if let Some(reports) = &early {
         let reported = |member: &Member| {
-            let rows = reports.iter().flatten().flat_map(|report| &report.members);
-            is_among(rows, member.name.as_str())
+            let mut reports = reports.iter().flatten();
+            reports.any(|report| report.on(member.name.as_str()).is_some())
         };
         if members().all(reported) {
             return early.into_iter().flatten().flatten().collect();
@@ -149,11 +155,6 @@ async fn reports(peers: &Members, cluster: &Cluster, errors: &Errors) -> Vec<Rep
     own.into_iter().chain(reported).flatten().collect()
 }
 
-fn is_among<'a>(rows: impl IntoIterator<Item = &'a Map<String, Value>>, name: &str) -> bool {
-    let mut rows = rows.into_iter();
-    rows.any(|row| row.get("member").and_then(Value::as_str) == Some(name))
-}
-
 /// Returns `None` if the member has no REST API, or answers with something else, as Patroni does.
 async fn ask(peers: &Members, member: &Member, what: &str) -> Result<Option<Report>, String> {
     let Some(api_url) = member.api_url.as_deref() else {
@@ -164,29 +165,14 @@ async fn ask(peers: &Members, member: &Member, what: &str) -> Result<Option<Repo
     let answer = call.await.map_err(|error| error.to_string())?;
     match answer.status {
         401 | 403 => Err(format!("status {}: {}", answer.status, answer.body)),
-        _ => Ok(parse(member, &answer.body)),
+        _ => {
+            let answer = serde_json::from_str::<documents::Explain>(&answer.body).ok();
+            let by = member.name.to_string();
+            Ok(answer
+                .filter(|it| it.members.is_some())
+                .map(|answer| Report { by, answer }))
+        }
     }
-}
-
-fn parse(member: &Member, body: &str) -> Option<Report> {
-    let document: Value = serde_json::from_str(body).ok()?;
-    let members = document.get("members")?.as_array()?;
-    Some(Report {
-        by: member.name.to_string(),
-        members: members
-            .iter()
-            .filter_map(Value::as_object)
-            .cloned()
-            .collect(),
-        disk: document["disk"].as_str().map(str::to_owned),
-        failover: document["failover"].as_str().map(str::to_owned),
-        backups: (document["backups"].as_array().into_iter().flatten())
-            .filter_map(|remark| Some(remark["text"].as_str()?.to_owned()))
-            .collect(),
-        collations: (document["collations"].as_array().into_iter().flatten())
-            .filter_map(|remark| Some(remark.as_str()?.to_owned()))
-            .collect(),
-    })
 }
 
 fn row(cluster: &Cluster, member: &Member, reports: &[Report]) -> Vec<Value> {
@@ -196,20 +182,17 @@ fn row(cluster: &Cluster, member: &Member, reports: &[Report]) -> Vec<Value> {
         .filter(|report| report.by == name)
         .chain((reports.iter()).filter(|report| Some(report.by.as_str()) == leader))
         .chain(reports)
-        .find_map(|report| {
-            let of_it =
-                |row: &&Map<String, Value>| row.get("member").and_then(Value::as_str) == Some(name);
-            report.members.iter().find(of_it)
-        });
-    let cell = |row: &Map<String, Value>, key: &str| match row.get(key) {
-        None | Some(Value::Null) => Value::from(""),
-        Some(value) => value.clone(),
-    };
-    match reported {
-        Some(reported) => ["member", "role", "sentence", "waits_for", "told_by"]
-            .iter()
-            .map(|key| cell(reported, key))
-            .collect(),
+        .find_map(|report| report.on(name));
+    match reported.cloned() {
+        Some(it) => [
+            it.member,
+            it.role.unwrap_or_default(),
+            it.sentence,
+            it.waits_for.unwrap_or_default(),
+            it.told_by,
+        ]
+        .map(Value::from)
+        .into(),
         None => {
             let explanation = of_other(cluster, member, Some(None));
             vec![

@@ -16,7 +16,7 @@ use crate::postgres::files::introspect;
 use crate::types::PgState;
 use crate::view::upgrade::Finding;
 use howdah_moving::check::{self, ALL_WAYS, Here, Survey, Way};
-use howdah_moving::report::fingerprint;
+use howdah_moving::report::{Status, fingerprint};
 use howdah_moving::tools::Tools;
 use howdah_moving::{LISTS_ALL, PREFIX, Source, fence};
 
@@ -287,29 +287,27 @@ impl Session<'_> {
         let view = target.load().await?;
         let (cluster, peers) = (&view.cluster, target.peers(view.system_ids())?);
         let record = cluster.config.as_ref().and_then(|it| Move::of(&it.data));
-        let mut report = Value::Null;
+        let mut report = None;
         // Before the cluster has a leader, only the member that copies has something to say.
         for member in leader_first(cluster) {
             let theirs = report_of(&peers, member).await;
-            if record.is_some() || theirs["activity"].is_string() {
+            if record.is_some() || theirs.as_ref().is_some_and(|it| it.activity.is_some()) {
                 report = theirs;
                 break;
             }
         }
         let phase = match &record {
             Some(record) => record.phase,
-            None if report.is_object() => Phase::Copying,
+            None if report.is_some() => Phase::Copying,
             None => return error(format!("no move into {} is under way", target.name)),
         };
-        let megabytes = |key: &str| {
-            report[key]
-                .as_f64()
-                .map(|bytes| format!("{:.1} MB", bytes / f64::from(1 << 20)))
+        let (has_answered, report) = (report.is_some(), report.unwrap_or_default());
+        let megabytes = |bytes: Option<u64>| {
+            bytes.map(|bytes| format!("{:.1} MB", bytes as f64 / f64::from(1 << 20)))
         };
-        let text = |key: &str| report[key].as_str().map(str::to_owned);
-        let copied = megabytes("copied_bytes").zip(megabytes("total_bytes"));
-        let rehearsed = report["rehearsed_seconds"]
-            .as_f64()
+        let copied = megabytes(report.copied_bytes).zip(megabytes(report.total_bytes));
+        let rehearsed = report
+            .rehearsed_seconds
             .filter(|_| phase == Phase::Following);
         let is_physical = record
             .as_ref()
@@ -324,13 +322,13 @@ impl Session<'_> {
             .find_map(|it| Some(format!("; {}: {}", it.name, it.last_failure.as_ref()?)))
             .unwrap_or_default();
         let problem = match cluster.leader_member() {
-            _ if phase == Phase::Copying || phase.is_cancelled() => text("problem"),
+            _ if phase == Phase::Copying || phase.is_cancelled() => report.problem,
             None => Some(format!("the cluster has no leader{failing}")),
             Some(leader) if leader.state != Some(PgState::Running) => {
                 Some(format!("PostgreSQL does not run on the leader{failing}"))
             }
-            Some(_) if report.is_null() => Some("the leader does not answer".to_owned()),
-            Some(_) => text("problem"),
+            Some(_) if !has_answered => Some("the leader does not answer".to_owned()),
+            Some(_) => report.problem,
         };
         let lines = [
             ("Phase", Some(phase.name().to_owned())),
@@ -345,13 +343,13 @@ impl Session<'_> {
                     .map(|it| it.databases.join(", "))
                     .filter(|it| !it.is_empty()),
             ),
-            ("Doing", text("activity")),
+            ("Doing", report.activity),
             (
                 "Copied",
                 copied.map(|(done, total)| format!("{done} of {total}")),
             ),
-            ("Lag", megabytes("lag_bytes")),
-            ("WAL held at the source", megabytes("held_bytes")),
+            ("Lag", megabytes(report.lag_bytes)),
+            ("WAL held at the source", megabytes(report.held_bytes)),
             (
                 "Expected pause",
                 rehearsed
@@ -452,13 +450,12 @@ impl Session<'_> {
             return error(format!("no move into {} has a complete copy", target.name));
         };
         let report = match view.cluster.leader_member() {
-            Some(leader) => report_of(&target.peers(view.system_ids())?, leader).await,
-            None => Value::Null,
+            Some(leader) => report_of(&target.peers(view.system_ids())?, leader)
+                .await
+                .unwrap_or_default(),
+            None => Status::default(),
         };
-        let commits = match report["lag_bytes"]
-            .as_u64()
-            .zip(report["measured_seconds_ago"].as_u64())
-        {
+        let commits = match report.lag_bytes.zip(report.measured_seconds_ago) {
             _ if record.phase.is_cancelled() => {
                 format!(
                     "all commits since the cancelled move ceased to follow{}",
@@ -507,7 +504,7 @@ impl Session<'_> {
             .filter(|_| view.cluster.leader.is_none())
         {
             let report = report_of(&peers, member).await;
-            if report["activity"].is_string() || (chosen.is_none() && report.is_object()) {
+            if report.is_some_and(|it| it.activity.is_some() || chosen.is_none()) {
                 chosen = Some(member);
             }
         }
@@ -539,7 +536,7 @@ impl Session<'_> {
 }
 
 /// A member's measurements, or null if it does not answer.
-async fn report_of(peers: &Members, member: &Member) -> Value {
+async fn report_of(peers: &Members, member: &Member) -> Option<Status> {
     let answer = call(
         peers,
         member,
@@ -549,10 +546,7 @@ async fn report_of(peers: &Members, member: &Member) -> Value {
         STATUS_TIMEOUT,
     )
     .await;
-    answer
-        .ok()
-        .and_then(|it| serde_json::from_str(&it.body).ok())
-        .unwrap_or_default()
+    serde_json::from_str(&answer.ok()?.body).ok()
 }
 
 /// Waits for a phase in which one side takes writes. Returns `None` if there is no move.

@@ -2,10 +2,9 @@
 
 use std::time::Duration;
 
-use serde_json::Value;
-
 use super::backups::Leader;
 use super::{ClusterArgument, Done, Failure, Session, error};
+use crate::view::documents::{Reindex, Upgrades};
 
 /// The timeout for the request. The leader checks all databases before it answers.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(130);
@@ -27,10 +26,10 @@ impl Session<'_> {
         for line in answer.body.lines() {
             self.screen.line(line)?;
         }
-        let is_done = |it: &Value| it["done"] == true;
+        let end = |it: Reindex| it.done.then_some(Ok(())).or(it.failed.map(Err));
         let forgotten =
             format!("{name} was restarted, which cancelled the rebuild: run the command again");
-        let end = leader.outcome("upgrade", "reindex", is_done, &forgotten);
+        let end = leader.outcome("upgrade", |it: Upgrades| it.reindex, end, &forgotten);
         end.await?.map_err(Failure::Error)?;
         self.screen.line("The indexes are rebuilt")
     }

@@ -7,8 +7,9 @@ use clap::Args;
 
 use serde_json::{Map, Value, json};
 
-use super::backups::{Leader, SEARCH_TIMEOUT, ask, texts, time};
+use super::backups::{Leader, SEARCH_TIMEOUT, ask, time};
 use super::{ClusterArgument, Done, Failure, Session};
+use crate::backup::document::{self, Backups};
 
 /// The timeout for the request. The leader archives its WAL and queries the repository before it answers.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(90);
@@ -136,11 +137,15 @@ impl Session<'_> {
         self.screen.line(&format!(
             "{name} is restoring into a separate directory; the cluster keeps running"
         ))?;
-        let is_done = |it: &Value| it["done"].is_array();
         let forgotten = format!("{name} was restarted, which cancelled the extraction");
-        let end = leader.outcome("backups", "extraction", is_done, &forgotten);
+        let end = leader.outcome(
+            "backups",
+            |it: Backups| it.extraction,
+            |it| it.done.map(Ok).or(it.failed.map(Err)),
+            &forgotten,
+        );
         let end = end.await?.map_err(Failure::Error)?;
-        texts(&end["done"]).try_for_each(|line| self.screen.line(line))
+        end.iter().try_for_each(|line| self.screen.line(line))
     }
 
     pub(super) async fn restore(&mut self, arguments: Restore) -> Done {
@@ -149,10 +154,9 @@ impl Session<'_> {
         let name = &leader.name;
         let (request_body, shown) = arguments.moment.request_body();
         if !arguments.force {
-            let reported = ask(&target).await?;
+            let reported: Backups = ask(&target).await?;
             // No upper limit is shown, because the leader first archives any WAL that is not archived yet.
-            if reported["earliest"].is_string() {
-                let earliest = time(&reported["earliest"]);
+            if let Some(earliest) = reported.earliest.as_deref().map(time) {
                 self.screen
                     .line(&format!("Can be restored: every moment since {earliest}"))?;
             }
@@ -168,14 +172,16 @@ impl Session<'_> {
         self.screen.line(&format!(
             "{name} is restoring into a separate directory; clients are served until that is done"
         ))?;
-        let is_done = |it: &Value| it["kept"].is_string();
+        let end = |it: document::Restore| match it.kept.clone() {
+            Some(kept) => Some(Ok((kept, it))),
+            None => it.failed.map(Err),
+        };
         let forgotten =
             format!("{name} was restarted and no longer tracks the restore: check patronictl list");
-        let end = leader.outcome("backups", "restore", is_done, &forgotten);
-        let end = end.await?.map_err(Failure::Error)?;
-        let kept = end["kept"].as_str().unwrap_or_default();
-        let disabled = Vec::from_iter(texts(&end["disabled_subscriptions"])).join(", ");
-        for warning in texts(&end["warnings"]) {
+        let end = leader.outcome("backups", |it: Backups| it.restore, end, &forgotten);
+        let (kept, end) = end.await?.map_err(Failure::Error)?;
+        let disabled = end.disabled_subscriptions.join(", ");
+        for warning in end.warnings {
             self.screen.line(&format!("Warning: {warning}"))?;
         }
         if !disabled.is_empty() {

@@ -9,8 +9,10 @@ use super::calls::call;
 use super::{Done, Failure, Session, Target, check, error, leader};
 use crate::clock;
 use crate::cluster::{Cluster, Member};
+use crate::config::value::to_integer;
 use crate::peers::Members;
 use crate::types::MemberName;
+use crate::view::documents::Status;
 use crate::view::node::SynchronousMode;
 use crate::view::topology;
 
@@ -38,18 +40,12 @@ pub(super) struct Rolling<'a> {
 }
 
 /// Whether this answer to `GET /patroni` has a shared limit waiting to be lowered.
-fn lowers_limit(status: &Value) -> bool {
-    SHARED_LIMITS.iter().any(|name| {
-        let number =
-            |key| crate::config::value::to_integer(&status["pending_restart_reason"][name][key]);
-        number("new_value")
-            .zip(number("old_value"))
-            .is_some_and(|(new, old)| new < old)
+fn lowers_limit(status: &Status) -> bool {
+    let mut pending = status.pending_restart_reason.iter().flatten();
+    pending.any(|(name, it)| {
+        let values = to_integer(&it.new_value).zip(to_integer(&it.old_value));
+        SHARED_LIMITS.contains(&name.as_str()) && values.is_some_and(|(new, old)| new < old)
     })
-}
-
-fn is_pending(status: &Value) -> bool {
-    status["pending_restart"] == true
 }
 
 impl Rolling<'_> {
@@ -70,7 +66,7 @@ impl Rolling<'_> {
         }
     }
 
-    async fn status(&self, member: &Member) -> Result<Value, Failure> {
+    async fn status(&self, member: &Member) -> Result<Status, Failure> {
         let text = self.get(member, "patroni").await;
         let status =
             text.and_then(|it| serde_json::from_str(&it).map_err(|error| error.to_string()));
@@ -169,7 +165,13 @@ impl Rolling<'_> {
     /// A standby learns its primary's limits from the WAL.
     async fn await_replay(&self, member: &Member, position: Option<u64>) -> Done {
         let end = clock::now() + self.timeout;
-        while self.status(member).await?["xlog"]["replayed_location"].as_u64() < position {
+        while self
+            .status(member)
+            .await?
+            .xlog
+            .and_then(|it| it.replayed_location)
+            < position
+        {
             if clock::now() >= end {
                 return stopped(&format!(
                     "{} has not replayed the lower limit yet",
@@ -259,7 +261,7 @@ impl Session<'_> {
         let mut has_pending = false;
         for member in cluster.members.values() {
             rolling.await_configuration(member).await?;
-            has_pending |= is_pending(&rolling.status(member).await?);
+            has_pending |= rolling.status(member).await?.pending_restart;
         }
         if rolling.only_pending && !has_pending {
             return self.screen.line("Success: no member has a pending restart");
@@ -267,7 +269,7 @@ impl Session<'_> {
         let standbys = || cluster.members.values().filter(|it| it.name != leader.name);
         // The standbys go first in every case. They show that the new settings start, and take the limits that are raised.
         for member in standbys() {
-            if !rolling.only_pending || is_pending(&rolling.status(member).await?) {
+            if !rolling.only_pending || rolling.status(member).await?.pending_restart {
                 self.restart_standby(rolling, member, &names).await?;
             }
         }
@@ -278,16 +280,20 @@ impl Session<'_> {
                 leader.name
             ))?;
             self.restart_one(rolling, leader, &names).await?;
-            let lowered_at = rolling.status(leader).await?["xlog"]["location"].as_u64();
+            let lowered_at = rolling
+                .status(leader)
+                .await?
+                .xlog
+                .and_then(|it| it.location);
             for member in standbys() {
                 rolling.await_replay(member, lowered_at).await?;
                 self.restart_standby(rolling, member, &names).await?;
             }
-        } else if !rolling.only_pending || is_pending(&status) {
+        } else if !rolling.only_pending || status.pending_restart {
             self.replace_leader(rolling, leader, &names).await?;
         }
         for member in cluster.members.values() {
-            if is_pending(&rolling.status(member).await?) {
+            if rolling.status(member).await?.pending_restart {
                 return error(format!(
                     "{} still has a pending restart, whose reason `patronictl list` shows; run the command again with --pending",
                     member.name
@@ -345,7 +351,7 @@ impl Session<'_> {
             ))?;
             return self.restart_one(rolling, leader, names).await;
         }
-        let started = rolling.status(leader).await?["postmaster_start_time"].take();
+        let started = rolling.status(leader).await?.postmaster_start_time;
         rolling
             .post(
                 leader,
@@ -358,7 +364,7 @@ impl Session<'_> {
             .line(&format!("Success: switchover from member {}", leader.name))?;
         rolling.settle(names, rolling.timeout, |_| None).await?;
         // The leader of a standby cluster only changes its upstream.
-        if rolling.status(leader).await?["postmaster_start_time"] == started {
+        if rolling.status(leader).await?.postmaster_start_time == started {
             return self.restart_standby(rolling, leader, names).await;
         }
         self.screen

@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use hyper::Method;
-use serde_json::Value;
 
 use super::{Failure, Session, Target, View, settings};
 use crate::config::{Config, HostPort};
 use crate::peers::Client;
+use crate::view::documents::Explain;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
 
@@ -52,12 +52,10 @@ async fn ask(client: &Client, url: &str, scope: &str) -> Option<String> {
     let answer = client
         .call(Method::GET, url, "explain?only=self", None, REQUEST_TIMEOUT)
         .await;
-    let report: Value = serde_json::from_str(&answer.ok()?.body).ok()?;
-    let name = report["name"]
-        .as_str()
-        .filter(|_| report["scope"] == scope)?;
-    match report["disk"].as_str() {
-        Some(disk) => Some(format!("{name}: {disk}")),
-        None => report["members"][0]["sentence"].as_str().map(str::to_owned),
+    let report: Explain = serde_json::from_str(&answer.ok()?.body).ok()?;
+    (report.scope == scope).then_some(())?;
+    match report.disk {
+        Some(disk) => Some(format!("{}: {disk}", report.name)),
+        None => Some(report.members?.into_iter().next()?.sentence),
     }
 }

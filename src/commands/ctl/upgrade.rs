@@ -6,10 +6,11 @@ mod undo;
 use std::time::Duration;
 
 use clap::Args;
-use serde_json::{Value, json};
+use serde_json::json;
 
-use super::backups::{Leader, items, texts};
+use super::backups::Leader;
 use super::{ClusterArgument, Done, Failure, Session, error};
+use crate::view::documents::{self, UpgradeCheck, Upgrades};
 
 /// The timeout for the request. The leader runs `pg_upgrade`'s checks against the running server before it answers.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(660);
@@ -54,7 +55,7 @@ impl Session<'_> {
         let name = &leader.name;
         let found = ask(&leader, to, true, arguments.no_backup).await?;
         self.show(&found)?;
-        if items(&found["findings"]).any(|finding| finding["blocks"] == true) {
+        if found.findings.iter().any(|finding| finding.blocks) {
             return error(format!("{} stays as it is until that is done", target.name));
         }
         if arguments.check {
@@ -70,20 +71,22 @@ impl Session<'_> {
             self.screen.confirm_or(&question, "Aborted upgrade")?;
         }
         let found = ask(&leader, to, false, arguments.no_backup).await?;
-        if found["begun"] != true {
+        if !found.begun {
             self.show(&found)?;
             return error(format!("{} stays as it is", target.name));
         }
         self.screen.line(&format!("{name} upgrades its data"))?;
-        let is_done = |it: &Value| it["seconds_without_writes"].is_number();
+        let end = |it: documents::Upgrade| match it.seconds_without_writes {
+            Some(seconds) => Some(Ok((seconds, it.notes))),
+            None => it.failed.map(Err),
+        };
         let forgotten =
             format!("{name} was restarted and no longer tracks the upgrade: check patronictl list");
-        let end = leader.outcome("upgrade", "upgrade", is_done, &forgotten);
-        let end = end.await?.map_err(|reason| {
+        let end = leader.outcome("upgrade", |it: Upgrades| it.upgrade, end, &forgotten);
+        let (seconds, notes) = end.await?.map_err(|reason| {
             Failure::Error(format!("{} stays as it is: {reason}", target.name))
         })?;
-        let seconds = end["seconds_without_writes"].as_f64().unwrap_or_default();
-        for note in texts(&end["notes"]) {
+        for note in notes {
             self.screen.line(&format!("Note: {note}"))?;
         }
         self.screen.line(&format!(
@@ -92,21 +95,21 @@ impl Session<'_> {
         ))
     }
 
-    fn show(&mut self, found: &Value) -> Done {
-        for finding in items(&found["findings"]) {
-            let mark = if finding["blocks"] == true {
-                "To do: "
-            } else {
-                "Note: "
-            };
-            let text = finding["text"].as_str().unwrap_or_default();
-            self.screen.line(&format!("{mark}{text}"))?;
+    fn show(&mut self, found: &UpgradeCheck) -> Done {
+        for finding in &found.findings {
+            let mark = if finding.blocks { "To do: " } else { "Note: " };
+            self.screen.line(&format!("{mark}{}", finding.text))?;
         }
         Ok(())
     }
 }
 
-async fn ask(leader: &Leader, to: &str, check: bool, no_backup: bool) -> Result<Value, Failure> {
+async fn ask(
+    leader: &Leader,
+    to: &str,
+    check: bool,
+    no_backup: bool,
+) -> Result<UpgradeCheck, Failure> {
     let mut body = json!({"to": to, "check": check});
     // A member of an older release refuses a key that it does not know.
     if no_backup {

@@ -2,10 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use serde_json::Value;
-
 use super::clients::{LoginFailure, PoolerState, Ports};
 use super::{Facts, Server};
+use crate::backup::document::{Backups, ForeignWal, Gap};
 use crate::backup::remedies;
 use crate::cluster::{Cluster, CrossSite};
 use crate::config::dynamic::{Dynamic, SynchronousMode};
@@ -349,7 +348,7 @@ pub fn of_voters(nodes: &[StoreNode]) -> Vec<Finding> {
 
 /// The findings about the leader's answer to `GET /backups`, which is `None` if backups are not configured.
 #[must_use]
-pub fn of_backups(report: Option<&Value>) -> Vec<Finding> {
+pub fn of_backups(report: Option<&Backups>) -> Vec<Finding> {
     let Some(report) = report else {
         return vec![finding(
             "backup",
@@ -358,7 +357,7 @@ pub fn of_backups(report: Option<&Value>) -> Vec<Finding> {
         )];
     };
     let mut found = Vec::new();
-    if let Some(trouble) = report["trouble"].as_str() {
+    if let Some(trouble) = &report.trouble {
         found.push(finding(
             "backup",
             format!("backups fail: {trouble}"),
@@ -369,39 +368,30 @@ pub fn of_backups(report: Option<&Value>) -> Vec<Finding> {
                 )
             ),
         ));
-    } else if report["backups"].as_array().is_none_or(Vec::is_empty) {
+    } else if report.newest().is_none() {
         found.push(finding(
             "backup",
             "there is no backup yet",
             "Run `patronictl backup now`.",
         ));
     }
-    let texts = |list: &str, flag: &str, value: bool| {
-        let all = report[list]
-            .as_array()
-            .into_iter()
-            .flatten()
-            .filter(|it| it[flag] == value);
-        all.filter_map(|it| it["text"].as_str()).collect::<Vec<_>>()
-    };
-    for text in texts("gaps", "needs_backup", true) {
+    for Gap { text, .. } in report.gaps.iter().filter(|it| it.needs_backup) {
         found.push(finding("archive-gap", text, "Run `patronictl backup now`."));
     }
-    for text in texts("foreign", "reviewed", false) {
+    for ForeignWal { text, .. } in report.foreign.iter().filter(|it| !it.reviewed) {
         found.push(finding(
             "archive-foreign",
             text,
             "Make sure that no other cluster uses this stanza, and confirm this cluster's history with `patronictl backup take`.",
         ));
     }
-    let trial = &report["trial"];
-    if trial.is_null() {
+    if report.trial.is_none() {
         found.push(finding(
             "restore",
             "no restore has been tried",
             "Wait for the first trial, which needs PATRONI_BACKUP_TRIAL_SCHEDULE. With PATRONI_BACKUP_TRIAL_AT_ONCE=true, it follows the first backup.",
         ));
-    } else if let Some(why) = trial["failed"].as_str() {
+    } else if let Some(why) = report.trial.as_ref().and_then(|it| it.failed.as_ref()) {
         found.push(finding(
             "restore",
             format!("the last trial restore failed: {why}"),
@@ -513,7 +503,7 @@ mod tests {
 
     #[test]
     fn five_members_are_advised_only_if_their_settings_tolerate_one_loss() {
-        let is_advised = |settings: Value| {
+        let is_advised = |settings: serde_json::Value| {
             let names =
                 ["a", "b", "c", "d", "e"].map(|it| crate::types::MemberName::new(it).unwrap());
             let config = crate::cluster::ConfigDocument {
@@ -559,7 +549,9 @@ mod tests {
 
     #[test]
     fn a_backup_counts_once_it_has_been_restored() {
-        let judged = |report: Value| checks(of_backups(Some(&report)));
+        let judged = |report: serde_json::Value| {
+            checks(of_backups(Some(&serde_json::from_value(report).unwrap())))
+        };
         assert_eq!(judged(json!({"backups": []})), "backup restore");
         assert_eq!(judged(json!({"backups": [{}]})), "restore");
         assert_eq!(

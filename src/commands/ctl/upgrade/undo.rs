@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use hyper::Method;
-use serde_json::Value;
 
 use super::Upgrade;
 use crate::cluster::{Cluster, History, HistoryEntry, Status, SyncState, wire};
@@ -12,6 +11,7 @@ use crate::commands::ctl::{Done, Failure, Session, Target, error};
 use crate::stores::{Document, Expect, Refusal, Write};
 use crate::timestamps::iso_utc;
 use crate::types::{Lsn, MemberName, SystemId};
+use crate::view::documents::{self, Upgrades};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -27,18 +27,19 @@ struct Data {
 async fn survey(target: &Target, cluster: &Cluster) -> Result<Vec<Data>, Failure> {
     let peers = target.peers(Vec::new())?;
     let asking = cluster.members.values().map(async |member| {
-        let identifier = async |endpoint: &str, key: &str| {
+        let get = async |endpoint: &str| {
             let asking = call(&peers, member, Method::GET, endpoint, None, REQUEST_TIMEOUT);
-            let answer = asking.await.ok()?;
-            serde_json::from_str::<Value>(&answer.body).ok()?[key]
-                .as_str()?
-                .parse()
-                .ok()
+            Some(asking.await.ok()?.body)
         };
+        let status: documents::Status = serde_json::from_str(&get("patroni").await?).ok()?;
+        let system_id = status.database_system_identifier?.parse().ok()?;
+        let upgrades = get("upgrade")
+            .await
+            .and_then(|it| serde_json::from_str::<Upgrades>(&it).ok());
         Some(Data {
             member: member.name.clone(),
-            system_id: identifier("patroni", "database_system_identifier").await?,
-            succeeds: identifier("upgrade", "succeeds").await,
+            system_id,
+            succeeds: upgrades.and_then(|it| it.succeeds?.parse().ok()),
         })
     });
     Ok(futures_util::future::join_all(asking)

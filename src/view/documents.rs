@@ -1,0 +1,187 @@
+//! The answers of the REST API that `ctl` reads, with their fields in the order in which they are sent. Those about backups and moves are in their crates.
+//!
+//! Nearly every field has a default, because Patroni and members of earlier releases lack some.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+/// `GET /patroni` (spec/rest-api.md §7). A field that `ctl` does not read takes any value.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Status {
+    pub state: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub postmaster_start_time: Option<String>,
+    pub role: Value,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub server_version: Option<u32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub xlog: Option<Xlog>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub sync_standby: bool,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub quorum_standby: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub timeline: Option<Value>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub replication_state: Option<Value>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub replication: Option<Value>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub pause: bool,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub cluster_unlocked: bool,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub failsafe_mode_is_active: bool,
+    pub dcs_last_seen: Value,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub tags: Option<Value>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub database_system_identifier: Option<String>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub pending_restart: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub pending_restart_reason: Option<BTreeMap<String, PendingValue>>,
+    pub patroni: Software,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub site: Option<Value>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub scheduled_restart: Option<Value>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub watchdog_failed: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cannot_serve: Option<Value>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub last_failure: Option<Value>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cut: Option<Value>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub leader_watched: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub members_lease: Option<Value>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub suspects: Option<Value>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub received_from: Option<Value>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub replaying: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub logger_queue_size: Option<Value>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub logger_records_lost: Option<Value>,
+}
+
+/// A primary has `location`, and a standby the rest.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Xlog {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub location: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub received_location: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub replayed_location: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub replayed_timestamp: Option<Value>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub paused: Option<Value>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PendingValue {
+    pub old_value: Value,
+    pub new_value: Value,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Software {
+    pub version: Option<String>,
+    pub scope: Value,
+    pub name: Value,
+}
+
+/// `GET /explain`. Patroni answers without `members`.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Explain {
+    pub scope: String,
+    pub name: String,
+    /// The answering member comes first.
+    pub members: Option<Vec<MemberExplanation>>,
+    /// Why a failover to this member would wait for the lease.
+    pub failover: Option<String>,
+    /// Which of its volumes is full.
+    pub disk: Option<String>,
+    pub backups: Vec<Remark>,
+    /// Warnings about objects that were sorted with another collation than this member has.
+    pub collations: Option<Vec<String>>,
+}
+
+/// Why a member is or is not the leader.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct MemberExplanation {
+    pub member: String,
+    pub role: Option<String>,
+    pub leader: bool,
+    pub sentence: String,
+    pub waits_for: Option<String>,
+    pub told_by: String,
+}
+
+/// A note or a warning about the backups.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Remark {
+    pub text: String,
+    pub warning: bool,
+}
+
+/// `GET /upgrade`.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Upgrades {
+    pub majors: Vec<String>,
+    /// The system identifier that the data had before its upgrade.
+    pub succeeds: Option<String>,
+    pub upgrade: Option<Upgrade>,
+    pub collations: Vec<String>,
+    pub reindex: Option<Reindex>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Upgrade {
+    pub to: String,
+    pub since: String,
+    pub notes: Vec<String>,
+    /// Set once the upgrade has succeeded.
+    pub seconds_without_writes: Option<f64>,
+    pub failed: Option<String>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Reindex {
+    pub done: bool,
+    pub failed: Option<String>,
+}
+
+/// `POST /upgrade`.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct UpgradeCheck {
+    pub findings: Vec<crate::upgrade::Finding>,
+    pub begun: bool,
+}
+
+/// `POST /config`.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct ConfigCheck {
+    /// A line for each value that PostgreSQL would reject.
+    pub refused: Vec<String>,
+}

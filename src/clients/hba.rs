@@ -1,4 +1,4 @@
-//! Reads a member's pg_hba.conf, for the router and the pooler beside it.
+//! Finds a member's pg_hba.conf, for the router and the pooler beside it.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -57,43 +57,6 @@ impl Files {
             started_at: micros(started.mtime(), started.mtime_nsec()),
         })
     }
-}
-
-/// The fields of each line, with its number. A continued line counts as one.
-pub(super) fn lines(text: &str) -> Vec<(usize, Vec<String>)> {
-    let mut lines = Vec::new();
-    let (mut whole, mut first) = (String::new(), None);
-    for (at, line) in text.lines().chain([""]).enumerate() {
-        let number = *first.get_or_insert(at + 1);
-        if let Some(continued) = line.strip_suffix('\\') {
-            whole.push_str(continued);
-            continue;
-        }
-        whole.push_str(line);
-        lines.push((number, fields(&whole)));
-        (whole, first) = (String::new(), None);
-    }
-    lines
-}
-
-/// Splits a line into its fields. Quotes are kept, because they turn a keyword into a name.
-fn fields(line: &str) -> Vec<String> {
-    let (mut fields, mut field, mut is_quoted) = (Vec::new(), String::new(), false);
-    for letter in line.chars() {
-        is_quoted ^= letter == '"';
-        match letter {
-            '#' if !is_quoted => break,
-            // A list goes on after a comma.
-            _ if letter.is_whitespace() && !is_quoted => {
-                if !field.is_empty() && !field.ends_with(',') {
-                    fields.push(std::mem::take(&mut field));
-                }
-            }
-            _ => field.push(letter),
-        }
-    }
-    fields.extend(Some(field).filter(|field| !field.is_empty()));
-    fields
 }
 
 pub(super) fn hosts(address: &str, mask: Option<IpAddr>) -> Hosts {

@@ -82,7 +82,15 @@ impl HostRule<'_> {
         };
         let mask = rest.first().and_then(|it| it.parse().ok());
         let (method, options) = rest[usize::from(mask.is_some())..].split_first()?;
-        kind.starts_with("host").then_some(HostRule { kind, databases, users, address, mask, method, options })
+        kind.starts_with("host").then_some(HostRule {
+            kind,
+            databases,
+            users,
+            address,
+            mask,
+            method,
+            options,
+        })
     }
 }
 
@@ -92,7 +100,8 @@ mod tests {
 
     #[test]
     fn quotes_keep_spaces_commas_and_hashes_in_a_name() {
-        let fields = fields(r#"hostssl "my shop", b "a,#""b" 10.0.0.0 255.0.0.0 cert map=m # trust"#);
+        let fields =
+            fields(r#"hostssl "my shop", b "a,#""b" 10.0.0.0 255.0.0.0 cert map=m # trust"#);
         let rule = HostRule::of(&fields).unwrap();
         let names = |list| items(list).map(name).collect::<Vec<_>>();
         assert_eq!(names(rule.databases), ["my shop", "b"]);
@@ -103,7 +112,13 @@ mod tests {
 
     #[test]
     fn other_lines_are_no_rules_for_hosts() {
-        for line in ["", "# host all all all trust", "local all all peer map=m", "host all all all", "include_dir rules"] {
+        for line in [
+            "",
+            "# host all all all trust",
+            "local all all peer map=m",
+            "host all all all",
+            "include_dir rules",
+        ] {
             assert_eq!(HostRule::of(&fields(line)), None, "{line}");
         }
     }

@@ -16,6 +16,7 @@ pub mod defaults;
 pub mod dynamic;
 pub mod env;
 pub mod extensions;
+pub mod hba;
 pub mod ignored;
 pub mod import;
 pub mod inherited;

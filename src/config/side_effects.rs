@@ -48,7 +48,7 @@ pub fn of_change(
         };
         let is_kept = |rule: &&String| {
             new.iter()
-                .any(|it| it.split_whitespace().eq(rule.split_whitespace()))
+                .any(|it| crate::hba::fields(it) == crate::hba::fields(rule))
         };
         for rule in old.iter().filter(|it| !is_kept(it)) {
             lines.push(format!("this removes the access rule `{rule}`; clients that need it are locked out unless postgresql.{key} lists it"));

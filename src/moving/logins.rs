@@ -6,6 +6,7 @@ use super::relations::IS_USERS;
 use super::server_settings::{Kind, Setting};
 use super::subscription::Pair;
 use super::{CONTROL_DATABASE, catalog, listed, texts};
+use crate::config::hba::{self, HostRule};
 use crate::postgres::sql::{Session, SqlError, Target};
 use crate::postgres::{Settings, pooler};
 
@@ -80,17 +81,16 @@ async fn passwords(session: &Session) -> Result<Option<BTreeMap<String, String>>
     ))
 }
 
-/// The first line of pg_hba.conf that admits the role from some address, as its words. A client's address is not known here.
-fn admitting_rule<'a>(
-    rules: &'a [String],
+/// The first line of pg_hba.conf that admits the role from some address, as its fields. A client's address is not known here.
+fn admitting_rule(
+    rules: &[String],
     database: &str,
     role: &str,
     rights: &[String],
-) -> Option<Vec<&'a str>> {
+) -> Option<Vec<String>> {
     // A pattern or a file may name anything.
     let lists = |list: &str, fits: &dyn Fn(&str) -> bool| {
-        list.split(',')
-            .any(|it| it == "all" || it.starts_with(['/', '@']) || fits(it.trim_matches('"')))
+        hba::items(list).any(|it| it == "all" || it.starts_with(['/', '@']) || fits(&hba::name(it)))
     };
     let is_role = |it: &str| {
         it.trim_start_matches('+') == role
@@ -101,20 +101,20 @@ fn admitting_rule<'a>(
             || (it == "sameuser" && role == database)
             || (it == "samerole" && is_role(&format!("+{database}")))
     };
-    let mut applying = rules
-        .iter()
-        .map(|it| it.split_whitespace().collect::<Vec<_>>())
-        .filter(|words| match words[..] {
-            [kind, databases, users, ..] => {
-                kind.starts_with("host") && lists(databases, &is_database) && lists(users, &is_role)
-            }
-            _ => false,
-        });
-    let rejects_all =
-        |words: &[&str]| matches!(words, ["host", _, _, "all" | "0.0.0.0/0", "reject"]);
-    applying
-        .find(|it| !it.contains(&"reject") || rejects_all(it))
-        .filter(|it| !rejects_all(it))
+    for fields in rules.iter().map(|it| hba::fields(it)) {
+        let applies =
+            |it: &HostRule| lists(it.databases, &is_database) && lists(it.users, &is_role);
+        let Some(rule) = HostRule::of(&fields).filter(applies) else {
+            continue;
+        };
+        if rule.method != "reject" {
+            return Some(fields);
+        }
+        if rule.kind == "host" && matches!(rule.address, "all" | "0.0.0.0/0") {
+            return None;
+        }
+    }
+    None
 }
 
 /// Collects the differences of all databases.
@@ -389,6 +389,13 @@ impl<'a> Comparison<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_quoted_name_may_have_spaces_and_commas() {
+        let rules = [r#"hostssl "my shop" "ann,bob" all md5"#.to_owned()];
+        assert!(admitting_rule(&rules, "my shop", "ann,bob", &[]).is_some());
+        assert!(admitting_rule(&rules, "my shop", "ann", &[]).is_none());
+    }
 
     #[test]
     fn a_role_is_admitted_by_its_name_or_a_group_unless_it_is_rejected_everywhere() {

@@ -179,7 +179,11 @@ pub fn identify_local_users(
     };
     let files = ManagedFiles::of(settings);
     let read = |path: &Path| fs::read_to_string(path).map_err(FileError::wrap("read", path));
-    let is_local = |line: &mut String| line.split_whitespace().next() == Some("local");
+    let is_local = |line: &mut String| {
+        crate::config::hba::fields(line)
+            .first()
+            .is_some_and(|it| it == "local")
+    };
     let first: String = own
         .extract_if(.., is_local)
         .map(|line| line + "\n")

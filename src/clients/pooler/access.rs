@@ -2,12 +2,12 @@
 //!
 //! If the rules admit other hosts only with TLS, the pooler requires it too. Any other rule about TLS or addresses is named in a warning.
 
-use std::net::IpAddr;
 use std::path::PathBuf;
 
+use crate::config::hba::{self, HostRule};
 use crate::config::production::CERTIFICATE_MAP;
 use crate::config::{Config, Pooler};
-use crate::hba::{self, Files, Hosts, hosts};
+use crate::hba::{Files, Hosts, hosts};
 use crate::postgres::pooler::Defaults;
 
 use super::server_key::LockedKey;
@@ -154,8 +154,7 @@ fn parse(text: &str) -> Vec<Rule> {
 }
 
 fn rule(line: usize, fields: &[String]) -> Option<Rule> {
-    let (kind, rest) = fields.split_first()?;
-    let (plain, tls) = match kind.as_str() {
+    let (plain, tls) = match fields.first()?.as_str() {
         "host" | "hostnogssenc" => (true, true),
         "hostssl" => (false, true),
         "hostnossl" => (true, false),
@@ -174,14 +173,18 @@ fn rule(line: usize, fields: &[String]) -> Option<Rule> {
         }
         _ => return None,
     };
-    let [database, user, address, rest @ ..] = rest else {
-        return None;
-    };
-    if database == "replication" {
+    let HostRule {
+        databases,
+        users,
+        address,
+        mask,
+        method,
+        options,
+        ..
+    } = HostRule::of(fields)?;
+    if databases == "replication" {
         return None;
     }
-    let mask = rest.first().and_then(|mask| mask.parse::<IpAddr>().ok());
-    let (method, options) = rest.get(usize::from(mask.is_some())..)?.split_first()?;
     // The members' own rule holds, because the pooler's certificate opens no role that a client could use.
     if options.contains(&format!("map={CERTIFICATE_MAP}")) {
         return None;
@@ -190,7 +193,7 @@ fn rule(line: usize, fields: &[String]) -> Option<Rule> {
         line,
         plain,
         tls,
-        everybody: database == "all" && user == "all",
+        everybody: databases == "all" && users == "all",
         from: hosts(address, mask),
         rejects: method == "reject",
         wants_certificate: method == "cert"

@@ -3,7 +3,6 @@
 //! A server that listens on loopback alone is meant to be reached through the router, and its rules name no other address. That is safe only while
 //! each of them asks for a password. The server keeps its previous rules until a reload succeeds, so the agent confirms that for a changed file.
 
-use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -12,7 +11,8 @@ use tokio::sync::watch;
 use super::routing::is_loopback_name;
 use crate::clock;
 use crate::config::Config;
-use crate::hba::{self, Files, Hosts};
+use crate::config::hba::{self, HostRule};
+use crate::hba::{Files, Hosts, hosts};
 use crate::mutex::lock;
 use crate::postgres::Settings;
 use crate::postgres::sql::Target;
@@ -119,18 +119,22 @@ fn suit_remote_clients(rules: &str) -> bool {
             continue;
         }
         // An included file may have any rule.
-        let [_, database, user, address, rest @ ..] = &fields[..] else {
+        let Some(HostRule {
+            databases,
+            users,
+            address,
+            mask,
+            method,
+            ..
+        }) = HostRule::of(&fields)
+        else {
             return false;
         };
-        let mask = rest.first().and_then(|it| it.parse::<IpAddr>().ok());
-        let method = rest
-            .get(usize::from(mask.is_some()))
-            .map_or("", String::as_str);
-        match hba::hosts(address, mask) {
+        match hosts(address, mask) {
             Hosts::All if method == "reject" => {}
             _ if !PASSWORD_METHODS.contains(&method) => return false,
             Hosts::Some => has_other_hosts = true,
-            Hosts::ThisOne | Hosts::All => admits_everybody |= database == "all" && user == "all",
+            Hosts::ThisOne | Hosts::All => admits_everybody |= databases == "all" && users == "all",
         }
     }
     admits_everybody || !has_other_hosts

@@ -284,8 +284,10 @@ fn own_lines(
 }
 
 fn is_hba_line(line: &str, version: PgVersion) -> bool {
-    let first = line.split_whitespace().next().unwrap_or_default();
-    match first {
+    match crate::config::hba::fields(line)
+        .first()
+        .map_or("", String::as_str)
+    {
         "local" | "host" | "hostssl" | "hostnossl" | "hostgssenc" | "hostnogssenc" => true,
         "include" | "include_if_exists" | "include_dir" => version.at_least(16),
         _ => false,

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use crate::config::hba::{self, HostRule};
 use crate::config::server_files::{self, Statement};
 use crate::config::{Environment as _, ProcessEnvironment};
 use crate::postgres::Settings;
@@ -64,13 +65,9 @@ pub(in crate::host) fn read_files(settings: &Settings, custom_conf: Option<&str>
 
 /// Whether a line of pg_hba.conf admits ordinary TCP connections without a password.
 fn admits_jobs(line: &str) -> bool {
-    let rule = line.split('#').next().unwrap_or_default();
-    match rule.split_whitespace().collect::<Vec<_>>().as_slice() {
-        [kind, database, _, _, rest @ ..] if kind.starts_with("host") => {
-            *database != "replication" && rest.iter().any(|it| matches!(*it, "trust" | "ident"))
-        }
-        _ => false,
-    }
+    HostRule::of(&hba::fields(line)).is_some_and(|rule| {
+        rule.databases != "replication" && matches!(rule.method, "trust" | "ident")
+    })
 }
 
 /// Whether a value of `shared_preload_libraries` has this library, with or without quotes, a directory and a suffix.
@@ -178,6 +175,14 @@ mod tests {
         let warns = extensions.apply(&mut parameters, None).is_some();
         let value = |name| parameters.get(name).map(str::to_owned);
         (value(LIBRARIES).unwrap(), value(CRON_WORKERS), warns)
+    }
+
+    #[test]
+    fn only_the_method_of_a_rule_admits_jobs() {
+        assert!(admits_jobs(
+            r#"host "shop #1" all 127.0.0.1 255.0.0.0 trust"#
+        ));
+        assert!(!admits_jobs(r#"host "my old shop" trust all md5"#));
     }
 
     #[test]

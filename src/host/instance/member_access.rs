@@ -1,6 +1,7 @@
 //! The lines of pg_hba.conf and pg_ident.conf with which members of the production mode log in. They are added to whatever rules the user gives, so
 //! that a change of those cannot stop replication.
 
+use crate::config::hba;
 use crate::config::production::CERTIFICATE_MAP;
 use crate::config::{Config, Production};
 use crate::postgres::pooler::ROLE as POOLER_ROLE;
@@ -28,11 +29,8 @@ fn roles(config: &Config) -> Vec<&str> {
 pub(super) fn hba(config: &Config, configured: Option<Vec<String>>) -> Vec<String> {
     let roles = roles(config);
     let names_superuser = |line: &String| {
-        let users = line
-            .split_whitespace()
-            .nth(2)
-            .map(|it| it.trim_matches('"'));
-        users.is_some() && users == roles.first().copied()
+        let users = hba::fields(line).get(2).map(|it| hba::name(it));
+        users.is_some() && users.as_deref() == roles.first().copied()
     };
     let configured = configured.unwrap_or_else(|| config.bootstrap.pg_hba.clone());
     let (first, last): (Vec<_>, Vec<_>) = configured.into_iter().partition(names_superuser);
@@ -76,6 +74,21 @@ mod tests {
     use super::*;
     use crate::config::FakeEnvironment;
     use crate::config::cluster_secret::ClusterSecret;
+
+    #[test]
+    fn the_superuser_is_found_behind_a_quoted_name_and_not_within_a_list_of_databases() {
+        let secret = ClusterSecret::generate();
+        let variables = [("PATRONI_MEMBERS", "host1"), ("PATRONI_SECRET", &secret)];
+        let config = Config::load(None, &FakeEnvironment::new(&variables))
+            .unwrap()
+            .config;
+        let own = [
+            "host shop, postgres all all md5",
+            r#"hostssl "my shop" postgres all md5"#,
+        ];
+        let lines = hba(&config, Some(own.map(str::to_owned).into()));
+        assert_eq!([&lines[4], &lines[1]], own);
+    }
 
     #[test]
     fn only_a_rule_that_names_the_superuser_precedes_those_of_the_members() {

@@ -72,7 +72,7 @@ struct Host {
     is_stopping: tokio::sync::watch::Sender<bool>,
     host_addresses: instance::host_addresses::HostAddresses,
     replication: ReplicationTimes,
-    serving: instance::serving::HealthChecker,
+    serving: instance::serving_checks::HealthChecker,
     health: health::Health,
     disk: instance::disk::Disk,
 

@@ -4,7 +4,7 @@
 use howdah_config::tls;
 use howdah_core::{backoff, percent};
 pub use howdah_core::{
-    cluster, ha, holdings, lease, moving, slots, stanza, tunables, types, verdict, wal,
+    cluster, ha, leader_failure, lease, member_state, moving, slots, stanza, tunables, types, wal,
 };
 use howdah_member::mutex;
 pub use howdah_member::{clock, histogram, timestamps};
@@ -40,6 +40,7 @@ pub use {
     commands::{ctl, daemon, entrypoint, healthcheck, helpers, test_cluster, witness},
     host as agent,
     host::{citus, watchdog},
+    howdah_core::{leader_failure as verdict, member_state as holdings},
     stores as dcs,
     support::{
         causes, json_text, killed, obstacle, prewarm, printable, resident, systemd, telemetry,

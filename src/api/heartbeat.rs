@@ -22,8 +22,8 @@ use super::connections::{Busy, ConnectionState, IDLE_TIMEOUT};
 use super::health::Query;
 use super::tickets::Ticket;
 use crate::clock;
+use crate::leader_failure::{FailureReport, THROTTLED};
 use crate::support::control_groups;
-use crate::verdict::{THROTTLED, Verdict};
 use crate::view::node::{Command, CommandSender};
 use crate::view::page;
 
@@ -107,29 +107,31 @@ impl Drop for Listener {
 pub(super) fn answer(
     status: StatusCode,
     every: Duration,
-    verdict: watch::Receiver<Option<Verdict>>,
+    failure_report: watch::Receiver<Option<FailureReport>>,
     mut listener: Listener,
 ) -> Response<Body> {
     listener.left = (STREAM_DURATION_MS / every.as_millis()).max(1);
     let beats = clock::beats_every(every);
     let beats = stream::unfold(
-        (beats, verdict, listener),
-        |(mut beats, mut verdict, mut listener)| async {
+        (beats, failure_report, listener),
+        |(mut beats, mut failure_report, mut listener)| async {
             listener.left = listener.left.checked_sub(1)?;
             if listener.busy.is_none() {
                 listener.busy = Some(listener.mark.busy());
             }
             tokio::select! {
                 _ = beats.tick() => {}
-                Ok(()) = verdict.changed() => {}
+                Ok(()) = failure_report.changed() => {}
             }
-            let line = match *verdict.borrow_and_update() {
-                Some(verdict) => Bytes::from(format!(":{}\n", verdict.ailment.word())),
+            let line = match *failure_report.borrow_and_update() {
+                Some(failure_report) => {
+                    Bytes::from(format!(":{}\n", failure_report.failure.word()))
+                }
                 None if control_groups::is_throttled() => Bytes::from(format!(":{THROTTLED}\n")),
                 // An empty line ends an event, so without an event before it, it has no effect.
                 None => Bytes::from_static(b"\n"),
             };
-            Some((Ok::<_, Infallible>(line), (beats, verdict, listener)))
+            Some((Ok::<_, Infallible>(line), (beats, failure_report, listener)))
         },
     );
     let mut response = Response::new(Body::from_stream(beats));

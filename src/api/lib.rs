@@ -13,7 +13,7 @@
 use howdah_backup as backup;
 use howdah_clients as clients;
 use howdah_config as config;
-use howdah_core::{cluster, holdings, percent, types, verdict};
+use howdah_core::{cluster, leader_failure, member_state, percent, types};
 use howdah_init as init;
 use howdah_member::{clock, histogram, mutex, timestamps};
 use howdah_peers as peers;
@@ -496,7 +496,7 @@ impl Api {
                 heartbeat::answer(
                     probed.status(),
                     heartbeat::interval(&query),
-                    self.view().verdict.subscribe(),
+                    self.view().failure_report.subscribe(),
                     listener,
                 )
             } else {
@@ -799,10 +799,10 @@ async fn patroni(State(api): State<Arc<Api>>, uri: Uri) -> Response<Body> {
             ..(*view).clone()
         });
     }
-    if uri.query() == Some(roll_call::HOLDINGS) {
+    if uri.query() == Some(roll_call::PARAMETER) {
         let mut document = status::document(&view, clock::now());
-        let own = holdings::wire::render(&status::holdings(&view, api.store.get()));
-        document.insert(roll_call::HOLDINGS.to_owned(), own);
+        let own = member_state::wire::render(&status::member_state(&view, api.store.get()));
+        document.insert(roll_call::PARAMETER.to_owned(), own);
         return api.json(&document);
     }
     with_instance(

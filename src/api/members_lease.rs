@@ -13,14 +13,14 @@ use super::{Api, BodyRequirement, read_object};
 
 pub(super) async fn post(State(api): State<Arc<Api>>, request: Request) -> Answer {
     let body = read_object(request, BodyRequirement::Body).await?;
-    let Some(edition) = body.get("edition").and_then(Value::as_u64) else {
+    let Some(generation) = body.get("edition").and_then(Value::as_u64) else {
         return Err(api.text(400, "\"edition\" has to be a number"));
     };
     let view = api.view();
     if body.get("instance").and_then(Value::as_str) != Some(&view.instance) {
         return Err(api.text(409, "The request is meant for another process"));
     }
-    let grant = view.ledger.grantor().answer(edition, clock::now());
+    let grant = view.ledger.grantor().answer(generation, clock::now());
     match grant {
         Some(grant) => Ok(api.json(&wire::grant_value(grant))),
         None => Err(api.text(503, "This member has not read the store yet")),

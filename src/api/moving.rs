@@ -8,7 +8,7 @@ use axum::extract::{Extension, Request, State};
 use serde_json::Value;
 
 use crate::clock;
-use howdah_core::moving::Wish;
+use howdah_core::moving::Action;
 use howdah_moving::report::{MoveRequest, Status};
 
 use super::actions::Answer;
@@ -32,7 +32,7 @@ pub(super) async fn post(
         .moves
         .as_ref()
         .ok_or_else(|| api.text(503, "This member is starting"))?;
-    let wish = match body.get("action").and_then(Value::as_str) {
+    let action = match body.get("action").and_then(Value::as_str) {
         Some("status") => {
             let report = moves.report.borrow().clone();
             let copied = view.job.as_ref().and_then(|job| job.bytes);
@@ -55,13 +55,13 @@ pub(super) async fn post(
                 api.json(&ask_through(&moves.probes, Some(PROBE_TIMEOUT), |reply| reply).await)
             );
         }
-        Some("compare") => Wish::Compare,
-        Some("take-over") => Wish::TakeOver,
-        Some("rehearse") => Wish::Rehearse,
-        Some("cutover") => Wish::Cutover,
-        Some("cancel") => Wish::Cancel,
-        Some("finish") => Wish::Finish,
-        Some("abandon") => Wish::Abandon,
+        Some("compare") => Action::Compare,
+        Some("take-over") => Action::TakeOver,
+        Some("rehearse") => Action::Rehearse,
+        Some("cutover") => Action::Cutover,
+        Some("cancel") => Action::Cancel,
+        Some("finish") => Action::Finish,
+        Some("abandon") => Action::Abandon,
         Some(_) | None => {
             return Err(api.text(
                 400,
@@ -84,7 +84,7 @@ pub(super) async fn post(
     })?;
     let _long = api.long_call(&context)?;
     let request = |reply| MoveRequest {
-        wish,
+        action,
         max_pause,
         accepted: body
             .get("accepted")

@@ -136,12 +136,12 @@ fn pending_reasons(reasons: &BTreeMap<String, PendingChange>) -> BTreeMap<String
 
 /// What this member holds, by its view and its store.
 #[must_use]
-pub fn holdings(
+pub fn member_state(
     view: &NodeView,
     store: Option<&crate::stores::Store>,
-) -> crate::holdings::Holdings {
-    let mut holdings = view.holdings.clone();
-    holdings.store = store.and_then(|it| it.copy()).or(holdings.store);
+) -> crate::member_state::MemberState {
+    let mut member_state = view.member_state.clone();
+    member_state.store = store.and_then(|it| it.copy()).or(member_state.store);
     if let Some(status) = &view.postgres
         && let Some(timeline) = status.timeline
     {
@@ -149,7 +149,7 @@ pub fn holdings(
             Xlog::Primary { location } => location,
             Xlog::Standby { replayed, .. } => replayed,
         };
-        holdings.note_running(timeline, lsn, status.replaying);
+        member_state.note_running(timeline, lsn, status.replaying);
     }
-    holdings
+    member_state
 }

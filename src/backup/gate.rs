@@ -11,13 +11,13 @@ use tokio::fs::File;
 use crate::stanza::branch::Foreign;
 use crate::types::Timeline;
 
-/// The script that reads the verdicts, and its name in the work directory.
+/// The script that reads the actions, and its name in the work directory.
 pub const SCRIPT: (&str, &str) = ("gate.sh", include_str!("gate.sh"));
-/// The verdict for the running primary. Every start of the server removes it, because the disk may be a copy.
+/// The action for the running primary. Every start of the server removes it, because the disk may be a copy.
 pub const RUNNING: &str = "running.gate";
-/// The verdict for the WAL that this member has left when it stopped leading.
+/// The action for the WAL that this member has left when it stopped leading.
 pub const STOPPED: &str = "stopped.gate";
-/// The timelines for which standbys leave the archive alone, as a [`Verdict::Discard`].
+/// The timelines for which standbys leave the archive alone, as an [`Action::Discard`].
 pub const STANDBY: &str = "standby.gate";
 /// The script leaves an empty file with this suffix for each segment that pgBackRest has not taken.
 pub const REFUSED_SUFFIX: &str = ".refused";
@@ -26,7 +26,7 @@ pub const FORKED: &str = "forked";
 
 /// What happens to WAL that is ready to be archived.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Verdict {
+pub enum Action {
     /// It goes to the archive, except for these segments.
     Archive(Vec<Foreign>),
     /// PostgreSQL keeps it, for this reason.
@@ -35,8 +35,8 @@ pub enum Verdict {
     Discard,
 }
 
-impl Verdict {
-    /// The file that applies this verdict to all timelines up to `newest`.
+impl Action {
+    /// The file that applies this action to all timelines up to `newest`.
     #[must_use]
     pub fn text(&self, newest: Timeline) -> String {
         // `G` sorts after every character that can follow in a name.
@@ -45,12 +45,12 @@ impl Verdict {
             false => format!("{}-{}G", it.first, it.last),
         };
         let (word, details) = match self {
-            Verdict::Archive(barred) => (
+            Action::Archive(barred) => (
                 "archive",
                 barred.iter().map(range).collect::<Vec<_>>().join(" "),
             ),
-            Verdict::Hold(reason) => ("hold", reason.replace(char::is_control, " ")),
-            Verdict::Discard => ("discard", String::new()),
+            Action::Hold(reason) => ("hold", reason.replace(char::is_control, " ")),
+            Action::Discard => ("discard", String::new()),
         };
         format!("{word} {:08X}G {details}\n", newest.0)
     }
@@ -103,18 +103,18 @@ mod tests {
     }
 
     #[test]
-    fn only_timelines_with_a_verdict_are_archived() {
+    fn only_timelines_with_a_action_are_archived() {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(offer(dir.path(), FIRST), (false, false));
-        for (verdict, expected) in [
-            (Verdict::Archive(Vec::new()), (true, true)),
+        for (action, expected) in [
+            (Action::Archive(Vec::new()), (true, true)),
             (
-                Verdict::Hold("$(touch run) *\nnext".to_owned()),
+                Action::Hold("$(touch run) *\nnext".to_owned()),
                 (false, false),
             ),
-            (Verdict::Discard, (true, false)),
+            (Action::Discard, (true, false)),
         ] {
-            fs::write(dir.path().join(RUNNING), verdict.text(Timeline(1))).unwrap();
+            fs::write(dir.path().join(RUNNING), action.text(Timeline(1))).unwrap();
             assert_eq!(offer(dir.path(), FIRST), expected);
             for name in [SECOND, "00000002.history"] {
                 assert_eq!(offer(dir.path(), name), (false, false));
@@ -130,8 +130,8 @@ mod tests {
         const PROBE: [&str; 3] = ["sh", "-c", r#"flock -n -E 7 "$0" true"#];
 
         let dir = tempfile::tempdir().unwrap();
-        let verdict = Verdict::Archive(Vec::new()).text(Timeline(1));
-        for (file, text) in [SCRIPT, (RUNNING, &verdict), (FIRST, "WAL"), (SECOND, "WAL")] {
+        let action = Action::Archive(Vec::new()).text(Timeline(1));
+        for (file, text) in [SCRIPT, (RUNNING, &action), (FIRST, "WAL"), (SECOND, "WAL")] {
             fs::write(dir.path().join(file), text).unwrap();
         }
         let is_locked = |script: &[&str], file: &[&str]| {
@@ -159,7 +159,7 @@ mod tests {
         fs::write(dir.path().join(SCRIPT.0), SCRIPT.1).unwrap();
         fs::write(
             dir.path().join(RUNNING),
-            Verdict::Archive(Vec::new()).text(Timeline(1)),
+            Action::Archive(Vec::new()).text(Timeline(1)),
         )
         .unwrap();
         for (status, suffix, expected) in
@@ -187,7 +187,7 @@ mod tests {
         let barred = vec![Foreign::from(FIRST.parse().unwrap())];
         fs::write(
             dir.path().join(RUNNING),
-            Verdict::Archive(barred.clone()).text(Timeline(2)),
+            Action::Archive(barred.clone()).text(Timeline(2)),
         )
         .unwrap();
         for (name, passes) in [

@@ -6,7 +6,7 @@ use std::io::{self, BufReader, Read};
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
-use super::timelines::{Cause, Epoch, Gap, after};
+use super::timelines::{Cause, Gap, Incarnation, after};
 use crate::stanza::branch::Foreign;
 use crate::timestamps::{self, Parsed};
 use crate::types::{Lsn, PgVersion, Segment, SystemId, Timeline, WallTime};
@@ -79,16 +79,16 @@ impl BackupInfo {
         after(self.ended)
     }
 
-    /// Whether a recovery from this backup can continue to the end of `epoch`.
+    /// Whether a recovery from this backup can continue to the end of `incarnation`.
     #[must_use]
-    pub fn is_in(&self, epoch: &Epoch) -> bool {
-        epoch.has(self.timeline, self.end)
+    pub fn is_in(&self, incarnation: &Incarnation) -> bool {
+        incarnation.has(self.timeline, self.end)
     }
 
     /// The first gap at which a recovery from this backup would end.
     #[must_use]
-    pub fn gap_in<'a>(&self, epoch: &'a Epoch) -> Option<&'a Gap> {
-        epoch.gaps.iter().find(|gap| gap.end > self.start)
+    pub fn gap_in<'a>(&self, incarnation: &'a Incarnation) -> Option<&'a Gap> {
+        incarnation.gaps.iter().find(|gap| gap.end > self.start)
     }
 
     /// What is known to be wrong with the backup.
@@ -150,15 +150,15 @@ pub struct Part {
     /// pgBackRest's ID of the archive that holds this part's WAL, such as `15-1`.
     pub archive: Option<String>,
     /// The periods between restores, oldest first. Empty if the timelines have not been read.
-    pub epochs: Vec<Epoch>,
+    pub incarnations: Vec<Incarnation>,
     /// The size of a WAL segment, or `None` if no backup shows it.
     pub segment_bytes: Option<u32>,
     /// The archive's segments, or none if they have not been listed.
     pub segments: std::sync::Arc<BTreeMap<String, WallTime>>,
     /// The WAL that is known not to be the owner's.
     pub foreign: Vec<Foreign>,
-    /// The timelines that may be the owner's just as well as that of the last epoch.
-    pub rivals: Vec<Timeline>,
+    /// The timelines that may be the owner's just as well as that of the last incarnation.
+    pub competing_timelines: Vec<Timeline>,
     /// The backups of other histories. They are not among `backups`.
     pub strays: Vec<BackupInfo>,
 }
@@ -192,7 +192,7 @@ impl Part {
     }
 
     /// Sorts the backups into the strays and those of the history that ends with `head`.
-    pub fn set_strays_apart(&mut self, head: &Epoch) {
+    pub fn set_strays_apart(&mut self, head: &Incarnation) {
         let is_stray = |made: &BackupInfo| {
             let last = Segment::at(
                 made.timeline,
@@ -200,19 +200,19 @@ impl Part {
                 self.segment_size().into(),
             );
             self.foreign.iter().any(|it| it.contains(last))
-                || (self.rivals.contains(&made.timeline) && !made.is_in(head))
+                || (self.competing_timelines.contains(&made.timeline) && !made.is_in(head))
         };
         (self.strays, self.backups) = self.all_backups().into_iter().cloned().partition(is_stray);
     }
 
     /// The part as a restore sees it for which a user has named the timeline of `head`. Whatever the archive has on that timeline is wanted.
     #[must_use]
-    pub fn as_named(&self, head: &Epoch) -> Part {
+    pub fn as_named(&self, head: &Incarnation) -> Part {
         let mut part = self.clone();
         let is_foreign = self.is_foreign(head.timeline);
         part.foreign
             .retain(|it| !is_foreign && it.timeline() != head.timeline);
-        part.rivals.clear();
+        part.competing_timelines.clear();
         part.set_strays_apart(head);
         part
     }
@@ -231,7 +231,10 @@ impl Part {
     /// The timelines among which a user has to choose, as text for users, or `None` if the history is clear.
     #[must_use]
     pub fn choices(&self) -> Option<String> {
-        let head = self.epochs.last().filter(|_| !self.rivals.is_empty())?;
+        let head = self
+            .incarnations
+            .last()
+            .filter(|_| !self.competing_timelines.is_empty())?;
         let describe = |timeline: &Timeline| {
             let own = self.arrivals().filter(|(it, _)| it.timeline == *timeline);
             match own.map(|(_, at)| at).max() {
@@ -243,7 +246,7 @@ impl Part {
             }
         };
         let all: Vec<String> = self
-            .rivals
+            .competing_timelines
             .iter()
             .chain([&head.timeline])
             .map(describe)
@@ -258,10 +261,14 @@ impl Part {
             return Vec::new();
         };
         let latest = newest.map_or(last.since(), |newest| newest.max(last.since()));
-        let range = |made: &BackupInfo, epoch: Option<&Epoch>| {
-            let since = epoch.and_then(|epoch| epoch.since).map(after);
-            let mut until = epoch.and_then(|epoch| epoch.until).unwrap_or(latest);
-            if let Some(gap) = epoch.and_then(|epoch| made.gap_in(epoch)) {
+        let range = |made: &BackupInfo, incarnation: Option<&Incarnation>| {
+            let since = incarnation
+                .and_then(|incarnation| incarnation.since)
+                .map(after);
+            let mut until = incarnation
+                .and_then(|incarnation| incarnation.until)
+                .unwrap_or(latest);
+            if let Some(gap) = incarnation.and_then(|incarnation| made.gap_in(incarnation)) {
                 // A recovery reaches a time only at a later commit.
                 until = until.min(WallTime(
                     gap.last_commit.filter(|_| gap.start >= made.end)?.0 - 1,
@@ -272,10 +279,10 @@ impl Part {
         };
         let mut ranges = Vec::new();
         for made in &self.backups {
-            match &self.epochs[..] {
+            match &self.incarnations[..] {
                 [] => ranges.extend(range(made, None)),
-                epochs => ranges.extend(
-                    epochs
+                incarnations => ranges.extend(
+                    incarnations
                         .iter()
                         .filter(|it| made.is_in(it))
                         .filter_map(|it| range(made, Some(it))),
@@ -290,9 +297,13 @@ impl Part {
     #[must_use]
     pub fn lost(&self) -> Vec<(&Gap, bool)> {
         let mut lost: Vec<(&Gap, bool)> = Vec::new();
-        for epoch in self.epochs.iter().rev() {
-            for gap in epoch.gaps.iter().filter(|gap| gap.cause == Cause::Lost) {
-                let is_open = |last: &BackupInfo| last.is_in(epoch) && last.start < gap.end;
+        for incarnation in self.incarnations.iter().rev() {
+            for gap in incarnation
+                .gaps
+                .iter()
+                .filter(|gap| gap.cause == Cause::Lost)
+            {
+                let is_open = |last: &BackupInfo| last.is_in(incarnation) && last.start < gap.end;
                 if lost.iter().all(|(known, _)| known.segment != gap.segment) {
                     lost.push((gap, !self.backups.last().is_some_and(is_open)));
                 }
@@ -849,7 +860,7 @@ mod tests {
             switch_point: Lsn(0x400_0000),
             reason: "before 2026-12-22 03:36:59+00".to_owned(),
         };
-        let epoch = |timeline, ancestors, since, until| Epoch {
+        let incarnation = |timeline, ancestors, since, until| Incarnation {
             timeline: Timeline(timeline),
             ancestors,
             since,
@@ -859,9 +870,9 @@ mod tests {
             gaps: Vec::new(),
             barred: Vec::new(),
         };
-        let epochs = vec![
-            epoch(1, Vec::new(), None, Some(at(30))),
-            epoch(2, vec![left], Some(at(30)), None),
+        let incarnations = vec![
+            incarnation(1, Vec::new(), None, Some(at(30))),
+            incarnation(2, vec![left], Some(at(30)), None),
         ];
         let made = |timeline, end, ended| BackupInfo {
             timeline: Timeline(timeline),
@@ -882,7 +893,7 @@ mod tests {
         ] {
             let part = Part {
                 backups,
-                epochs: epochs.clone(),
+                incarnations: incarnations.clone(),
                 ..Part::default()
             };
             assert_eq!(part.ranges(Some(at(60))), ranges);

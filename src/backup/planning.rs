@@ -4,7 +4,7 @@
 use chrono::{DateTime, Duration, TimeZone};
 
 use super::inventory::{BackupInfo, Inventory, Kind, Part, Repository};
-use super::timelines::Epoch;
+use super::timelines::Incarnation;
 use crate::config::Backup;
 use crate::config::backup::Schedule;
 use crate::types::WallTime;
@@ -34,10 +34,10 @@ pub fn next<Z: TimeZone>(backup: &Backup, there: &Repository, now: &DateTime<Z>)
     let has_gap = there
         .present()
         .is_some_and(|part| part.lost().iter().any(|(_, has_backup)| !has_backup));
-    let epoch = there.present().and_then(|part| part.epochs.last());
+    let incarnation = there.present().and_then(|part| part.incarnations.last());
     let has_only_strays =
         made.is_empty() && there.present().is_some_and(|it| !it.strays.is_empty());
-    if has_only_strays || (has_gap && epoch.is_some_and(|it| !it.barred.is_empty())) {
+    if has_only_strays || (has_gap && incarnation.is_some_and(|it| !it.barred.is_empty())) {
         return Some(Due {
             at: now.clone(),
             kind: Kind::Full,
@@ -47,7 +47,9 @@ pub fn next<Z: TimeZone>(backup: &Backup, there: &Repository, now: &DateTime<Z>)
     let at = match made.last() {
         None => now.clone(),
         Some(_) if has_gap => now.clone(),
-        Some(last) if epoch.is_some_and(|epoch| is_before(last, epoch)) => now.clone(),
+        Some(last) if incarnation.is_some_and(|incarnation| is_before(last, incarnation)) => {
+            now.clone()
+        }
         Some(last) => schedule.next_after(&in_zone(last.began, now)?)?,
     };
     // A missed backup is made at once.
@@ -57,11 +59,11 @@ pub fn next<Z: TimeZone>(backup: &Backup, there: &Repository, now: &DateTime<Z>)
 }
 
 /// Whether the cluster was restored after the backup `last`.
-fn is_before(last: &BackupInfo, epoch: &Epoch) -> bool {
-    let begun = epoch.restore().map(|(_, begun)| begun);
-    let is_older = !last.is_in(epoch) || begun.is_some_and(|begun| last.timeline < begun);
+fn is_before(last: &BackupInfo, incarnation: &Incarnation) -> bool {
+    let begun = incarnation.restore().map(|(_, begun)| begun);
+    let is_older = !last.is_in(incarnation) || begun.is_some_and(|begun| last.timeline < begun);
     // One backup after the restore is enough, even if the archive has a timeline that is not the cluster's.
-    is_older && epoch.opened.is_some_and(|opened| last.began < opened)
+    is_older && incarnation.opened.is_some_and(|opened| last.began < opened)
 }
 
 /// When the next trial restore is due. Returns `None` if trials are not scheduled or there is no backup.
@@ -252,7 +254,7 @@ mod tests {
         let nightly = backup(&[]);
         let wall = |text: &str| WallTime(at(text).timestamp_millis());
         let mut there = with(&[made(Kind::Full, "02 01:00")]);
-        there.parts[0].epochs.push(Epoch {
+        there.parts[0].incarnations.push(Incarnation {
             timeline: Timeline(2),
             ancestors: parse_history("1\t0/5000000\tbefore 2026-03-02 00:30:00+00").unwrap(),
             since: Some(wall("02 15:00")),

@@ -9,7 +9,7 @@ use crate::config::restore::{Restore, Target, TargetTimeline};
 use crate::inventory::{BackupInfo, Part};
 use crate::stanza::branch::{Branch, Foreign};
 use crate::stanza::succession::{self, Evidence, LastCommit};
-use crate::timelines::{Epoch, Tree};
+use crate::timelines::{Incarnation, Tree};
 use crate::timestamps;
 use crate::types::history::HistoryEntry;
 use crate::types::{Segment, Timeline};
@@ -19,7 +19,7 @@ use crate::wal::history::{Layout, Lineage};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Followed<'a> {
     /// A period of the owner's history.
-    Epoch(&'a Epoch),
+    Incarnation(&'a Incarnation),
     /// The history of a timeline that the user has named, whoever wrote it.
     Named(Timeline),
     /// The timeline of whichever backup suits the target.
@@ -50,40 +50,40 @@ pub fn choose<'a>(restore: &Restore, part: &'a Part) -> Result<Followed<'a>, NoT
     if let Some(choices) = part.choices().filter(|_| needs_owner) {
         return Err(NoTimeline::Ambiguous { choices });
     }
-    let epoch = match restore.timeline {
+    let incarnation = match restore.timeline {
         TargetTimeline::Current => None,
         TargetTimeline::Abandoned => Some(
-            part.epochs
+            part.incarnations
                 .iter()
                 .nth_back(1)
                 .ok_or(NoTimeline::NotRestored)?,
         ),
-        TargetTimeline::Latest | TargetTimeline::Number(_) => epoch_of_target(restore, part),
+        TargetTimeline::Latest | TargetTimeline::Number(_) => incarnation_of_target(restore, part),
     };
-    Ok(epoch.map_or(Followed::OfBackup, Followed::Epoch))
+    Ok(incarnation.map_or(Followed::OfBackup, Followed::Incarnation))
 }
 
-/// The epoch that contains the target, for a restore that names no timeline. A target time refers to the cluster as it was at that time, even if a
+/// The incarnation that contains the target, for a restore that names no timeline. A target time refers to the cluster as it was at that time, even if a
 /// later restore abandoned that history. Returns `None` if the timelines are not known.
-fn epoch_of_target<'a>(restore: &Restore, part: &'a Part) -> Option<&'a Epoch> {
+fn incarnation_of_target<'a>(restore: &Restore, part: &'a Part) -> Option<&'a Incarnation> {
     let named = restore.backup.as_ref();
     let named = named.and_then(|label| part.backups.iter().find(|made| made.label == *label));
-    let suits = |epoch: &&Epoch| {
+    let suits = |incarnation: &&Incarnation| {
         let is_its_time = match &restore.target {
-            // The ends of an epoch are whole milliseconds, and a target has microseconds.
+            // The ends of an incarnation are whole milliseconds, and a target has microseconds.
             Target::Time(time) => [*time, *time + chrono::TimeDelta::microseconds(999)]
                 .into_iter()
-                .all(|time| epoch.contains(timestamps::wall(time))),
+                .all(|time| incarnation.contains(timestamps::wall(time))),
             Target::End
             | Target::Name(_)
             | Target::Position(_)
             | Target::Transaction(_)
             | Target::Backup(_) => true,
         };
-        is_its_time && named.is_none_or(|made| made.is_in(epoch))
+        is_its_time && named.is_none_or(|made| made.is_in(incarnation))
     };
-    let epochs = part.epochs.iter();
-    epochs.rev().find(suits).or(part.epochs.last())
+    let incarnations = part.incarnations.iter();
+    incarnations.rev().find(suits).or(part.incarnations.last())
 }
 
 /// Returns the restore as it must be given to PostgreSQL when it starts from this backup. The timeline is pinned, because newer ones may exist by the
@@ -92,22 +92,24 @@ fn epoch_of_target<'a>(restore: &Restore, part: &'a Part) -> Option<&'a Epoch> {
 pub fn with_pinned_timeline(
     restore: &Restore,
     made: &BackupInfo,
-    epoch: Option<&Epoch>,
+    incarnation: Option<&Incarnation>,
 ) -> Restore {
     let mut settled = restore.clone();
-    let Some(epoch) = epoch else {
+    let Some(incarnation) = incarnation else {
         return settled;
     };
-    settled.timeline =
-        match epoch.timeline == made.timeline || matches!(restore.target, Target::Backup(_)) {
-            // The archive of a copied cluster lacks the history file of its first timeline.
-            true => TargetTimeline::Current,
-            false => TargetTimeline::Number(epoch.timeline),
-        };
-    if let (Target::End, None, Some((left, _))) = (&restore.target, &epoch.newest, epoch.restore())
+    settled.timeline = match incarnation.timeline == made.timeline
+        || matches!(restore.target, Target::Backup(_))
+    {
+        // The archive of a copied cluster lacks the history file of its first timeline.
+        true => TargetTimeline::Current,
+        false => TargetTimeline::Number(incarnation.timeline),
+    };
+    if let (Target::End, None, Some((switch, _))) =
+        (&restore.target, &incarnation.newest, incarnation.restore())
     {
         // The archive has no WAL from after the restore. Without a target, PostgreSQL would replay the WAL that the restore abandoned.
-        settled.target = Target::Position(left.switch_point);
+        settled.target = Target::Position(switch.switch_point);
         settled.inclusive = false;
     }
     settled
@@ -134,7 +136,7 @@ pub enum Missing {
     LastCommit(Segment),
 }
 
-/// Returns the part with the owner's epochs, the timelines that compete with them, and the WAL and backups of other clusters set apart.
+/// Returns the part with the owner's incarnations, the timelines that compete with them, and the WAL and backups of other clusters set apart.
 ///
 /// # Errors
 /// Names the next file that `archive` lacks.
@@ -144,27 +146,31 @@ pub fn trace_history(archive: &Archive<'_>, part: &Part) -> Result<Part, Missing
         .branch
         .map(|it| it.foreign.clone())
         .unwrap_or_default();
-    let mut epochs = archive.epochs(&mut part)?;
+    let mut incarnations = archive.incarnations(&mut part)?;
     let recorded = archive.branch.map(|it| it.lineage.clone());
-    let lineages = epochs
+    let lineages = incarnations
         .last()
-        .map(Epoch::lineage)
+        .map(Incarnation::lineage)
         .into_iter()
         .chain(recorded);
     if let Some(own) = lineages.max_by_key(Lineage::timeline) {
         archive.add_foreign_timelines(&own, &mut part)?;
-        epochs = archive.epochs(&mut part)?;
+        incarnations = archive.incarnations(&mut part)?;
     }
-    if let Some(head) = epochs.last() {
-        part.rivals = archive.rivals(archive.branch, head.lineage(), &part)?;
-        part.rivals
-            .extend(archive.disputed.filter(|it| !part.rivals.contains(it)));
+    if let Some(head) = incarnations.last() {
+        part.competing_timelines =
+            archive.competing_timelines(archive.branch, head.lineage(), &part)?;
+        part.competing_timelines.extend(
+            archive
+                .disputed
+                .filter(|it| !part.competing_timelines.contains(it)),
+        );
         part.set_strays_apart(head);
     }
-    for epoch in &mut epochs {
-        epoch.bar(&part.foreign);
+    for incarnation in &mut incarnations {
+        incarnation.bar(&part.foreign);
     }
-    part.epochs = epochs;
+    part.incarnations = incarnations;
     Ok(part)
 }
 
@@ -174,9 +180,9 @@ impl Archive<'_> {
         Ok(ancestors.ok_or(Missing::History(timeline))?)
     }
 
-    /// The owner's epochs, oldest first. Adds the timelines that it passes over to the part's foreign WAL.
-    fn epochs(&self, part: &mut Part) -> Result<Vec<Epoch>, Missing> {
-        let (tree, mut epochs) = (self.tree, Vec::new());
+    /// The owner's incarnations, oldest first. Adds the timelines that it passes over to the part's foreign WAL.
+    fn incarnations(&self, part: &mut Part) -> Result<Vec<Incarnation>, Missing> {
+        let (tree, mut incarnations) = (self.tree, Vec::new());
         let mut next = tree.newest();
         while let Some(timeline) = next {
             next = tree.before(timeline);
@@ -188,16 +194,16 @@ impl Archive<'_> {
             if self.highest.is_none_or(|highest| timeline <= highest)
                 && succession::is_candidate(self.branch, &Lineage::new(ancestors, timeline))
             {
-                let until = epochs.last().and_then(Epoch::end_of_previous);
-                let epoch = tree.epoch(timeline, ancestors.to_vec(), until);
-                next = tree.previous(&epoch);
-                epochs.push(epoch);
+                let until = incarnations.last().and_then(Incarnation::end_of_previous);
+                let incarnation = tree.incarnation(timeline, ancestors.to_vec(), until);
+                next = tree.previous(&incarnation);
+                incarnations.push(incarnation);
             } else {
                 part.foreign.push(Foreign::whole(timeline));
             }
         }
-        epochs.reverse();
-        Ok(epochs)
+        incarnations.reverse();
+        Ok(incarnations)
     }
 
     /// Adds the earlier timelines to the part's foreign WAL that have branched off `own` while that went on.
@@ -211,7 +217,7 @@ impl Archive<'_> {
             let is_shared = |it: &Timeline| own.has(*it) && lineage.has(*it);
             if !ancestors.is_empty()
                 && self
-                    .rivals(None, lineage.clone(), part)?
+                    .competing_timelines(None, lineage.clone(), part)?
                     .iter()
                     .any(is_shared)
             {
@@ -221,7 +227,7 @@ impl Archive<'_> {
         Ok(())
     }
 
-    fn rivals(
+    fn competing_timelines(
         &self,
         branch: Option<&Branch>,
         head: Lineage,
@@ -236,6 +242,6 @@ impl Archive<'_> {
             segments: &segments.collect(),
             commits: &self.commits,
         };
-        succession::rivals(branch, &head, evidence).map_err(Missing::LastCommit)
+        succession::competing_timelines(branch, &head, evidence).map_err(Missing::LastCommit)
     }
 }

@@ -365,8 +365,8 @@ impl BackupWorker {
         let report = self.report.borrow();
         let parts = report.inventory.iter().flat_map(Inventory::present);
         let mut gaps = parts
-            .flat_map(|part| &part.epochs)
-            .flat_map(|epoch| &epoch.gaps);
+            .flat_map(|part| &part.incarnations)
+            .flat_map(|incarnation| &incarnation.gaps);
         report.archive.as_ref().is_some_and(|it| it.waiting > 1)
             || gaps.any(|gap| gap.cause == crate::timelines::Cause::Pending)
     }
@@ -419,7 +419,8 @@ impl BackupWorker {
         let address = Address::of(backup, &settings.data_dir);
         let view = self.context.view.get();
         let mut inventory =
-            scan::survey(&address, &mut self.histories, &role::reader(&*view)).await?;
+            scan::read_inventory(&address, &mut self.histories, &role::cluster_facts(&*view))
+                .await?;
         self.last_commits
             .fill_in(&address, settings, &mut inventory)
             .await;

@@ -1,7 +1,7 @@
 //! The tree of timelines in an archive, and which timeline the cluster was on at each time.
 //!
 //! Every failover and every restore starts a new timeline. After a failover, the cluster keeps all its data. After a restore it does not: the changes
-//! after the target stay on the abandoned timeline, from which they can still be restored. The cluster's history is therefore divided into epochs,
+//! after the target stay on the abandoned timeline, from which they can still be restored. The cluster's history is therefore divided into incarnations,
 //! which are the periods between restores.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,7 +28,7 @@ pub fn by_restore(history: &str) -> Option<String> {
     Some(format!("{history}{RESTORE_REASON}\n"))
 }
 
-/// Removes the timelines that a recovery has not reached from a history file ([`left_in_order`]). pg_rewind would look for WAL on them. Returns
+/// Removes the timelines that a recovery has not reached from a history file ([`with_ordered_switch_points`]). pg_rewind would look for WAL on them. Returns
 /// `None` if there is none.
 #[must_use]
 pub fn without_unreached(history: &str) -> Option<String> {
@@ -38,16 +38,16 @@ pub fn without_unreached(history: &str) -> Option<String> {
         .filter(|line| entry(line).is_some())
         .collect();
     let last = entry(lines.pop()?)?;
-    let mut left = None;
+    let mut parent = None;
     while let Some(earlier) = lines
         .last()
         .and_then(|line| entry(line))
         .filter(|it| it.switch_point > last.switch_point)
     {
-        left = Some(earlier.timeline);
+        parent = Some(earlier.timeline);
         lines.pop();
     }
-    let last = format!("{}\t{}\t{}\n", left?.0, last.switch_point, last.reason);
+    let last = format!("{}\t{}\t{}\n", parent?.0, last.switch_point, last.reason);
     lines.push(&last);
     Some(lines.join("\n"))
 }
@@ -69,22 +69,22 @@ pub fn with_last_commit(history: &str, at: WallTime) -> String {
 
 /// The period of a cluster's history between two restores.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Epoch {
-    /// The epoch's last timeline.
+pub struct Incarnation {
+    /// The incarnation's last timeline.
     pub timeline: Timeline,
     /// The ancestors of `timeline`, with their switch points.
     pub ancestors: Vec<HistoryEntry>,
-    /// When the history file of the restore that began this epoch was archived, or `None` for the cluster's first epoch.
+    /// When the history file of the restore that began this incarnation was archived, or `None` for the cluster's first incarnation.
     pub since: Option<WallTime>,
     /// The last restorable time before the next restore.
     pub until: Option<WallTime>,
-    /// When the history file of the epoch's last timeline was archived.
+    /// When the history file of the incarnation's last timeline was archived.
     pub opened: Option<WallTime>,
-    /// The archive folder with the epoch's newest WAL, or `None` if it has no WAL yet.
+    /// The archive folder with the incarnation's newest WAL, or `None` if it has no WAL yet.
     pub newest: Option<String>,
-    /// The WAL that the archive lacks on the way to the epoch's end, oldest first.
+    /// The WAL that the archive lacks on the way to the incarnation's end, oldest first.
     pub gaps: Vec<Gap>,
-    /// The names on this epoch's timelines under which the archive has another history.
+    /// The names on this incarnation's timelines under which the archive has another history.
     pub barred: Vec<Foreign>,
 }
 
@@ -112,8 +112,8 @@ pub enum Cause {
     Expired,
 }
 
-impl Epoch {
-    /// Whether this WAL position is in the epoch's history, so that a recovery can continue from it to the end of the epoch.
+impl Incarnation {
+    /// Whether this WAL position is in the incarnation's history, so that a recovery can continue from it to the end of the incarnation.
     #[must_use]
     pub fn has(&self, timeline: Timeline, position: Lsn) -> bool {
         let is_before = |it: &HistoryEntry| it.timeline == timeline && position <= it.switch_point;
@@ -125,7 +125,7 @@ impl Epoch {
         Lineage::new(&self.ancestors, self.timeline)
     }
 
-    /// Notes those of `foreign` that are on this epoch's timelines.
+    /// Notes those of `foreign` that are on this incarnation's timelines.
     pub fn bar(&mut self, foreign: &[Foreign]) {
         self.barred = foreign
             .iter()
@@ -134,19 +134,19 @@ impl Epoch {
             .collect();
     }
 
-    /// Whether the cluster was in this epoch at the given time.
+    /// Whether the cluster was in this incarnation at the given time.
     #[must_use]
     pub fn contains(&self, at: WallTime) -> bool {
         self.since.is_none_or(|since| after(since) <= at)
             && self.until.is_none_or(|until| at <= until)
     }
 
-    /// The `until` of the epoch before this one.
+    /// The `until` of the incarnation before this one.
     #[must_use]
     pub fn end_of_previous(&self) -> Option<WallTime> {
         let noted = self
             .restore()
-            .and_then(|(left, _)| left.reason.split_once(ABANDONED_AT_SEPARATOR));
+            .and_then(|(switch, _)| switch.reason.split_once(ABANDONED_AT_SEPARATOR));
         let noted = noted.and_then(|(_, at)| chrono::DateTime::parse_from_rfc3339(at.trim()).ok());
         self.since
             .into_iter()
@@ -171,7 +171,7 @@ pub fn after(second: WallTime) -> WallTime {
 ///
 /// If a recovery stops before it reaches its target timeline, PostgreSQL records the stop as that timeline's switch point. It keeps the switch points
 /// of the earlier timelines, although they are later in the WAL.
-fn left_in_order(mut ancestors: Vec<HistoryEntry>) -> Vec<HistoryEntry> {
+fn with_ordered_switch_points(mut ancestors: Vec<HistoryEntry>) -> Vec<HistoryEntry> {
     let mut next = Lsn(u64::MAX);
     for entry in ancestors.iter_mut().rev() {
         entry.switch_point = entry.switch_point.min(next);
@@ -333,29 +333,29 @@ impl Tree {
         self.histories.get(&timeline).copied()
     }
 
-    /// The epoch that ends with this timeline. `until` is the last restorable time before the next epoch.
+    /// The incarnation that ends with this timeline. `until` is the last restorable time before the next incarnation.
     #[must_use]
-    pub fn epoch(
+    pub fn incarnation(
         &self,
         timeline: Timeline,
         ancestors: Vec<HistoryEntry>,
         until: Option<WallTime>,
-    ) -> Epoch {
-        let ancestors = left_in_order(ancestors);
+    ) -> Incarnation {
+        let ancestors = with_ordered_switch_points(ancestors);
         let restore = restore(&ancestors, timeline);
         let begun = restore.map(|(_, begun)| begun);
-        let of_epoch = ancestors.iter().map(|it| it.timeline);
-        let mut of_epoch: Vec<Timeline> = of_epoch
+        let of_incarnation = ancestors.iter().map(|it| it.timeline);
+        let mut of_incarnation: Vec<Timeline> = of_incarnation
             .chain([timeline])
             .filter(|it| begun.is_none_or(|begun| *it >= begun))
             .collect();
-        of_epoch.reverse();
-        Epoch {
+        of_incarnation.reverse();
+        Incarnation {
             timeline,
             since: begun.and_then(|begun| self.histories.get(&begun).copied()),
             until,
             opened: self.history_archived_at(timeline),
-            newest: of_epoch
+            newest: of_incarnation
                 .iter()
                 .find_map(|it| self.last_folder(*it))
                 .map(str::to_owned),
@@ -365,10 +365,10 @@ impl Tree {
         }
     }
 
-    /// The last timeline of the previous epoch, or `None` if `epoch` is the first in the archive.
+    /// The last timeline of the previous incarnation, or `None` if `incarnation` is the first in the archive.
     #[must_use]
-    pub fn previous(&self, epoch: &Epoch) -> Option<Timeline> {
-        self.before(epoch.restore()?.1)
+    pub fn previous(&self, incarnation: &Incarnation) -> Option<Timeline> {
+        self.before(incarnation.restore()?.1)
     }
 }
 
@@ -400,23 +400,23 @@ mod tests {
         parse_history(text).unwrap()
     }
 
-    fn epochs() -> Vec<Epoch> {
+    fn incarnations() -> Vec<Incarnation> {
         let tree = Tree::read(LISTED).unwrap();
-        let (mut epochs, mut until) = (Vec::new(), None);
+        let (mut incarnations, mut until) = (Vec::new(), None);
         let mut next = tree.newest();
         while let Some(timeline) = next {
-            let epoch = tree.epoch(timeline, history(timeline), until);
-            until = epoch.end_of_previous();
-            next = tree.previous(&epoch);
-            epochs.insert(0, epoch);
+            let incarnation = tree.incarnation(timeline, history(timeline), until);
+            until = incarnation.end_of_previous();
+            next = tree.previous(&incarnation);
+            incarnations.insert(0, incarnation);
         }
-        epochs
+        incarnations
     }
 
     #[test]
     fn the_life_of_a_cluster_is_cut_at_its_restores() {
-        let epochs = epochs();
-        let seen: Vec<_> = epochs
+        let incarnations = incarnations();
+        let seen: Vec<_> = incarnations
             .iter()
             .map(|it| (it.timeline.0, it.since, it.until, it.newest.as_deref()))
             .collect();
@@ -429,10 +429,10 @@ mod tests {
                 (5, at(50), None, None),
             ]
         );
-        // A failover stays within its epoch. WAL after a restore's switch point is not in the new epoch's history.
+        // A failover stays within its incarnation. WAL after a restore's switch point is not in the new incarnation's history.
         let has = |timeline, position| {
-            let has = |it: &Epoch| it.has(Timeline(timeline), Lsn(position));
-            epochs.iter().map(has).collect::<Vec<_>>()
+            let has = |it: &Incarnation| it.has(Timeline(timeline), Lsn(position));
+            incarnations.iter().map(has).collect::<Vec<_>>()
         };
         assert_eq!(has(1, 0x600_0000), [true, false, false]);
         assert_eq!(has(1, 0x300_0000), [true; 3]);
@@ -443,8 +443,8 @@ mod tests {
     fn nothing_is_offered_between_the_last_commit_and_the_restore() {
         let tree = Tree::read(LISTED).unwrap();
         let text = with_last_commit("1\t0/4000000\tafter LSN 0/4000000\n\n", WallTime(47_250));
-        let restored = tree.epoch(Timeline(5), parse_history(&text).unwrap(), None);
-        let left = tree.epoch(
+        let restored = tree.incarnation(Timeline(5), parse_history(&text).unwrap(), None);
+        let left = tree.incarnation(
             Timeline(4),
             history(Timeline(4)),
             restored.end_of_previous(),
@@ -459,8 +459,8 @@ mod tests {
             "1\t0/5000000\tbefore 2026-12-22\n\n2\t0/6000000\tno recovery target specified\n";
         let tree = Tree::read(LISTED).unwrap();
         let begun = |text: &str| {
-            let epoch = tree.epoch(Timeline(4), parse_history(text).unwrap(), None);
-            epoch.restore().map(|(_, begun)| begun)
+            let incarnation = tree.incarnation(Timeline(4), parse_history(text).unwrap(), None);
+            incarnation.restore().map(|(_, begun)| begun)
         };
         assert_eq!(begun(promoted), Some(Timeline(2)));
         let restored = by_restore(promoted).unwrap();
@@ -474,8 +474,8 @@ mod tests {
         let history =
             "1\t0/8000000\tno recovery target specified\n2\t0/5000000\tafter LSN 0/5000000\n";
         let tree = Tree::read(LISTED).unwrap();
-        let epoch = tree.epoch(Timeline(3), parse_history(history).unwrap(), None);
-        let has = |timeline, position| epoch.has(Timeline(timeline), Lsn(position));
+        let incarnation = tree.incarnation(Timeline(3), parse_history(history).unwrap(), None);
+        let has = |timeline, position| incarnation.has(Timeline(timeline), Lsn(position));
         assert!(has(1, 0x500_0000));
         assert!(!has(1, 0x600_0000));
         assert!(!has(2, 0x900_0000));

@@ -101,7 +101,7 @@ impl Pooler {
             let served = self.serve().await;
             self.surroundings.counters.record(None);
             match served {
-                // PgBouncer was stopped because its new settings need a restart, or its member is cut off.
+                // PgBouncer was stopped because its new settings need a restart, or its member is partitioned.
                 Ok(()) => continue,
                 Err(error) => {
                     if clock::now().since(started) >= BACKOFF_RESET_UPTIME {
@@ -153,7 +153,7 @@ impl Pooler {
         let mut primary = self.surroundings.primary.clone();
         let is_on_purpose = tokio::select! {
             // Its clients would wait for minutes, while another member could serve them.
-            Ok(_) = primary.wait_for(|it| *it == Primary::CutOff) => true,
+            Ok(_) = primary.wait_for(|it| *it == Primary::Partitioned) => true,
             () = instance.exited() => false,
             () = follow_primary(instance, self.surroundings.clone()) => false,
             () = self.upkeep.maintain(&program, instance, start) => true,

@@ -10,10 +10,10 @@
 mod cancel;
 pub mod clients;
 pub mod counters;
-mod cut_off;
 mod follow;
 mod forward;
 pub mod loopback;
+mod partition;
 mod protocol;
 pub mod report;
 mod routing;
@@ -269,8 +269,8 @@ fn run(
         let mut quit = signal(SignalKind::quit())?;
         // Without a handler, SIGHUP would end the process and every session with it.
         let hangups = signal(SignalKind::hangup())?;
-        if let Some((edition, production)) = certificates {
-            tokio::spawn(issued::keep(production, edition));
+        if let Some((generation, production)) = certificates {
+            tokio::spawn(issued::keep(production, generation));
         }
         if agent.is_some() {
             tokio::spawn(figures.loopback.clone().watch(Arc::new(config.clone())));

@@ -11,8 +11,8 @@ mod fault;
 mod network;
 mod ports;
 mod process;
+mod statuses;
 mod supervisor;
-mod survey;
 mod unix_socket;
 mod variables;
 

@@ -260,7 +260,7 @@ pub struct Member {
     pub disconnected: BTreeSet<MemberName>,
     /// Identifies the process that wrote this document (not in Patroni). Two processes with one name would take the leader key from each other.
     pub instance: Option<String>,
-    /// Whether the member has cut itself off from the leader's WAL. With [`WalLink::Cut`] it asks the leader to readmit it.
+    /// Whether the member has stopped receiving the leader's WAL. With [`WalLink::Stopped`] it asks the leader to readmit it.
     pub wal_link: WalLink,
     /// The member's replication slot, if its name is not the one derived from the member's name (not in Patroni).
     pub slot: Option<String>,
@@ -307,17 +307,17 @@ impl std::fmt::Display for Failure {
     }
 }
 
-/// Whether a member has cut itself off from the leader's WAL, so that the leader can be replaced before its lease ends (`ha::election::takeover`). Patroni
+/// Whether a member has stopped receiving the leader's WAL, so that the leader can be replaced before its lease ends (`ha::election::takeover`). Patroni
 /// does not have this field and ignores it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum WalLink {
-    /// The member does not take part: it cannot be cut off, or the setting is off.
+    /// The member does not take part: it cannot stop receiving, or the setting is off.
     #[default]
     Unknown,
-    /// The member takes part and is not cut off from its upstream.
+    /// The member takes part and has not stopped receiving from its upstream.
     Kept,
     /// The member receives no WAL as long as `sync` has this revision.
-    Cut(Revision),
+    Stopped(Revision),
 }
 
 /// Old and new value of a setting that waits for a restart.
@@ -424,7 +424,7 @@ pub struct Waypoint {
     pub synchronous: bool,
 }
 
-/// The `primaries` document: what must be remembered about primaries that may be gone or cut off. Patroni ignores it.
+/// The `primaries` document: what must be remembered about primaries that may be gone or partitioned. Patroni ignores it.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Primaries {
     /// The revision. It is present even when the content is unreadable.
@@ -487,8 +487,9 @@ pub struct SyncState {
     pub quorum: u32,
     /// Synchronous standbys, or voters in quorum mode; sorted.
     pub standbys: Vec<MemberName>,
-    /// Counts how often the same content was written again, because some stores keep the revision of an unchanged document (not in Patroni).
-    pub edition: u64,
+    /// Counts how often the same content was written again, because some stores keep the revision of an unchanged document (not in Patroni). It is stored
+    /// as `edition`.
+    pub generation: u64,
 }
 
 /// The `tenure` document, which lists the members whose answers a leader needs in order to take writes (`ha::writing::members_lease`). Patroni ignores it.
@@ -499,8 +500,8 @@ pub struct Tenure {
     pub session: Option<String>,
     /// The process that wrote this. A later one under the same name may be a program that does not know these terms.
     pub instance: Option<String>,
-    /// Grows with each write by a leader.
-    pub edition: u64,
+    /// Grows with each write by a leader. It is stored as `edition`.
+    pub generation: u64,
     /// The members whose answers count. If there are none, only the store's lease limits the leader.
     pub heard_by: BTreeSet<MemberName>,
     /// How long the leader must have been silent before it is replaced.
@@ -512,7 +513,7 @@ pub struct Tenure {
 /// What a member reports about its part in the members' lease.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Grant {
-    /// The member extends no lease of this edition of `tenure` or an earlier one.
+    /// The member extends no lease of this generation of `tenure` or an earlier one.
     pub closed: u64,
     /// The time since the member last extended a lease.
     pub age: Duration,

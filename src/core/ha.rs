@@ -29,7 +29,7 @@ mod work;
 mod writing;
 
 pub use decision::{Decision, Step, Why};
-pub use election::best_copy::holdings;
+pub use election::best_copy::member_state;
 pub use election::former_store::is_in_use as is_store_in_use;
 pub use election::race::passed_over;
 pub use eligibility::{Effect, Eligibility, Reason, Route};
@@ -185,7 +185,9 @@ fn stopped(turn: &mut Turn<'_>, cluster: &crate::cluster::Cluster, crashed: bool
         .or_else(|| standby::start(turn, cluster))
         .unwrap_or_else(|| match &cluster.leader {
             _ if turn.leads => recovery::lead(turn, cluster, crashed),
-            Some(_) if takeover::is_cut_off(turn, cluster) => rejoin::start_without_upstream(turn),
+            Some(_) if takeover::has_stopped_receiving(turn, cluster) => {
+                rejoin::start_without_upstream(turn)
+            }
             // That promotion may never end, and its member gives the key up only to servers that run.
             Some(_) if cluster.leader_member().is_some_and(is_stuck) => {
                 rejoin::start_without_upstream(turn)
@@ -225,8 +227,10 @@ fn running_standby(turn: &mut Turn<'_>, cluster: &crate::cluster::Cluster) -> (S
             standby::lead(turn, cluster).unwrap_or_else(|| leader::standby(turn, cluster))
         }
         (Some(vacancy), _) => match race::as_standby(turn, cluster, &vacancy) {
-            verdict @ (Step::Rest, _) => standby::without_leader(turn, cluster).unwrap_or(verdict),
-            verdict => verdict,
+            decision @ (Step::Rest, _) => {
+                standby::without_leader(turn, cluster).unwrap_or(decision)
+            }
+            decision => decision,
         },
         (None, Some(leader)) => best_copy::compare_left_behind(turn, cluster)
             .or_else(|| takeover::try_take_over(turn, cluster, leader))

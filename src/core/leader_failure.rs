@@ -1,5 +1,5 @@
-//! The one verdict on a leader: does it serve? Its heartbeats carry the answer, and its standbys cut it off if it does not
-//! (docs/development/fast-failover.md). The verdict decides only when a take-over is tried, so a wrong one loses no commit.
+//! A leader that cannot complete commits reports that in its heartbeats, and its standbys then stop receiving from it
+//! (docs/development/fast-failover.md). The report decides only when a take-over is tried, so a wrong one loses no commit.
 
 use std::fmt;
 use std::time::Duration;
@@ -18,7 +18,7 @@ pub const THROTTLED: &str = "throttled";
 
 /// What keeps a leader's commits from completing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Ailment {
+pub enum LeaderFailure {
     DiskHangs,
     ServerHangs,
     VolumeFull,
@@ -26,22 +26,22 @@ pub enum Ailment {
     DatabaseBroken,
 }
 
-impl Ailment {
+impl LeaderFailure {
     /// Its name in a heartbeat.
     #[must_use]
     pub fn word(self) -> &'static str {
         match self {
-            Ailment::DiskHangs => "disk-hangs",
-            Ailment::ServerHangs => "server-hangs",
-            Ailment::VolumeFull => "volume-full",
-            Ailment::VolumeReadOnly => "volume-read-only",
-            Ailment::DatabaseBroken => "database-broken",
+            LeaderFailure::DiskHangs => "disk-hangs",
+            LeaderFailure::ServerHangs => "server-hangs",
+            LeaderFailure::VolumeFull => "volume-full",
+            LeaderFailure::VolumeReadOnly => "volume-read-only",
+            LeaderFailure::DatabaseBroken => "database-broken",
         }
     }
 
     #[must_use]
-    pub fn parse(word: &str) -> Option<Ailment> {
-        use Ailment::{DatabaseBroken, DiskHangs, ServerHangs, VolumeFull, VolumeReadOnly};
+    pub fn parse(word: &str) -> Option<LeaderFailure> {
+        use LeaderFailure::{DatabaseBroken, DiskHangs, ServerHangs, VolumeFull, VolumeReadOnly};
         [
             DiskHangs,
             ServerHangs,
@@ -56,37 +56,37 @@ impl Ailment {
     /// Whether arriving WAL disproves it. With the others, some commits may still complete.
     #[must_use]
     pub fn stops_wal(self) -> bool {
-        matches!(self, Ailment::DiskHangs | Ailment::ServerHangs)
+        matches!(self, LeaderFailure::DiskHangs | LeaderFailure::ServerHangs)
     }
 }
 
-impl fmt::Display for Ailment {
+impl fmt::Display for LeaderFailure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Ailment::DiskHangs => "its disk completes no writes",
-            Ailment::ServerHangs => "its PostgreSQL stands still",
-            Ailment::VolumeFull => "its volume is full",
-            Ailment::VolumeReadOnly => "its volume refuses writes",
-            Ailment::DatabaseBroken => "the application's database cannot be opened there",
+            LeaderFailure::DiskHangs => "its disk completes no writes",
+            LeaderFailure::ServerHangs => "its PostgreSQL stands still",
+            LeaderFailure::VolumeFull => "its volume is full",
+            LeaderFailure::VolumeReadOnly => "its volume refuses writes",
+            LeaderFailure::DatabaseBroken => "the application's database cannot be opened there",
         })
     }
 }
 
-/// A leader does not serve.
+/// A leader's report that it does not serve.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Verdict {
-    pub ailment: Ailment,
-    /// When this member first knew of the ailment.
+pub struct FailureReport {
+    pub failure: LeaderFailure,
+    /// When this member first knew of the failure.
     pub since: Moment,
-    /// The member that holds this verdict has the ailment too.
+    /// The member that holds this report has the failure too.
     pub is_shared: bool,
 }
 
-/// The verdicts that a member knows.
+/// The failure reports that a member knows.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Verdicts {
+pub struct FailureReports {
     /// This leader's heartbeats say that it does not serve.
-    pub own: Option<Verdict>,
+    pub own: Option<FailureReport>,
     /// The heartbeats of this standby's leader say so, and a trial has shown whether the standby is better off.
-    pub leader: Option<(MemberName, Verdict)>,
+    pub leader: Option<(MemberName, FailureReport)>,
 }

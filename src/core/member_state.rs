@@ -4,8 +4,8 @@
 //! therefore ask each other directly, from their first moment. That is the *roll call*. [`opening`] decides by it whether a member's node joins the
 //! store, and `ha::election::best_copy` whether the member creates a database or leads.
 
-pub mod claims;
 pub mod opening;
+pub mod successors;
 pub mod wire;
 
 use std::collections::BTreeSet;
@@ -25,7 +25,7 @@ pub fn poll_interval(waited: Duration) -> Duration {
 
 /// What one member holds.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Holdings {
+pub struct MemberState {
     pub data: Data,
     /// `None` if the member's node has never been part of a store, or the store is an external one.
     pub store: Option<StoreCopy>,
@@ -36,7 +36,7 @@ pub struct Holdings {
     pub is_unopposed: bool,
 }
 
-/// What a member keeps beside its copy of the store, in order to judge [`claims`] after a restart.
+/// What a member keeps beside its copy of the store, in order to judge [`successors`] after a restart.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Notes {
     /// When the member last served, or continued alone.
@@ -116,12 +116,12 @@ pub struct LogHistory {
 pub struct RollCall {
     /// This member's entry in the list.
     pub host: String,
-    pub own: Holdings,
+    pub own: MemberState,
     /// The other entries, each with its answer unless the member is away.
-    pub others: Vec<(String, Option<Holdings>)>,
+    pub others: Vec<(String, Option<MemberState>)>,
 }
 
-impl Holdings {
+impl MemberState {
     /// Whether the member is part of a running cluster whose store has a majority.
     #[must_use]
     pub fn serves(&self) -> bool {
@@ -213,7 +213,7 @@ impl LogHistory {
 
 impl RollCall {
     /// The other members that have answered.
-    pub fn answers(&self) -> impl Iterator<Item = (&str, &Holdings)> + Clone {
+    pub fn answers(&self) -> impl Iterator<Item = (&str, &MemberState)> + Clone {
         (self.others.iter()).filter_map(|(host, answer)| Some((host.as_str(), answer.as_ref()?)))
     }
 
@@ -234,7 +234,7 @@ impl RollCall {
     }
 
     /// The other members whose answers fit `which`, where `None` stands for a member that is away.
-    pub fn hosts(&self, which: impl Fn(Option<&Holdings>) -> bool) -> Hosts {
+    pub fn hosts(&self, which: impl Fn(Option<&MemberState>) -> bool) -> Hosts {
         let fitting = self.others.iter().filter(|(_, it)| which(it.as_ref()));
         Hosts(fitting.map(|(host, _)| host.clone()).collect())
     }

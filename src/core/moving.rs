@@ -7,7 +7,7 @@
 //! - The source's fence is set or lifted only through the session of [`Step::Lock`], and only after a [`Step::Record`] that followed that lock. Taking
 //!   the lock ends the last holder's session, so a late statement of the last holder fails.
 //!
-//! The exception is [`Wish::TakeOver`], for a source that is lost. There the operator vouches that it stays stopped, and it is fenced if it returns.
+//! The exception is [`Action::TakeOver`], for a source that is lost. There the operator vouches that it stays stopped, and it is fenced if it returns.
 
 use serde_json::{Map, Value, json};
 
@@ -249,7 +249,7 @@ pub fn check_change(
 
 /// What a user asks for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Wish {
+pub enum Action {
     /// Say what the source's logins would find different here.
     Compare,
     /// Do all of a cutover that needs no fence.
@@ -311,7 +311,7 @@ const GIVE_UP: &[Step] = &[
     Step::Record(Phase::Following),
 ];
 
-/// The first record keeps the wish while the source is unreachable.
+/// The first record keeps the request while the source is unreachable.
 const CANCEL: &[Step] = &[
     Step::Record(Phase::Cancelling),
     Step::Lock,
@@ -369,58 +369,59 @@ pub fn retreat(route: Route) -> &'static [Step] {
     }
 }
 
-/// The steps that fulfil a wish.
+/// The steps of an action.
 ///
 /// # Errors
-/// Says why the wish cannot be fulfilled in this phase.
-pub fn plan(phase: Phase, wish: Wish) -> Result<&'static [Step], &'static str> {
+/// Says why the action cannot be taken in this phase.
+pub fn plan(phase: Phase, action: Action) -> Result<&'static [Step], &'static str> {
     use Phase::{
         Cancelled, Cancelling, Copying, Done, Fencing, Following, Guarding, Lifting, Moved,
         Opening, Salvaging,
     };
-    match (wish, phase) {
-        (Wish::Compare, Following) => Ok(&[Step::Compare]),
-        (Wish::Rehearse, Following) => Ok(&[Step::Verify]),
-        (Wish::Cutover, Following) => Ok(CUTOVER),
-        (Wish::Cutover, Opening | Moved | Done) => Ok(duty(phase)),
-        (Wish::Compare, _)
-        | (Wish::Cancel, Cancelled)
-        | (Wish::TakeOver, Moved | Guarding | Done) => Ok(&[]),
+    match (action, phase) {
+        (Action::Compare, Following) => Ok(&[Step::Compare]),
+        (Action::Rehearse, Following) => Ok(&[Step::Verify]),
+        (Action::Cutover, Following) => Ok(CUTOVER),
+        (Action::Cutover, Opening | Moved | Done) => Ok(duty(phase)),
+        (Action::Compare, _)
+        | (Action::Cancel, Cancelled)
+        | (Action::TakeOver, Moved | Guarding | Done) => Ok(&[]),
         (
-            Wish::TakeOver,
+            Action::TakeOver,
             Following | Fencing | Lifting | Opening | Cancelling | Cancelled | Salvaging,
         ) => Ok(TAKE_OVER),
-        (Wish::Rehearse, Opening | Moved | Done) => Err("the cutover has been made already"),
-        (Wish::Rehearse | Wish::Cutover, Salvaging | Guarding) => {
+        (Action::Rehearse, Opening | Moved | Done) => Err("the cutover has been made already"),
+        (Action::Rehearse | Action::Cutover, Salvaging | Guarding) => {
             Err("a cutover without the source has been asked for already")
         }
-        (Wish::Rehearse | Wish::Cutover | Wish::TakeOver, Copying) => {
+        (Action::Rehearse | Action::Cutover | Action::TakeOver, Copying) => {
             Err("the copy is not complete")
         }
-        (Wish::Rehearse | Wish::Cutover, Fencing | Lifting) => {
+        (Action::Rehearse | Action::Cutover, Fencing | Lifting) => {
             Err("an earlier cutover is being taken back; try again when the move is following")
         }
         (
-            Wish::Cancel,
+            Action::Cancel,
             Copying | Following | Fencing | Lifting | Opening | Cancelling | Salvaging,
         ) => Ok(CANCEL),
-        (Wish::Cancel, Moved | Guarding | Done) => {
+        (Action::Cancel, Moved | Guarding | Done) => {
             Err("this cluster takes writes already, and the source does not have them")
         }
-        (Wish::Finish, Moved) => Ok(&[Step::Clean, Step::Forget]),
-        (Wish::Finish, Guarding) => Err(
+        (Action::Finish, Moved) => Ok(&[Step::Clean, Step::Forget]),
+        (Action::Finish, Guarding) => Err(
             "the leader waits to close the source if it returns; add --without-source once it never can",
         ),
-        (Wish::Finish, Done) | (Wish::Abandon, Moved | Guarding | Done) => Ok(&[Step::Forget]),
+        (Action::Finish, Done) | (Action::Abandon, Moved | Guarding | Done) => Ok(&[Step::Forget]),
         (
-            Wish::Finish | Wish::Abandon,
+            Action::Finish | Action::Abandon,
             Copying | Following | Fencing | Lifting | Opening | Salvaging,
         ) => Err("the cutover has not been made"),
-        (Wish::Rehearse | Wish::Cutover | Wish::Finish | Wish::Abandon, Cancelling | Cancelled) => {
-            Err(
-                "the move has been cancelled; remove this cluster, and create it again to move anew",
-            )
-        }
+        (
+            Action::Rehearse | Action::Cutover | Action::Finish | Action::Abandon,
+            Cancelling | Cancelled,
+        ) => Err(
+            "the move has been cancelled; remove this cluster, and create it again to move anew",
+        ),
     }
 }
 

@@ -3,7 +3,7 @@
 
 /// What the user has configured.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Wishes {
+pub struct Options {
     pub restore_if_lost: bool,
     pub start_anew: bool,
     /// The cluster begins as a copy of other backups.
@@ -38,7 +38,7 @@ pub enum Origin {
     Refused,
 }
 
-impl Wishes {
+impl Options {
     /// Whether nothing may be created until the repository can be read.
     #[must_use]
     pub fn must_know(self) -> bool {
@@ -67,38 +67,38 @@ impl Wishes {
 mod tests {
     use super::*;
 
-    fn all_wishes() -> impl Iterator<Item = Wishes> {
-        let wishes = (0..16).map(|bits: u8| Wishes {
+    fn all_wishes() -> impl Iterator<Item = Options> {
+        let options = (0..16).map(|bits: u8| Options {
             restore_if_lost: bits & 1 != 0,
             start_anew: bits & 2 != 0,
             has_source: bits & 4 != 0,
             is_fresh_copy: bits & 12 == 12,
         });
-        wishes.filter(|it| !it.start_anew)
+        options.filter(|it| !it.start_anew)
     }
 
     #[test]
     fn only_an_explicit_wish_begins_again_beside_protected_backups() {
-        for wishes in all_wishes() {
-            let expected = if wishes.restore_if_lost {
+        for options in all_wishes() {
+            let expected = if options.restore_if_lost {
                 Origin::OwnBackups
             } else {
                 Origin::Refused
             };
             assert_eq!(
-                wishes.origin(Repository::Backups { repeatable: false }),
+                options.origin(Repository::Backups { repeatable: false }),
                 expected
             );
-            assert_eq!(wishes.origin(Repository::Undecryptable), Origin::Refused);
-            assert_eq!(wishes.origin(Repository::Unused), Origin::New);
+            assert_eq!(options.origin(Repository::Undecryptable), Origin::Refused);
+            assert_eq!(options.origin(Repository::Unused), Origin::New);
         }
     }
 
     #[test]
     fn a_cluster_that_is_to_be_restored_never_begins_without_its_backups() {
-        for wishes in all_wishes().filter(|it| it.restore_if_lost) {
+        for options in all_wishes().filter(|it| it.restore_if_lost) {
             for repository in [Repository::Unreadable, Repository::Used] {
-                assert_eq!(wishes.origin(repository), Origin::Refused);
+                assert_eq!(options.origin(repository), Origin::Refused);
             }
         }
     }

@@ -13,7 +13,7 @@ use crate::types::Moment;
 
 use super::instance::logins::{CheckedServer, LoginCheck};
 use super::instance::progress::{JobWatch, LOOK_INTERVAL, ReplayWatch};
-use super::instance::service::{LocalProbe, Subject};
+use super::instance::stall_probe::{LocalProbe, Subject};
 use super::{Agent, FILE_IO_TIMEOUT, Host};
 
 /// The most characters of a failure's message that are published. Every member reads them, and the log has the rest.

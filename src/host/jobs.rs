@@ -42,7 +42,7 @@ use crate::view::node::ViewSender;
 use super::blocking_worker::BlockingWorker;
 use super::instance::callbacks::CallbackRunner;
 use super::instance::plan::{Plan, StartAs};
-use super::instance::server::Server;
+use super::instance::postmaster::Server;
 use super::instance::wal::LastReplayed;
 use super::job::{Ended, Reporter};
 use super::tasks::citus::CoordinatorNotifier;
@@ -61,7 +61,7 @@ pub(super) enum SessionShutdown {
     /// Like `Drained`, and consumers of logical slots may catch up.
     DrainedForUpgrade,
     /// Sessions are ended at once, even within a transaction.
-    CutOff,
+    Immediate,
 }
 
 /// Everything a job may use.

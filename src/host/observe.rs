@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use howdah_member::agent::job::Assignment;
-use howdah_member::server::{SampleError, Sighting};
+use howdah_member::server::{DirectoryProbe, SampleError};
 
 use crate::clock;
 use crate::ha::decision::{Data, Job};
@@ -26,7 +26,7 @@ use super::{Agent, FILE_IO_TIMEOUT, Host};
 const UPKEEP_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Host {
-    pub(super) async fn look(&mut self, agent: &mut Agent) -> Sighting {
+    pub(super) async fn look(&mut self, agent: &mut Agent) -> DirectoryProbe {
         self.take_addresses(agent).await;
         let limit = agent.budget(FILE_IO_TIMEOUT);
         if self.instance.look(limit).await
@@ -37,7 +37,7 @@ impl Host {
         }
         self.select_binaries(agent).await;
         let (files, postmaster) = (&self.instance.files, self.instance.postmaster.as_ref());
-        Sighting {
+        DirectoryProbe {
             seen: files.seen,
             has_postmaster: postmaster.is_some(),
             readiness: postmaster.and_then(|it| match it.is_alive() {
@@ -119,7 +119,7 @@ impl Host {
             missing_slots: self.slots.missing().to_vec(),
             missing_wal,
             is_astray: self.instance.is_astray,
-            cut: self.instance.cut(),
+            receive_stop: self.instance.receive_stop(),
             waits_for_standbys: self.instance.plan().waits_for_standbys,
             received_at: self.replication.received_at,
         }

@@ -98,10 +98,12 @@ impl Peers for RestPeers {
         &self,
         api_url: &str,
         instance: &str,
-        edition: u64,
+        generation: u64,
         limit: Duration,
     ) -> Result<Grant, String> {
-        self.0.extend_lease(api_url, instance, edition, limit).await
+        self.0
+            .extend_lease(api_url, instance, generation, limit)
+            .await
     }
 
     async fn find_duplicate(
@@ -186,8 +188,8 @@ impl Connection for RestConnection {
         self.0.beats().await
     }
 
-    fn ailment(&self) -> Option<crate::verdict::Ailment> {
-        self.0.ailment
+    fn failure(&self) -> Option<crate::leader_failure::LeaderFailure> {
+        self.0.failure
     }
 
     fn is_throttled(&self) -> bool {
@@ -241,7 +243,7 @@ mod tests {
             let client = Client::new(&ClientSettings::default()).unwrap();
             let mut leader_monitor = LeaderMonitor::new(
                 std::rc::Rc::new(RestPeers(client)),
-                std::rc::Rc::new(crate::host::instance::service::LocalProbe::default()),
+                std::rc::Rc::new(crate::host::instance::stall_probe::LocalProbe::default()),
                 Default::default(),
             );
             let (api, api_address) = port().await;
@@ -272,7 +274,7 @@ mod tests {
             let client = Client::new(&ClientSettings::default()).unwrap();
             let mut leader_monitor = LeaderMonitor::new(
                 std::rc::Rc::new(RestPeers(client)),
-                std::rc::Rc::new(crate::host::instance::service::LocalProbe::default()),
+                std::rc::Rc::new(crate::host::instance::stall_probe::LocalProbe::default()),
                 Default::default(),
             );
             let (api, api_address) = port().await;

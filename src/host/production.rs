@@ -6,12 +6,12 @@ use crate::config::dynamic::SynchronousMode;
 use crate::config::{Config, production};
 use crate::postgres::application::{self, Role};
 use crate::postgres::files::conninfo::Upstream;
-use crate::postgres::wal::beside;
 use crate::postgres::{self};
 use crate::view::production::Facts;
 use crate::view::production::clients::FailedLogin;
 
 use super::{Agent, Host};
+use crate::support::threads::spawn_blocking_with;
 
 impl Host {
     /// Returns a future that can run beside the loop.
@@ -64,7 +64,7 @@ impl Host {
             };
             let (server, failed_login) = tokio::join!(asking, trying);
             let server = server.map_err(|error| format!("{error:#}"));
-            let mark = beside(&settings.data_dir, |it| Ok(Release::of_data(it))).await;
+            let mark = spawn_blocking_with(&settings.data_dir, |it| Ok(Release::of_data(it))).await;
             // This file system is in memory, so the call cannot hang. One without a limit reports no blocks.
             let mount = rustix::fs::statvfs("/dev/shm").ok();
             let size = mount.map(|it| it.f_blocks.saturating_mul(it.f_frsize));

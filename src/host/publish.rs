@@ -196,7 +196,7 @@ impl Host {
             next.explanation.add(problem);
         }
         next.keeps_lost_commits = local.is_left_behind || self.instance.files.kept.is_some();
-        next.holdings = crate::ha::holdings(obs, &agent.memory, &next.holdings);
+        next.member_state = crate::ha::member_state(obs, &agent.memory, &next.member_state);
         let is_recovering = self.instance.lifecycle.is_crash_pending
             && matches!(
                 local.process,

@@ -17,9 +17,9 @@ use crate::api::StoreSlot;
 use crate::clock;
 use crate::config::Config;
 use crate::ha::{Eligibility, Reason, Route, Why};
-use crate::holdings::opening::Hindrance;
-use crate::holdings::{Data, Database, Holdings, Notes, WalEnd};
 use crate::host::leadership::leftover::LocalServer;
+use crate::member_state::opening::Blocker;
+use crate::member_state::{Data, Database, MemberState, Notes, WalEnd};
 use crate::peers::Client;
 use crate::peers::roll_call::Caller;
 use crate::postgres::directory::{self, left_behind};
@@ -113,7 +113,7 @@ pub(super) async fn retry_start<T>(
 ) -> anyhow::Result<T> {
     let before = view
         .borrow()
-        .holdings
+        .member_state
         .database()
         .is_some_and(|it| it.may_lead);
     let failing_since = Cell::new(None);
@@ -137,14 +137,14 @@ pub(super) async fn retry_start<T>(
 }
 
 /// Resolves when the listed members show that this running member must stop, and tells the loop through `stop`. The next start deals with it.
-pub(super) async fn watch(roll: Option<Rc<Roll>>, stop: Rc<Notify>) -> Hindrance {
+pub(super) async fn watch(roll: Option<Rc<Roll>>, stop: Rc<Notify>) -> Blocker {
     let Some(roll) = roll else {
         return std::future::pending().await;
     };
-    let hindrance = roll.contradicted().await;
-    tracing::error!("stopping, and must be started again: {hindrance}");
+    let blocker = roll.contradicted().await;
+    tracing::error!("stopping, and must be started again: {blocker}");
     stop.notify_one();
-    hindrance
+    blocker
 }
 
 /// Stops a server that the agent has left running, as it does in a pause. It would take writes beside the other cluster's primary.
@@ -156,8 +156,8 @@ pub(super) async fn stop_server(settings: &Settings) {
     }
 }
 
-fn publish(view: &ViewSender, change: impl FnOnce(&mut Holdings)) {
-    view.send_modify(|view| change(&mut Arc::make_mut(view).holdings));
+fn publish(view: &ViewSender, change: impl FnOnce(&mut MemberState)) {
+    view.send_modify(|view| change(&mut Arc::make_mut(view).member_state));
 }
 
 /// Publishes where the WAL ends. That can take a while, so the start does not wait for it.
@@ -201,13 +201,13 @@ impl Members {
 
 #[async_trait(?Send)]
 impl ListedMembers for Members {
-    async fn own(&self) -> Holdings {
+    async fn own(&self) -> MemberState {
         self.read_store().await;
         let view = self.view.borrow().clone();
-        crate::api::status::holdings(&view, self.store.get())
+        crate::api::status::member_state(&view, self.store.get())
     }
 
-    async fn ask(&self, host: &str, limit: Duration) -> Option<Holdings> {
+    async fn ask(&self, host: &str, limit: Duration) -> Option<MemberState> {
         self.caller.ask(host, limit).await
     }
 
@@ -224,7 +224,7 @@ impl ListedMembers for Members {
 
     async fn give_way(&self) -> Result<(), String> {
         let (disk, data_dir) = (self.disk.clone(), self.settings.data_dir.clone());
-        let has_data = self.view.borrow().holdings.database().is_some();
+        let has_data = self.view.borrow().member_state.database().is_some();
         let giving = spawn_blocking(move || {
             if has_data {
                 left_behind::mark(&data_dir)?;
@@ -275,7 +275,7 @@ impl ListedMembers for Members {
     fn note_serving(&self, at: WallTime) {
         // Nothing waits for this field, so the view's readers are not woken.
         self.view.send_if_modified(|view| {
-            Arc::make_mut(view).holdings.notes.served_at = Some(at);
+            Arc::make_mut(view).member_state.notes.served_at = Some(at);
             false
         });
         let mut noting = self.noting.borrow_mut();
@@ -292,23 +292,23 @@ impl ListedMembers for Members {
         }
     }
 
-    fn show(&self, hindrance: &Hindrance) {
-        match hindrance {
-            Hindrance::Unheard(_) | Hindrance::NewerStore(_) => tracing::info!("{hindrance}"),
-            Hindrance::LeftBehind(_) => tracing::warn!("{hindrance}"),
-            Hindrance::OriginalGoesOn(_)
-            | Hindrance::ClaimantGoesOn(_)
-            | Hindrance::OtherCluster(_)
-            | Hindrance::OtherVoters(_) => {
-                tracing::error!("{hindrance}");
+    fn show(&self, blocker: &Blocker) {
+        match blocker {
+            Blocker::Unheard(_) | Blocker::NewerStore(_) => tracing::info!("{blocker}"),
+            Blocker::LeftBehind(_) => tracing::warn!("{blocker}"),
+            Blocker::OriginalGoesOn(_)
+            | Blocker::SuccessorGoesOn(_)
+            | Blocker::OtherCluster(_)
+            | Blocker::OtherVoters(_) => {
+                tracing::error!("{blocker}");
             }
         }
         self.view.send_modify(|view| {
             let view = Arc::make_mut(view);
-            view.holdings.is_unopposed = !hindrance.is_contradiction();
-            view.reason = hindrance.to_string();
-            view.explanation.sentence = format!("{} is not the leader: {hindrance}", view.name);
-            view.explanation.waits_for = hindrance.is_contradiction().then(|| "an operator".into());
+            view.member_state.is_unopposed = !blocker.is_contradiction();
+            view.reason = blocker.to_string();
+            view.explanation.sentence = format!("{} is not the leader: {blocker}", view.name);
+            view.explanation.waits_for = blocker.is_contradiction().then(|| "an operator".into());
         });
     }
 }

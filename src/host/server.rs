@@ -6,13 +6,15 @@ use std::time::Duration;
 
 use howdah_member::agent::instance::Lifecycle;
 use howdah_member::agent::job::Assignment;
-use howdah_member::server::{Event, Notice, SampleError, Server, Sighting, Vitals};
+use howdah_member::server::{CheckResults, DirectoryProbe, Event, Notice, SampleError, Server};
 
 use crate::clock;
 use crate::cluster::{Cluster, History, Member, Status, wire};
 use crate::ha::Why;
 use crate::ha::decision::Job;
-use crate::ha::observation::{Knock, Local, Observation, Outcome, Process, StandbyNames, Upstream};
+use crate::ha::observation::{
+    Local, Observation, Outcome, PrimaryProbe, Process, StandbyNames, Upstream,
+};
 use crate::support::resident;
 use crate::support::systemd;
 use crate::support::telemetry;
@@ -102,7 +104,7 @@ impl Server for Host {
         &mut self.instance.lifecycle
     }
 
-    async fn look(&mut self, agent: &mut Agent) -> Sighting {
+    async fn look(&mut self, agent: &mut Agent) -> DirectoryProbe {
         Host::look(self, agent).await
     }
 
@@ -126,8 +128,8 @@ impl Server for Host {
         Host::describe(self, agent, process).await
     }
 
-    fn vitals(&mut self, agent: &mut Agent) -> Vitals {
-        Vitals {
+    fn check_results(&mut self, agent: &mut Agent) -> CheckResults {
+        CheckResults {
             job_stalled_since: self.job_stalled_since(agent),
             serving_problem: self.serving.serving_problem(),
             disk_hangs_since: self.disk_hangs_since(agent),
@@ -168,12 +170,12 @@ impl Server for Host {
         self.instance.open_to_clients(limit).await;
     }
 
-    async fn cut_off(&mut self, agent: &mut Agent, from: Revision) -> Outcome {
-        Host::cut_off(self, agent, from).await
+    async fn stop_receiving(&mut self, agent: &mut Agent, from: Revision) -> Outcome {
+        Host::stop_receiving(self, agent, from).await
     }
 
-    async fn end_cut(&mut self, agent: &Agent) {
-        Host::end_cut(self, agent).await;
+    async fn resume_receiving(&mut self, agent: &Agent) {
+        Host::resume_receiving(self, agent).await;
     }
 
     async fn kill_leftovers(&mut self, agent: &Agent) -> bool {
@@ -189,8 +191,13 @@ impl Server for Host {
         Host::undo_upgrade(self, agent).await
     }
 
-    async fn knock(&mut self, agent: &Agent, conn_url: &str, obs: &Observation) -> Knock {
-        Host::knock(self, agent, conn_url, obs).await
+    async fn probe_primary(
+        &mut self,
+        agent: &Agent,
+        conn_url: &str,
+        obs: &Observation,
+    ) -> PrimaryProbe {
+        Host::probe_primary(self, agent, conn_url, obs).await
     }
 
     fn config_text(&self) -> String {

@@ -20,7 +20,7 @@ use crate::types::Role;
 
 use super::instance::effective::Effective;
 use super::instance::plan::Plan;
-use super::instance::serving::CheckSettings;
+use super::instance::serving_checks::CheckSettings;
 use super::leadership::watchdog;
 use super::{Agent, FILE_IO_TIMEOUT, Host};
 use crate::postgres::files::own_file::write_into_data;

@@ -38,7 +38,7 @@ use super::instance::Instance;
 use super::instance::effective::Effective;
 use super::instance::plan::Plan;
 use super::instance::server_files::ServerFiles;
-use super::instance::serving::{CheckSettings, HealthChecker};
+use super::instance::serving_checks::{CheckSettings, HealthChecker};
 use super::leadership::{duplicate_name, failsafe};
 use super::tasks::variables::Variables;
 use super::tasks::{membership, pooler};
@@ -135,8 +135,8 @@ fn prepare_process(config: &Config, guard: &Guard) {
 /// Issues the production mode's certificates, and asks init for the router.
 fn prepare_ports(config: &Config, guard: &Guard) -> anyhow::Result<()> {
     if let Some(production) = config.production.clone() {
-        let edition = issued::provide(&production)?;
-        tokio::spawn(issued::keep(production, edition));
+        let generation = issued::provide(&production)?;
+        tokio::spawn(issued::keep(production, generation));
     }
     // The certificates are among the router's settings. With a move, only the dynamic configuration says whether it may run.
     if !crate::moving::is_closed(&config.bootstrap.dcs) {
@@ -258,7 +258,7 @@ struct Joined {
     startup: Startup,
     predecessor: Predecessor,
     roll: Option<Rc<Roll>>,
-    probe: Rc<instance::service::LocalProbe>,
+    probe: Rc<instance::stall_probe::LocalProbe>,
     commands: CommandReceiver,
     /// The responder has been put between the API and the loop.
     answers_failsafe: bool,
@@ -267,7 +267,7 @@ struct Joined {
     contradicted: Rc<Notify>,
 }
 
-type Contradiction = JoinHandle<crate::holdings::opening::Hindrance>;
+type Contradiction = JoinHandle<crate::member_state::opening::Blocker>;
 
 async fn join_cluster(
     config: &Config,
@@ -306,10 +306,10 @@ async fn join_cluster(
         anyhow::bail!("the store was opened twice");
     }
     let responder = Responder::new(config.name.clone(), store.clone());
-    let probe = Rc::new(instance::service::LocalProbe::default());
+    let probe = Rc::new(instance::stall_probe::LocalProbe::default());
     let startup = Startup {
         probe: probe.clone(),
-        verdict: view.borrow().verdict.clone(),
+        failure_report: view.borrow().failure_report.clone(),
         me: config.name.clone(),
         scope: config.scope.clone(),
         instance: view.borrow().instance.clone(),
@@ -335,7 +335,7 @@ async fn join_cluster(
     let mut contradiction =
         tokio::task::spawn_local(roll_call::watch(roll.clone(), Rc::clone(&contradicted)));
     let predecessor = tokio::select! {
-        hindrance = &mut contradiction => anyhow::bail!("{}", hindrance?),
+        blocker = &mut contradiction => anyhow::bail!("{}", blocker?),
         free = startup.ensure_unique_name(leftover) => free.map_err(anyhow::Error::msg)?,
         () = signals.stop() => {
             tracing::info!("asked to stop while waiting for the store");

@@ -31,7 +31,7 @@ use crate::ha::decision::Decision;
 use crate::ha::observation::{Divergence, Settings};
 use crate::ha::{self, Memory, Observation};
 use crate::init::Init;
-use crate::node::{Counters, MembersLedger, OwnVerdict, RestartOutcome};
+use crate::node::{Counters, MembersLedger, OwnFailureReport, RestartOutcome};
 use crate::peers::Peers;
 use crate::roll_call::Roll;
 use crate::types::{MemberName, Moment, Role, WallTime};
@@ -44,7 +44,7 @@ use leadership::leader_monitor::LeaderMonitor;
 use leadership::lifeline::Lifeline;
 use leadership::members_lease::MembersLease;
 use leadership::peer_heartbeat::PeerHeartbeat;
-use leadership::service::{Probe, ServiceMonitor};
+use leadership::stall_monitor::{Probe, StallMonitor};
 
 pub use leadership::failsafe::Responder;
 pub use leadership::leftover::Leftover;
@@ -70,7 +70,7 @@ pub struct Startup {
     pub peers: Rc<dyn Peers>,
     pub init: Rc<dyn Init>,
     pub probe: Rc<dyn Probe>,
-    pub verdict: OwnVerdict,
+    pub failure_report: OwnFailureReport,
     pub ledger: MembersLedger,
     pub responder: Responder,
 }
@@ -92,8 +92,8 @@ pub struct Agent {
 
     pub role: Role,
     divergence: Divergence,
-    /// The standby was cut off from its leader when it was last observed.
-    is_cut_off: bool,
+    /// The standby had stopped receiving from its leader when it was last observed.
+    has_stopped_receiving: bool,
     pub job: job::JobSlot,
     backoff: job::RetryBackoff,
     peers: Rc<dyn Peers>,
@@ -127,7 +127,7 @@ pub struct Monitors {
     pub round_trips: distance::RoundTrips,
     peers: PeerHeartbeat,
     pub leader: LeaderMonitor,
-    service: ServiceMonitor,
+    stall: StallMonitor,
     pub lifeline: Lifeline,
     pub members_lease: MembersLease,
 }
@@ -231,7 +231,7 @@ impl Agent {
             logged: Logged::default(),
             role: Role::Uninitialized,
             divergence: Divergence::Unchecked,
-            is_cut_off: false,
+            has_stopped_receiving: false,
             job: job::JobSlot::default(),
             backoff: job::RetryBackoff::default(),
             duplicates: Duplicates::new(startup.instance, predecessor),
@@ -247,7 +247,7 @@ impl Agent {
                     startup.probe.clone(),
                     round_trips.clone(),
                 ),
-                service: ServiceMonitor::new(startup.probe, startup.store, startup.verdict),
+                stall: StallMonitor::new(startup.probe, startup.store, startup.failure_report),
                 peers: PeerHeartbeat::new(peers.clone(), round_trips.clone()),
                 lifeline: Lifeline::new(peers.clone(), round_trips.clone()),
                 round_trips,

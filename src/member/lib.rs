@@ -4,7 +4,7 @@
 //! The simulator runs this crate, and a seed must always give the same history. So tasks are local, every `select!` is biased, and nothing is
 //! random. A module logs under the name of the host's module with the same path.
 
-use howdah_core::{backoff, cluster, ha, lease, types, verdict};
+use howdah_core::{backoff, cluster, ha, leader_failure, lease, types};
 
 pub mod agent;
 pub use agent::server;

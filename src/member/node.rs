@@ -7,9 +7,9 @@ use tokio::sync::watch;
 use crate::cluster::Cluster;
 use crate::ha::ledger::{Grantor, Holder};
 use crate::histogram::Histogram;
+use crate::leader_failure::FailureReport;
 use crate::mutex::lock;
 use crate::types::Moment;
-use crate::verdict::Verdict;
 
 /// This member's records of the members' lease. The API reads and answers from them without waiting for the loop.
 #[derive(Debug, Clone)]
@@ -40,27 +40,27 @@ impl PartialEq for MembersLedger {
     }
 }
 
-/// This leader's verdict on itself. Heartbeats carry it without waiting for the loop.
+/// This leader's failure report on itself. Heartbeats carry it without waiting for the loop.
 #[derive(Debug, Clone, Default)]
-pub struct OwnVerdict(watch::Sender<Option<Verdict>>);
+pub struct OwnFailureReport(watch::Sender<Option<FailureReport>>);
 
-impl OwnVerdict {
-    pub fn get(&self) -> Option<Verdict> {
+impl OwnFailureReport {
+    pub fn get(&self) -> Option<FailureReport> {
         *self.0.borrow()
     }
 
     /// Returns whether that is a change.
-    pub fn set(&self, verdict: Option<Verdict>) -> bool {
+    pub fn set(&self, failure_report: Option<FailureReport>) -> bool {
         self.0
-            .send_if_modified(|it| std::mem::replace(it, verdict) != verdict)
+            .send_if_modified(|it| std::mem::replace(it, failure_report) != failure_report)
     }
 
-    pub fn subscribe(&self) -> watch::Receiver<Option<Verdict>> {
+    pub fn subscribe(&self) -> watch::Receiver<Option<FailureReport>> {
         self.0.subscribe()
     }
 }
 
-impl PartialEq for OwnVerdict {
+impl PartialEq for OwnFailureReport {
     fn eq(&self, other: &Self) -> bool {
         self.0.same_channel(&other.0)
     }

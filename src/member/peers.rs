@@ -7,8 +7,8 @@ use async_trait::async_trait;
 
 use crate::cluster::Grant;
 use crate::ha::observation::{Outcome, Peer};
+use crate::leader_failure::LeaderFailure;
 use crate::types::{Lsn, MemberName, SystemId};
-use crate::verdict::Ailment;
 
 /// What a peer says about its store.
 pub struct Listing {
@@ -50,12 +50,12 @@ pub trait Peers {
     fn new_leadership(&self) -> String;
     /// `POST /demote`.
     async fn ask_to_step_down(&self, to: &Address, limit: Duration) -> Outcome;
-    /// `POST /lease`: asks the process `instance` to extend the members' lease of this edition.
+    /// `POST /lease`: asks the process `instance` to extend the members' lease of this generation.
     async fn extend_lease(
         &self,
         api_url: &str,
         instance: &str,
-        edition: u64,
+        generation: u64,
         limit: Duration,
     ) -> Result<Grant, String>;
     /// Returns the process other than `instance` that answers at this address under its name, if there is one.
@@ -93,7 +93,7 @@ pub trait Connection {
     /// Waits for the next heartbeat of a member that has just answered. Returns `false` if it does not send heartbeats, or has stopped.
     async fn beats(&mut self) -> bool;
     /// Why the member does not serve, if its last heartbeat has said so.
-    fn ailment(&self) -> Option<Ailment>;
+    fn failure(&self) -> Option<LeaderFailure>;
     /// Whether its last heartbeat has said that it is out of processor time.
     fn is_throttled(&self) -> bool;
 }

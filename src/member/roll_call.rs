@@ -1,5 +1,5 @@
 //! Asks the listed members what they hold: before this member's node joins the store, when the core wants to know, and now and then beside the
-//! loop. `holdings::opening` and `ha::election::best_copy` judge the answers.
+//! loop. `member_state::opening` and `ha::election::best_copy` judge the answers.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -8,8 +8,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
-use howdah_core::holdings::opening::{self, Hindrance};
-use howdah_core::holdings::{AWAY_TIMEOUT, Holdings, RollCall, claims, poll_interval};
+use howdah_core::member_state::opening::{self, Blocker};
+use howdah_core::member_state::{AWAY_TIMEOUT, MemberState, RollCall, poll_interval, successors};
 use tokio::time::sleep;
 
 use crate::clock;
@@ -27,9 +27,9 @@ const CONTRADICTED_INTERVAL: Duration = Duration::from_secs(1);
 #[async_trait(?Send)]
 pub trait ListedMembers {
     /// What this member holds.
-    async fn own(&self) -> Holdings;
+    async fn own(&self) -> MemberState;
     /// What the member at this entry of the list holds, or `None` if it does not answer within `limit`.
-    async fn ask(&self, host: &str, limit: Duration) -> Option<Holdings>;
+    async fn ask(&self, host: &str, limit: Duration) -> Option<MemberState>;
     /// The addresses of the store's configured nodes, under every name that this member's copy of the store has for them.
     async fn nodes(&self) -> Vec<String>;
     /// Marks the data as left behind, and then sets this member's copy of the store aside.
@@ -41,7 +41,7 @@ pub trait ListedMembers {
     /// Notes that this member serves, without waiting for the disk.
     fn note_serving(&self, at: WallTime);
     /// Shows users why this member does not start.
-    fn show(&self, hindrance: &Hindrance);
+    fn show(&self, blocker: &Blocker);
 }
 
 /// The list of members, and what they have answered lately.
@@ -50,7 +50,7 @@ pub struct Roll {
     host: String,
     others: Vec<String>,
     /// The last answers of members that are starting. Such a member may be too busy to answer every time.
-    starting: RefCell<BTreeMap<String, (Moment, Holdings)>>,
+    starting: RefCell<BTreeMap<String, (Moment, MemberState)>>,
 }
 
 impl Roll {
@@ -82,7 +82,7 @@ impl Roll {
         roll
     }
 
-    fn remember(&self, host: &str, answer: Option<Holdings>) -> Option<Holdings> {
+    fn remember(&self, host: &str, answer: Option<MemberState>) -> Option<MemberState> {
         let (mut starting, now) = (self.starting.borrow_mut(), clock::now());
         let Some(answer) = answer else {
             let last = starting.get(host);
@@ -109,33 +109,32 @@ impl Roll {
                 .call(ANSWER_TIMEOUT, |roll| opening::is_settled(roll, &nodes))
                 .await;
             self.take_notes(&roll).await;
-            let Some(hindrance) = opening::hindrance(&roll, &nodes, clock::now().since(began))
-            else {
+            let Some(blocker) = opening::blocker(&roll, &nodes, clock::now().since(began)) else {
                 return Ok(());
             };
-            if shown.as_ref() != Some(&hindrance) {
-                self.members.show(&hindrance);
+            if shown.as_ref() != Some(&blocker) {
+                self.members.show(&blocker);
             }
-            match &hindrance {
-                Hindrance::LeftBehind(_) => self.members.give_way().await?,
+            match &blocker {
+                Blocker::LeftBehind(_) => self.members.give_way().await?,
                 it if it.is_contradiction() => {
                     match self.members.is_rejoin_requested().await {
                         true => self.members.give_way().await?,
                         false => sleep(CONTRADICTED_INTERVAL).await,
                     }
-                    // A claimant that falls silent may only be restarting.
-                    if matches!(it, Hindrance::ClaimantGoesOn(_)) {
+                    // A successor that falls silent may only be restarting.
+                    if matches!(it, Blocker::SuccessorGoesOn(_)) {
                         began = clock::now();
                     }
                 }
                 _ => sleep(poll_interval(clock::now().since(began))).await,
             }
-            shown = Some(hindrance);
+            shown = Some(blocker);
         }
     }
 
     /// Resolves when the other members show that this running member must stop.
-    pub async fn contradicted(&self) -> Hindrance {
+    pub async fn contradicted(&self) -> Blocker {
         let mut contested_since = None;
         loop {
             sleep(RECHECK_INTERVAL).await;
@@ -143,16 +142,17 @@ impl Roll {
             let roll = self.call(ANSWER_TIMEOUT, |_| false).await;
             self.take_notes(&roll).await;
             let now = clock::now();
-            contested_since = claims::is_contested(&roll).then(|| contested_since.unwrap_or(now));
+            contested_since =
+                successors::is_contested(&roll).then(|| contested_since.unwrap_or(now));
             let contested = now.since(contested_since.unwrap_or(now));
-            if let Some(hindrance) = opening::hindrance_while_running(&roll, &nodes, contested) {
-                return hindrance;
+            if let Some(blocker) = opening::blocker_while_running(&roll, &nodes, contested) {
+                return blocker;
             }
         }
     }
 
     async fn take_notes(&self, roll: &RollCall) {
-        for identity in claims::newly_disputed(roll) {
+        for identity in successors::newly_disputed(roll) {
             self.members.note_disputed(identity).await;
         }
         if roll.own.serves() {

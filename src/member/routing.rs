@@ -66,8 +66,8 @@ pub struct Routes {
     servers: Vec<Backend>,
     /// A leader may have been replaced without knowing it. A commit that is cancelled there would report success and be lost.
     pub drops_cancels: bool,
-    /// This router's member is cut off from the cluster (`cut_off`).
-    pub is_cut_off: bool,
+    /// This router's member is partitioned from the cluster (`partition`).
+    pub is_partitioned: bool,
     /// The members that are about to stop, each with the local ports of the sessions that it ends itself.
     pub draining: BTreeMap<MemberName, Vec<u16>>,
     /// The members on which read-write sessions may stay, or `None` if nothing is known yet.
@@ -570,7 +570,7 @@ impl RoutingState {
             replicas,
             servers,
             drops_cancels: seen.members.iter().any(|it| availability(it).isolated),
-            is_cut_off: false,
+            is_partitioned: false,
             draining: (self.ours().filter(|it| it.is_connected))
                 .filter_map(|it| Some((it.itself.as_ref()?.0.clone(), it.spared_ports.clone()?)))
                 .collect(),

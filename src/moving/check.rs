@@ -97,7 +97,7 @@ pub struct Extension {
 
 /// What was found at the source.
 #[derive(Debug)]
-pub struct Survey {
+pub struct SourceInventory {
     pub tools: Tools,
     databases: Vec<Database>,
     pub is_superuser: bool,
@@ -107,7 +107,7 @@ pub struct Survey {
     findings: Vec<(&'static [Way], Finding)>,
 }
 
-impl Survey {
+impl SourceInventory {
     /// Examines the source for these ways. `wanted` are the databases to copy, or all if it is empty.
     ///
     /// # Errors
@@ -117,9 +117,9 @@ impl Survey {
         wanted: &[String],
         here: &Here<'_>,
         ways: &[Way],
-    ) -> anyhow::Result<Survey> {
+    ) -> anyhow::Result<SourceInventory> {
         let is_superuser = tools.column(&tools.first, "SHOW is_superuser").await? == ["on"];
-        let mut survey = Survey {
+        let mut inventory = SourceInventory {
             tools,
             databases: Vec::new(),
             is_superuser,
@@ -127,9 +127,9 @@ impl Survey {
             extensions: Vec::new(),
             findings: Vec::new(),
         };
-        let theirs = survey.tools.version;
+        let theirs = inventory.tools.version;
         if theirs.first_of_major() > here.version.first_of_major() {
-            survey.block(
+            inventory.block(
                 ALL_WAYS,
                 format!(
                     "it runs PostgreSQL {}, which this member's tools (version {}) cannot read: use an image or binaries of the newer version",
@@ -137,30 +137,33 @@ impl Survey {
                     here.version.major()
                 ),
             );
-            return Ok(survey);
+            return Ok(inventory);
         }
-        survey.find_databases(wanted).await?;
-        survey.check_locales().await;
-        survey.check_contents(here).await?;
+        inventory.find_databases(wanted).await?;
+        inventory.check_locales().await;
+        inventory.check_contents(here).await?;
         // A provider may hide the catalogs that these read, and the copy does not need them.
         let looks = [
-            ("roles", survey.check_roles(here).await),
-            ("slots and subscriptions", survey.check_neighbours().await),
-            ("settings", survey.check_settings().await),
+            ("roles", inventory.check_roles(here).await),
+            (
+                "slots and subscriptions",
+                inventory.check_neighbours().await,
+            ),
+            ("settings", inventory.check_settings().await),
         ];
         for (what, outcome) in looks {
             if let Err(error) = outcome {
-                survey.note(
+                inventory.note(
                     ALL_WAYS,
                     format!("the source's {what} could not be checked: {error:#}"),
                 );
             }
         }
-        survey.check_space(&here.settings.data_dir);
+        inventory.check_space(&here.settings.data_dir);
         if ways.iter().any(Option::is_some) {
-            survey.check_routes(here, wanted, ways).await?;
+            inventory.check_routes(here, wanted, ways).await?;
         }
-        Ok(survey)
+        Ok(inventory)
     }
 
     /// The databases that this way copies.
@@ -231,7 +234,7 @@ impl Survey {
         self.tools.column(&self.tools.first, query).await
     }
 
-    /// Like [`Survey::ask`], and joins the names for a message. Returns `None` if there are none.
+    /// Like [`SourceInventory::ask`], and joins the names for a message. Returns `None` if there are none.
     async fn names(&self, query: &str) -> anyhow::Result<Option<String>> {
         self.names_in(&self.tools.first, query).await
     }

@@ -20,7 +20,7 @@ use howdah_member::task::ViewReceiver;
 use serde_json::{Map, Value};
 use tokio::sync::watch;
 
-use crate::check::{Database, Here, Survey};
+use crate::check::{Database, Here, SourceInventory};
 use crate::clock;
 use crate::config::import::Import;
 use crate::loader::{Destination, Dump, LINKS_SQL, Loader};
@@ -80,8 +80,8 @@ impl NewCluster<'_> {
         );
         let name = record.as_ref().map(|it| it.name.as_str());
         let checked = Box::pin(self.check(import, inside, name)).await;
-        let survey = checked.with_context(|| format!("import from {}", import.from))?;
-        let databases = survey.databases(import.follow);
+        let inventory = checked.with_context(|| format!("import from {}", import.from))?;
+        let databases = inventory.databases(import.follow);
         let bytes: u64 = databases.iter().map(|database| database.bytes).sum();
         let later = if record.is_some() {
             "follows"
@@ -95,16 +95,16 @@ impl NewCluster<'_> {
             import.from
         );
         let mut findings = Findings {
-            parameters: Box::pin(usable(inside, &survey.parameters(import.follow))).await?,
+            parameters: Box::pin(usable(inside, &inventory.parameters(import.follow))).await?,
             record,
         };
         match &mut findings.record {
-            None => drop(Box::pin(self.copy_all(import, &survey, inside, None)).await?),
+            None => drop(Box::pin(self.copy_all(import, &inventory, inside, None)).await?),
             Some(record) => {
                 let (source, name) = (Source::new(&import.from)?, &record.name);
                 let copy = async {
                     let temporaries =
-                        Box::pin(self.copy_all(import, &survey, inside, Some((&source, name))))
+                        Box::pin(self.copy_all(import, &inventory, inside, Some((&source, name))))
                             .await?;
                     let file = PasswordFile::absent(self.settings);
                     file.write(&source)?;
@@ -147,7 +147,7 @@ impl NewCluster<'_> {
         import: &Import,
         inside: &Settings,
         name: Option<&str>,
-    ) -> anyhow::Result<Survey> {
+    ) -> anyhow::Result<SourceInventory> {
         let session = provision::session(inside, &inside.database).await?;
         let extensions = texts(
             &session,
@@ -162,9 +162,10 @@ impl NewCluster<'_> {
             name,
         };
         let tools = Tools::connect(&import.from, inside).await?;
-        let survey = Survey::take(tools, &import.databases, &here, &[import.follow]).await?;
-        survey.approve(import.follow)?;
-        Ok(survey)
+        let inventory =
+            SourceInventory::take(tools, &import.databases, &here, &[import.follow]).await?;
+        inventory.approve(import.follow)?;
+        Ok(inventory)
     }
 
     /// Copies the roles and the databases. With the source and the name of a move, each database is published, and copied as of a slot's beginning.
@@ -172,12 +173,12 @@ impl NewCluster<'_> {
     async fn copy_all(
         &self,
         import: &Import,
-        survey: &Survey,
+        inventory: &SourceInventory,
         inside: &Settings,
         moving: Option<(&Source, &str)>,
     ) -> anyhow::Result<Vec<Temporary>> {
         let mut copy = Importer {
-            survey,
+            inventory,
             inside,
             version: self.version,
             jobs: import.jobs.map_or_else(processors, usize::from),
@@ -195,7 +196,7 @@ impl NewCluster<'_> {
         };
         copy.inside = interim.as_ref().unwrap_or(inside);
         Box::pin(copy.roles()).await.context("import the roles")?;
-        let (databases, mut temporaries) = (survey.databases(import.follow), Vec::new());
+        let (databases, mut temporaries) = (inventory.databases(import.follow), Vec::new());
         for (number, database) in databases.iter().enumerate() {
             let activity = format!(
                 "importing the database {} ({} of {})",
@@ -281,7 +282,7 @@ fn processors() -> usize {
 
 /// An import from the source server into the new one.
 struct Importer<'a> {
-    survey: &'a Survey,
+    inventory: &'a SourceInventory,
     inside: &'a Settings,
     /// The version of the new server and its tools.
     version: PgVersion,
@@ -293,7 +294,7 @@ struct Importer<'a> {
 impl Importer<'_> {
     async fn has_ordinary_role(&self, name: &str) -> anyhow::Result<bool> {
         let (tools, query) = (
-            &self.survey.tools,
+            &self.inventory.tools,
             "SELECT rolname FROM pg_catalog.pg_roles WHERE NOT rolsuper",
         );
         Ok(tools
@@ -327,7 +328,7 @@ impl Importer<'_> {
         let session = provision::session(self.inside, DEFAULT_DATABASE).await?;
         let superuser = self.inside.superuser.username.as_deref();
         roles::copy(
-            self.survey,
+            self.inventory,
             &session,
             superuser.unwrap_or(DEFAULT_SUPERUSER),
         )
@@ -343,7 +344,7 @@ impl Importer<'_> {
     ) -> anyhow::Result<()> {
         let name = &database.name;
         let save = |jobs: usize| {
-            let mut save = self.survey.tools.command("pg_dump", name);
+            let mut save = self.inventory.tools.command("pg_dump", name);
             save.args(self.options)
                 .args(snapshot.map(|it| format!("--snapshot={it}")));
             // The database's owner may have set a client encoding that lacks some of its characters.
@@ -393,7 +394,7 @@ impl Importer<'_> {
     }
 
     async fn links(&self, database: &str) -> anyhow::Result<BTreeSet<(u32, u32)>> {
-        let found = self.survey.tools.rows(database, LINKS_SQL).await?;
+        let found = self.inventory.tools.rows(database, LINKS_SQL).await?;
         let pair = |row: &Vec<String>| row.first()?.parse().ok().zip(row.get(1)?.parse().ok());
         Ok(found.iter().filter_map(pair).collect())
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, oneshot, watch};
 
-use crate::moving::Wish;
+use crate::moving::Action;
 use crate::types::Moment;
 
 /// One member's measurements of a move.
@@ -87,7 +87,7 @@ pub fn fingerprint(line: &str) -> u64 {
 
 #[derive(Debug)]
 pub struct MoveRequest {
-    pub wish: Wish,
+    pub action: Action,
     /// A cutover is given up if the source has been fenced for this long, and its last changes have not arrived.
     pub max_pause: Duration,
     /// The [`fingerprint`] of each difference that the user accepts, or `None` for any.

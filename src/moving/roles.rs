@@ -1,7 +1,7 @@
 //! Copies what `pg_dumpall --roles-only` would. Its script cannot run unchanged on a server that has a superuser, and cannot be edited safely, because
 //! ordinary roles write parts of it. So the source builds each statement from its catalogs, and quotes every name and value.
 
-use super::check::Survey;
+use super::check::SourceInventory;
 use crate::postgres::bootstrap::suppress_logging;
 use crate::postgres::sql::{Session, quote_literal};
 use crate::types::PgVersion;
@@ -33,13 +33,17 @@ const PARAMETER_PRIVILEGES: &str = "SELECT format('SET LOCAL ROLE %I; GRANT %s O
 ///
 /// # Errors
 /// The source cannot be read, or the server rejects a statement.
-pub async fn copy(survey: &Survey, session: &Session, superuser: &str) -> anyhow::Result<()> {
-    let (tools, version) = (&survey.tools, survey.tools.version);
+pub async fn copy(
+    inventory: &SourceInventory,
+    session: &Session,
+    superuser: &str,
+) -> anyhow::Result<()> {
+    let (tools, version) = (&inventory.tools, inventory.tools.version);
     let database = match tools.column(PREFERRED_DATABASE, "SELECT 1").await {
         Ok(_) => PREFERRED_DATABASE,
         Err(_) => &tools.first,
     };
-    let creations = creations_sql(version, survey.is_superuser, superuser);
+    let creations = creations_sql(version, inventory.is_superuser, superuser);
     let memberships = memberships_sql(version, session.version().await?);
     let mut queries = vec![&creations, COMMENTS, LABELS, SETTINGS, &memberships];
     queries.extend(version.at_least(15).then_some(PARAMETER_PRIVILEGES));

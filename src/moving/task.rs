@@ -23,7 +23,7 @@ use crate::clock;
 use crate::cluster::wire;
 use crate::config::{Config, Secret};
 use crate::context::Context;
-use crate::moving::{self, Move, Phase, Route, Step, Wish};
+use crate::moving::{self, Action, Move, Phase, Route, Step};
 use crate::report::{MoveRequest, Moves, Report};
 use crate::subscription::PasswordFile;
 use crate::support::causes;
@@ -125,7 +125,7 @@ impl Mover {
             tokio::select! {
                 begins = begins => if !begins { return },
                 Some(request) = requests.recv() => {
-                    let served = match request.wish == Wish::Cancel {
+                    let served = match request.action == Action::Cancel {
                         true => Box::pin(self.cancel_copy()).await.map_err(|error| causes::line(&error)),
                         false => Err("this member leads no move".to_owned()),
                     };
@@ -173,12 +173,13 @@ impl Mover {
         waiting: &mut VecDeque<MoveRequest>,
     ) {
         while let Some(request) = requests.recv().await {
-            let wish = request.wish;
+            let action = request.action;
             waiting.push_back(request);
-            if matches!(wish, Wish::Cancel | Wish::TakeOver | Wish::Abandon)
+            if matches!(action, Action::Cancel | Action::TakeOver | Action::Abandon)
                 && let Ok(Some(record)) = self.read().await
-                && moving::plan(record.phase, wish).is_ok_and(|steps| !steps.is_empty())
-                && !(wish == Wish::TakeOver && exits::answers(self.source().ok().as_ref()).await)
+                && moving::plan(record.phase, action).is_ok_and(|steps| !steps.is_empty())
+                && !(action == Action::TakeOver
+                    && exits::answers(self.source().ok().as_ref()).await)
             {
                 return waiting.rotate_right(1);
             }
@@ -229,7 +230,7 @@ impl Mover {
     async fn serve(&self, request: &mut MoveRequest) -> anyhow::Result<Vec<String>> {
         ensure!(!request.reply.is_closed(), "the request was withdrawn");
         let record = self.read().await?.context("no move is under way")?;
-        let steps = moving::plan(record.phase, request.wish).map_err(anyhow::Error::msg)?;
+        let steps = moving::plan(record.phase, request.action).map_err(anyhow::Error::msg)?;
         let mut run = Run::new(record, request.max_pause);
         run.accepted = request.accepted.take();
         let taken = async {
@@ -246,7 +247,7 @@ impl Mover {
             // The probe must not delay the lifting of a fence.
             let may_be_lost = run.fenced_at.is_none()
                 && !run.record.phase.is_open()
-                && request.wish != Wish::TakeOver;
+                && request.action != Action::TakeOver;
             drop(run);
             let error = self.cancel_if_broken(error).await;
             if may_be_lost && !exits::answers(self.source().ok().as_ref()).await {
@@ -260,7 +261,7 @@ impl Mover {
         let remark = run
             .record
             .remark
-            .filter(|_| !matches!(request.wish, Wish::Cancel | Wish::Compare));
+            .filter(|_| !matches!(request.action, Action::Cancel | Action::Compare));
         run.lines.extend(remark.map(|it| format!("Note: {it}")));
         Ok(run.lines)
     }
@@ -272,7 +273,7 @@ impl Mover {
         };
         let cancelling = async {
             let record = self.read().await?.context("no move is under way")?;
-            let steps = moving::plan(record.phase, Wish::Cancel).map_err(anyhow::Error::msg)?;
+            let steps = moving::plan(record.phase, Action::Cancel).map_err(anyhow::Error::msg)?;
             let mut run = Run::new(record, Duration::ZERO);
             run.record.remark = Some(reason.clone());
             // The rest is the duty of that phase.

@@ -3,7 +3,7 @@
 //! Every call has its own deadline from connect to the last byte. A call never retries and never decides anything.
 
 use howdah_config as config;
-use howdah_core::{cluster, ha, holdings, percent, types, verdict};
+use howdah_core::{cluster, ha, leader_failure, member_state, percent, types};
 use howdah_member::{clock, mutex};
 use howdah_support as support;
 
@@ -462,15 +462,15 @@ impl Client {
             .map(Lsn))
     }
 
-    /// `POST /lease`: asks the process `instance` to extend the members' lease of this edition.
+    /// `POST /lease`: asks the process `instance` to extend the members' lease of this generation.
     pub async fn extend_lease(
         &self,
         api_url: &str,
         instance: &str,
-        edition: u64,
+        generation: u64,
         timeout: Duration,
     ) -> Result<crate::cluster::Grant, String> {
-        let body = serde_json::json!({"instance": instance, "edition": edition}).to_string();
+        let body = serde_json::json!({"instance": instance, "edition": generation}).to_string();
         let asking = self.ask(Method::POST, api_url, "lease", Some(&body), timeout);
         let answer = asking.await.map_err(|error| error.to_string())?;
         let document = serde_json::from_str(&answer.body).unwrap_or_default();

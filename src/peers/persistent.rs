@@ -11,8 +11,8 @@ use futures_util::future::{Either, select};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use crate::clock;
+use crate::leader_failure::{LeaderFailure, THROTTLED};
 use crate::types::Moment;
-use crate::verdict::{Ailment, THROTTLED};
 
 use super::{Client, Stream, Target};
 
@@ -40,7 +40,7 @@ pub struct MonitoredPeer {
     /// The interval between heartbeats, if it is not [`BEAT`](crate::clock::BEAT).
     every: Option<Duration>,
     /// What the last heartbeat has said.
-    pub ailment: Option<Ailment>,
+    pub failure: Option<LeaderFailure>,
     pub is_throttled: bool,
 }
 
@@ -73,7 +73,7 @@ impl MonitoredPeer {
             line: ConnectionState::Closed,
             must_be_asked: false,
             every: None,
-            ailment: None,
+            failure: None,
             is_throttled: false,
         }
     }
@@ -93,7 +93,7 @@ impl MonitoredPeer {
     /// Returns whether the peer answers, with any status. The caller must apply a timeout. A connection that the peer has closed is replaced. If
     /// this future is dropped half-way, the next call opens a new connection and checks the peer's identity again.
     pub async fn answers(&mut self) -> bool {
-        (self.is_taken, self.ailment) = (false, None);
+        (self.is_taken, self.failure) = (false, None);
         let met = self.met.take();
         // A connection with heartbeats is not reused, because the data waiting on it may be old.
         if let ConnectionState::Free(stream) = std::mem::take(&mut self.line)
@@ -209,7 +209,7 @@ impl MonitoredPeer {
             .rsplit("\r\n")
             .find_map(|it| it.strip_suffix('\n'))
         {
-            self.ailment = last.strip_prefix(':').and_then(Ailment::parse);
+            self.failure = last.strip_prefix(':').and_then(LeaderFailure::parse);
             self.is_throttled = last.strip_prefix(':') == Some(THROTTLED);
         }
     }

@@ -1,4 +1,4 @@
-//! The roll call over the REST API: the question `GET /patroni?holdings` to another member (`crate::holdings`).
+//! The roll call over the REST API: the question `GET /patroni?holdings` to another member (`crate::member_state`).
 //!
 //! The question is a parameter of an existing route, so that a release which does not know it still answers with its status.
 
@@ -10,11 +10,11 @@ use serde_json::Value;
 use crate::Client;
 use crate::config::{Config, HostPort};
 use crate::ha::{Eligibility, Route};
-use crate::holdings::{Data, Database, Holdings, WalEnd, wire};
+use crate::member_state::{Data, Database, MemberState, WalEnd, wire};
 use crate::types::Lsn;
 
 /// The parameter of the request, and the field of the answer.
-pub const HOLDINGS: &str = "holdings";
+pub const PARAMETER: &str = "holdings";
 
 /// Asks the members of the production mode's list. Their APIs are expected on the same port as this member's.
 #[derive(Clone)]
@@ -45,7 +45,7 @@ impl Caller {
     }
 
     /// What the member at this entry of the list holds, or `None` if it does not answer within `limit`.
-    pub async fn ask(&self, host: &str, limit: Duration) -> Option<Holdings> {
+    pub async fn ask(&self, host: &str, limit: Duration) -> Option<MemberState> {
         let address = HostPort {
             host: host.to_owned(),
             ..self.own_address.clone()
@@ -53,7 +53,7 @@ impl Caller {
         let (scheme, _) = self.api_url.split_once("://")?;
         let (url, endpoint) = (
             format!("{scheme}://{address}"),
-            format!("patroni?{HOLDINGS}"),
+            format!("patroni?{PARAMETER}"),
         );
         let answer = self.client.call(Method::GET, &url, &endpoint, None, limit);
         let answer = answer.await.inspect_err(|it| tracing::debug!("{it}"));
@@ -61,16 +61,16 @@ impl Caller {
     }
 }
 
-fn parse(body: &str) -> Option<Holdings> {
+fn parse(body: &str) -> Option<MemberState> {
     let status: Value = serde_json::from_str(body).ok()?;
-    match status.get(HOLDINGS) {
-        Some(holdings) => wire::parse(holdings),
+    match status.get(PARAMETER) {
+        Some(member_state) => wire::parse(member_state),
         None => status.get("patroni").map(|_| of_released(&status, body)),
     }
 }
 
 /// What the status of a member shows that does not know the question.
-fn of_released(status: &Value, body: &str) -> Holdings {
+fn of_released(status: &Value, body: &str) -> MemberState {
     let answer = crate::parse_status(body);
     let system_id = status["database_system_identifier"].as_str();
     let end = answer.as_ref().and_then(|it| {
@@ -88,11 +88,11 @@ fn of_released(status: &Value, body: &str) -> Holdings {
             ..Database::default()
         }),
     };
-    Holdings {
+    MemberState {
         data,
         store: None,
         has_served: answer.is_some_and(|it| !it.in_recovery || it.streaming),
-        ..Holdings::default()
+        ..MemberState::default()
     }
 }
 

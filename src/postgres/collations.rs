@@ -96,7 +96,7 @@ fn changed(version: PgVersion) -> String {
 ///
 /// # Errors
 /// A database could not be queried.
-pub async fn survey(settings: &Settings) -> Result<Vec<StaleObjects>, SqlError> {
+pub async fn find_stale(settings: &Settings) -> Result<Vec<StaleObjects>, SqlError> {
     let target = Target::local(settings).statement_limit(Some(STATEMENT_TIMEOUT));
     let session = target.connect().await?;
     let version = session.version().await?;
@@ -118,7 +118,7 @@ pub async fn survey(settings: &Settings) -> Result<Vec<StaleObjects>, SqlError> 
 }
 
 /// Refreshes the recorded collation version of each database in which nothing depends on it, because PostgreSQL refuses to create a database from a
-/// template with another version. `found` lists the databases to skip, from [`survey`].
+/// template with another version. `found` lists the databases to skip, from [`find_stale`].
 ///
 /// # Errors
 /// A connection or a statement failed. Some databases may still have their old version.

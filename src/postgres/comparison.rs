@@ -11,7 +11,7 @@ use crate::wal::history::{history_file, newest_timeline, read_history};
 use crate::wal::records::{self, End};
 use crate::wal::upstream::UpstreamWal;
 use crate::wal::{recovery, recycled};
-pub use howdah_core::wal::comparison::{Content, LocalPosition, Verdict, judge};
+pub use howdah_core::wal::comparison::{Content, LocalPosition, Relation, judge};
 
 /// The first release that reports on a replication connection whether the server is in recovery.
 const IN_HOT_STANDBY_SINCE: u32 = 14;
@@ -44,7 +44,7 @@ impl From<Ancestor> for HistoryEntry {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Compared {
     /// Whether this node can follow.
-    pub verdict: Verdict,
+    pub relation: Relation,
     /// The leader writes to a later WAL segment than the one in which this node's history ends, so it may have removed the WAL in between.
     pub is_segments_behind: bool,
     /// The timelines after this node's own of which it has a history file, and which the leader's history leaves out.
@@ -56,7 +56,7 @@ pub struct Compared {
 ///
 /// All standbys do this at the same time after a change of leader, so it opens as few connections to the new leader as possible.
 ///
-/// The verdict is [`Verdict::Undecided`] if any of the facts cannot be determined.
+/// The relation is [`Relation::Undecided`] if any of the facts cannot be determined.
 pub async fn check(
     settings: &Settings,
     version: PgVersion,
@@ -65,7 +65,7 @@ pub async fn check(
 ) -> Compared {
     let compared = compare(settings, version, leader, server).await;
     compared.unwrap_or_else(|reason| Compared {
-        verdict: Verdict::Undecided { reason },
+        relation: Relation::Undecided { reason },
         is_segments_behind: false,
         abandoned: Vec::new(),
     })
@@ -94,7 +94,7 @@ async fn compare(
         .collect();
     let leaders = Lineage::new(&history, leader.timeline);
     let files = |local: &Local| LocalWal::of(settings, version, &control, local.position.timeline);
-    let fork = |local: &Local| files(local).lineage().parting(&leaders).at;
+    let fork = |local: &Local| files(local).lineage().divergence_point(&leaders).at;
     // A standby may have received more WAL than it will replay.
     if local.is_received && local.position.lsn > fork(&local).unwrap_or(leader.position) {
         let replayed = replayed_position(settings, version).await;
@@ -115,7 +115,7 @@ async fn compare(
     };
     let segment = |lsn: Lsn| lsn.0 / wal.segment_bytes();
     Ok(Compared {
-        verdict: judge(
+        relation: judge(
             &position,
             wal.lineage(),
             (&leaders, leader.position),

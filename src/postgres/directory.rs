@@ -3,7 +3,6 @@
 //! Data is deleted only by [`remove`], which takes the reason (safety rule S4).
 
 pub(crate) mod clone_locations;
-pub mod cut;
 pub mod disk;
 pub mod exchange;
 mod filling;
@@ -14,6 +13,7 @@ pub mod membership;
 pub mod outside;
 pub mod own_files;
 pub mod promotion;
+pub mod receive_stop;
 mod removal;
 pub mod roles;
 mod set_aside;

@@ -68,7 +68,7 @@ const MAY_CONNECT: &str = "EXISTS (SELECT FROM pg_catalog.pg_database d, pg_cata
 
 /// What a pooler needs to know of the primary.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Survey {
+pub struct PrimaryFacts {
     pub version: PgVersion,
     /// The connections that the server admits of ordinary roles.
     pub connections: u32,
@@ -77,12 +77,12 @@ pub struct Survey {
     pub has_lookup_database: bool,
 }
 
-impl Survey {
+impl PrimaryFacts {
     /// Asks through a session of [`ROLE`].
     ///
     /// # Errors
     /// The server does not answer, or not as expected.
-    pub async fn take(client: &tokio_postgres::Client) -> anyhow::Result<Survey> {
+    pub async fn take(client: &tokio_postgres::Client) -> anyhow::Result<PrimaryFacts> {
         let query = format!(
             "SELECT {COMMENT}, {MAY_CONNECT}, pg_catalog.current_setting('server_version_num'), pg_catalog.current_setting('max_connections')::int - \
              (SELECT pg_catalog.sum(setting::int) FROM pg_catalog.pg_settings WHERE name IN ('reserved_connections', 'superuser_reserved_connections')), \
@@ -93,7 +93,7 @@ impl Survey {
             if let tokio_postgres::SimpleQueryMessage::Row(row) = message {
                 let number =
                     |at: usize| anyhow::Ok(row.try_get(at)?.unwrap_or_default().parse::<u32>()?);
-                return Ok(Survey {
+                return Ok(PrimaryFacts {
                     defaults: Defaults::of(row.try_get(0)?, row.try_get(1)? == Some("t")),
                     version: PgVersion(number(2)?),
                     connections: number(3)?,

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::sql::{SqlError, Target};
 use super::{Settings, hazards, pooler};
-use crate::hba::exposure::{Exposure, Rule};
+use crate::exposure::{Exposure, Rule};
 
 /// The facts that come from the running PostgreSQL.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -298,9 +298,13 @@ mod tests {
             let provider = Arc::new(ring::default_provider());
             let verifier = verifier(&credentials, mode, &provider).unwrap();
             let host = ServerName::try_from(name).unwrap();
-            let verdict =
+            let verification =
                 verifier.verify_server_cert(certificate.der(), &[], &host, &[], UnixTime::now());
-            assert_eq!(verdict.is_ok(), believed, "{mode:?} {name}: {verdict:?}");
+            assert_eq!(
+                verification.is_ok(),
+                believed,
+                "{mode:?} {name}: {verification:?}"
+            );
         }
     }
 }

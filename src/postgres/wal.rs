@@ -60,12 +60,3 @@ pub fn if_present<T>(done: io::Result<T>) -> io::Result<Option<T>> {
         done => done.map(Some),
     }
 }
-
-/// Runs file operations on a thread that may block, with a clone of `subject`.
-pub async fn beside<S: Clone + Send + 'static, T: Send + 'static>(
-    subject: &S,
-    work: impl FnOnce(&S) -> io::Result<T> + Send + 'static,
-) -> io::Result<T> {
-    let subject = subject.clone();
-    tokio::task::spawn_blocking(move || work(&subject)).await?
-}

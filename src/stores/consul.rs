@@ -297,7 +297,7 @@ impl Consul {
     }
 
     /// Writes this member's name into the leader key, on its session. `conditions` returns the steps that come first in the same transaction.
-    async fn claim(&self, conditions: impl Fn(&str) -> Vec<Op>) -> Write<Lease> {
+    async fn write_leader(&self, conditions: impl Fn(&str) -> Vec<Op>) -> Write<Lease> {
         let Some(me) = self.name.as_ref().map(MemberName::as_str) else {
             return nameless();
         };
@@ -527,7 +527,7 @@ impl Dcs for Consul {
     }
 
     async fn acquire(&self) -> Write<Lease> {
-        self.claim(|key| vec![Op::absent(key)]).await
+        self.write_leader(|key| vec![Op::absent(key)]).await
     }
 
     async fn adopt(&self, leader: &Leader) -> Write<Lease> {
@@ -538,12 +538,12 @@ impl Dcs for Consul {
     }
 
     async fn take_over(&self, from: &Leader) -> Write<Lease> {
-        self.claim(|key| vec![Op::at(key, from.revision.0), Op::delete(key)])
+        self.write_leader(|key| vec![Op::at(key, from.revision.0), Op::delete(key)])
             .await
     }
 
     async fn take(&self) -> Write<Lease> {
-        self.claim(|key| vec![Op::delete(key)]).await
+        self.write_leader(|key| vec![Op::delete(key)]).await
     }
 
     async fn renew(&self, lease: &Lease) -> Write {

@@ -332,7 +332,11 @@ impl Etcd {
     }
 
     /// Writes `name` into the leader key with a time to live, if `condition` holds. Returns the index of the write.
-    async fn claim(&self, name: &MemberName, condition: Option<(&str, String)>) -> Write<u64> {
+    async fn write_leader(
+        &self,
+        name: &MemberName,
+        condition: Option<(&str, String)>,
+    ) -> Write<u64> {
         let deadline = self.pool.timings.deadline();
         let key = self.keys.leader();
         let before = match (&condition, self.copy.index()) {
@@ -434,7 +438,7 @@ impl Etcd {
                 Ok(LeaderKeyEvent::Written { name, index }) if name == me => since = index,
                 Ok(LeaderKeyEvent::Expired) => {
                     let condition = ("prevExist", "false".to_owned());
-                    return self.claim_key(Some(condition)).await.map(|_| ());
+                    return self.write_leader_key(Some(condition)).await.map(|_| ());
                 }
                 Ok(LeaderKeyEvent::Deleted | LeaderKeyEvent::Written { .. }) => {
                     return Write::Refused(Refusal::Precondition);
@@ -448,12 +452,12 @@ impl Etcd {
         }
     }
 
-    async fn claim_key(&self, condition: Option<(&str, String)>) -> Write<Lease> {
+    async fn write_leader_key(&self, condition: Option<(&str, String)>) -> Write<Lease> {
         let Some(me) = &self.name else {
             return nameless();
         };
         let until = clock::now() + self.pool.timings.get().ttl;
-        self.claim(me, condition).await.map(|index| {
+        self.write_leader(me, condition).await.map(|index| {
             self.tenure.hold(index, until);
             lease(index)
         })
@@ -499,7 +503,7 @@ impl Dcs for Etcd {
         if let Err(not_now) = self.await_previous_lease().await {
             return not_now;
         }
-        self.claim_key(Some(("prevExist", "false".to_owned())))
+        self.write_leader_key(Some(("prevExist", "false".to_owned())))
             .await
     }
 
@@ -511,12 +515,12 @@ impl Dcs for Etcd {
     }
 
     async fn take_over(&self, from: &Leader) -> Write<Lease> {
-        self.claim_key(Some(("prevIndex", from.revision.0.to_string())))
+        self.write_leader_key(Some(("prevIndex", from.revision.0.to_string())))
             .await
     }
 
     async fn take(&self) -> Write<Lease> {
-        self.claim_key(None).await
+        self.write_leader_key(None).await
     }
 
     async fn renew(&self, _lease: &Lease) -> Write {
@@ -587,7 +591,7 @@ impl Dcs for Etcd {
             Err(failure) => return (failed(failure), Some(lease)),
         }
         let condition = ("prevValue", me.to_string());
-        match self.claim(&candidate.name, Some(condition)).await {
+        match self.write_leader(&candidate.name, Some(condition)).await {
             Write::Done(_) => (Write::Done(()), None),
             Write::Refused(Refusal::Precondition) => (refused, None),
             // The key is still this member's.

@@ -305,7 +305,7 @@ impl Etcd3 {
     }
 
     /// Writes this member's name into the leader key, on its lease, if `compares` hold.
-    async fn claim(&self, compares: Vec<Compare>) -> Write<Lease> {
+    async fn write_leader(&self, compares: Vec<Compare>) -> Write<Lease> {
         let Some(me) = self.name.as_ref().map(MemberName::as_str) else {
             return nameless();
         };
@@ -485,7 +485,7 @@ impl Dcs for Etcd3 {
 
     async fn acquire(&self) -> Write<Lease> {
         let key = self.keys.leader();
-        self.claim(conditions(&key, Expect::Absent)).await
+        self.write_leader(conditions(&key, Expect::Absent)).await
     }
 
     async fn adopt(&self, leader: &Leader) -> Write<Lease> {
@@ -498,11 +498,11 @@ impl Dcs for Etcd3 {
     async fn take_over(&self, from: &Leader) -> Write<Lease> {
         let key = self.keys.leader();
         let compares = unchanged(&key, from.name.as_str(), revision(from.revision.0));
-        self.claim(compares).await
+        self.write_leader(compares).await
     }
 
     async fn take(&self) -> Write<Lease> {
-        self.claim(Vec::new()).await
+        self.write_leader(Vec::new()).await
     }
 
     async fn renew(&self, lease: &Lease) -> Write {

@@ -420,9 +420,9 @@ mod tests {
     use super::*;
     use crate::tls::client::Tls;
 
-    /// Sends a request through a mock proxy that answers `CONNECT` with `verdict` and then acts as the server. Returns the requests that the proxy
+    /// Sends a request through a mock proxy that answers `CONNECT` with `conclusion` and then acts as the server. Returns the requests that the proxy
     /// received, and the client's result.
-    async fn proxied(verdict: &str) -> (String, Result<u16, String>) {
+    async fn proxied(conclusion: &str) -> (String, Result<u16, String>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://me:secret@{}", listener.local_addr().unwrap());
         let tls = Tls::accepting_any_certificate().unwrap();
@@ -431,7 +431,7 @@ mod tests {
         let proxy = async {
             let (mut wire, _) = listener.accept().await.unwrap();
             let mut heads = Vec::new();
-            for answer in [verdict, "204 No Content"] {
+            for answer in [conclusion, "204 No Content"] {
                 let mut head = Vec::new();
                 while !head.ends_with(b"\r\n\r\n") {
                     match wire.read_u8().await {

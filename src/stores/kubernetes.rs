@@ -445,7 +445,7 @@ impl Dcs for Kubernetes {
     }
 
     async fn acquire(&self) -> Write<Lease> {
-        self.claim().await
+        self.write_leader().await
     }
 
     async fn adopt(&self, leader: &Leader) -> Write<Lease> {
@@ -458,7 +458,7 @@ impl Dcs for Kubernetes {
 
     /// Takes only a free key, by the create-only path, as Patroni does (spec/dcs.md §4.1).
     async fn take(&self) -> Write<Lease> {
-        self.claim().await
+        self.write_leader().await
     }
 
     async fn renew(&self, lease: &Lease) -> Write {

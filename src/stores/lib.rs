@@ -12,7 +12,7 @@
 
 use howdah_config as config;
 use howdah_config::tls;
-use howdah_core::{backoff, cluster, holdings, lease, percent, types};
+use howdah_core::{backoff, cluster, lease, member_state, percent, types};
 use howdah_member::{clock, mutex};
 use howdah_support as support;
 
@@ -60,7 +60,7 @@ pub trait Backend: Dcs {
     fn reconfigure(&self, _section: &DcsSection) {}
 
     /// This member's copy of the embedded store, once it has one.
-    fn copy(&self) -> Option<crate::holdings::StoreCopy> {
+    fn copy(&self) -> Option<crate::member_state::StoreCopy> {
         None
     }
 

@@ -5,7 +5,7 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 
-use crate::holdings::Notes;
+use crate::member_state::Notes;
 use crate::types::WallTime;
 
 const SERVED_AT: &str = "served-at";

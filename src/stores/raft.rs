@@ -414,7 +414,7 @@ impl RaftStore {
     }
 
     /// Writes this member's name and this process's token into the leader key, if `guards` hold.
-    async fn claim(&self, guards: Vec<Guard>, renews: bool) -> Write<Lease> {
+    async fn write_leader(&self, guards: Vec<Guard>, renews: bool) -> Write<Lease> {
         let Some(name) = &self.name else {
             return nameless();
         };
@@ -508,7 +508,7 @@ impl Dcs for RaftStore {
 
     async fn acquire(&self) -> Write<Lease> {
         let absent = vec![Guard::Absent(self.keys.leader())];
-        match self.claim(absent, false).await {
+        match self.write_leader(absent, false).await {
             Write::Refused(Refusal::Precondition) => {
                 // The key may be this process's own, from an earlier request whose answer was lost. That is not a lost race.
                 let lease = self.lease(None);
@@ -533,11 +533,11 @@ impl Dcs for RaftStore {
             revision: Some(from.revision.0),
             owner: None,
         }];
-        self.claim(unchanged, true).await
+        self.write_leader(unchanged, true).await
     }
 
     async fn take(&self) -> Write<Lease> {
-        self.claim(Vec::new(), false).await
+        self.write_leader(Vec::new(), false).await
     }
 
     async fn renew(&self, lease: &Lease) -> Write {
@@ -638,7 +638,7 @@ impl Dcs for RaftStore {
 
 #[async_trait]
 impl super::Backend for RaftStore {
-    fn copy(&self) -> Option<crate::holdings::StoreCopy> {
+    fn copy(&self) -> Option<crate::member_state::StoreCopy> {
         match &self.access {
             Access::Member(running) => running.node.copy(),
             Access::Client(_) => None,

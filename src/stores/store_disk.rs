@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use super::notes::NoteFiles;
 use crate::cluster::{Cluster, Intent};
 use crate::config::{Config, DcsSection, Raft};
-use crate::holdings::StoreCopy;
+use crate::member_state::StoreCopy;
 
 #[cfg(feature = "raft")]
 use super::raft::stored;

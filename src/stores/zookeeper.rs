@@ -216,7 +216,7 @@ impl Owner {
     }
 }
 
-/// Which existing leader key a claim may replace.
+/// Which existing leader key a write may replace.
 #[derive(Debug, Clone, Copy)]
 enum Replaces<'a> {
     Nobody,
@@ -391,7 +391,7 @@ impl Zookeeper {
     }
 
     /// Creates the leader node with this member's name, on its session.
-    async fn claim(&self, over: Replaces<'_>) -> Write<Lease> {
+    async fn write_leader(&self, over: Replaces<'_>) -> Write<Lease> {
         let Some(me) = self.name.as_ref().map(MemberName::as_str) else {
             return nameless();
         };
@@ -401,11 +401,11 @@ impl Zookeeper {
             // Only a session was requested, so the leader key is unchanged.
             Err(failure) => return failed(failure),
         };
-        self.claim_on(deadline, &mut owner, me, over).await
+        self.write_leader_on(deadline, &mut owner, me, over).await
     }
 
     /// Creates the leader node on a session that has just been renewed and is long enough.
-    async fn claim_on(
+    async fn write_leader_on(
         &self,
         deadline: Moment,
         owner: &mut Owner,
@@ -541,7 +541,7 @@ impl Dcs for Zookeeper {
     }
 
     async fn acquire(&self) -> Write<Lease> {
-        self.claim(Replaces::Nobody).await
+        self.write_leader(Replaces::Nobody).await
     }
 
     async fn adopt(&self, leader: &Leader) -> Write<Lease> {
@@ -552,16 +552,16 @@ impl Dcs for Zookeeper {
     }
 
     async fn take_over(&self, from: &Leader) -> Write<Lease> {
-        self.claim(Replaces::This(from)).await
+        self.write_leader(Replaces::This(from)).await
     }
 
     async fn take(&self) -> Write<Lease> {
         let deadline = self.timings.deadline();
         loop {
-            let claimed = self.claim(Replaces::Anybody).await;
-            let lost_a_race = matches!(claimed, Write::Refused(Refusal::Precondition));
+            let held_by = self.write_leader(Replaces::Anybody).await;
+            let lost_a_race = matches!(held_by, Write::Refused(Refusal::Precondition));
             if !lost_a_race || clock::now().until(deadline) < MIN_STEP_TIMEOUT {
-                return claimed;
+                return held_by;
             }
         }
     }
@@ -589,7 +589,7 @@ impl Dcs for Zookeeper {
                 session: Some(stat.owner.to_string()),
             };
             let over = Replaces::This(&held);
-            let moved = self.claim_on(deadline, &mut owner, me.as_str(), over);
+            let moved = self.write_leader_on(deadline, &mut owner, me.as_str(), over);
             return moved.await.map(|_| ());
         }
         // Refuse if the key holds another name, or the same name on a session that was never this member's.

@@ -29,7 +29,7 @@ use form::{LineFormat, Record};
 use loggers::Filter;
 pub use queue::Backlog;
 use queue::{Queue, Sink};
-use repeats::{Repeats, Verdict};
+use repeats::{Action, Repeats};
 use rotated::RotatingFile;
 pub use section::{Log, LogFormat, LogLevel};
 
@@ -365,7 +365,7 @@ impl LineLayer {
     }
 
     /// Decides whether an event is written, and reports how many like it were suppressed since the last one.
-    fn decide(&self, event: &tracing::Metadata<'_>, level: LogLevel, text: &str) -> Verdict {
+    fn decide(&self, event: &tracing::Metadata<'_>, level: LogLevel, text: &str) -> Action {
         let place = format!("{}:{}", event.target(), event.line().unwrap_or_default());
         let now = crate::clock::now();
         let mut repeats = lock(&self.repeats);
@@ -400,11 +400,11 @@ impl<S: Subscriber> Layer<S> for LineLayer {
             message.is_heartbeat || matches!(level, LogLevel::Debug | LogLevel::Critical);
         if !is_always_written {
             match self.decide(metadata, level, &text) {
-                Verdict::Write(0) => {}
-                Verdict::Write(held) => {
+                Action::Write(0) => {}
+                Action::Write(held) => {
                     let _ = write!(text, " ({held} more like this since the last one)");
                 }
-                Verdict::Hold => return,
+                Action::Hold => return,
             }
         }
         let record = Record {

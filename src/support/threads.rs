@@ -1,8 +1,22 @@
-//! The size of the async runtimes.
+//! The threads for calls that may block.
+
+use std::io;
 
 /// The limit on threads for blocking calls, which are created on demand. The C library resolves names on them, and a silent name server blocks
 /// one for up to 20 s. Several lookups a second of a lost member's name must leave threads for disk access and for other names.
 pub const BLOCKING_THREADS: usize = 512;
+
+/// Runs file operations on a thread that may block, with a clone of `subject`.
+///
+/// # Errors
+/// Fails if `work` does, or if it panics.
+pub async fn spawn_blocking_with<S: Clone + Send + 'static, T: Send + 'static>(
+    subject: &S,
+    work: impl FnOnce(&S) -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
+    let subject = subject.clone();
+    tokio::task::spawn_blocking(move || work(&subject)).await?
+}
 
 #[cfg(test)]
 mod tests {

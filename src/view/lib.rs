@@ -2,7 +2,7 @@
 
 use howdah_backup as backup;
 use howdah_config as config;
-use howdah_core::{cluster, ha, holdings, lease, slots, types};
+use howdah_core::{cluster, ha, lease, member_state, slots, types};
 use howdah_init as init;
 use howdah_member::{mutex, timestamps};
 use howdah_postgres as postgres;

@@ -20,8 +20,8 @@ use crate::cluster::{Cluster, Failure, PendingChange, Tags, WalLink};
 use crate::ha::decision::Data;
 use crate::ha::explain::Explanation;
 use crate::ha::observation::Received;
-use crate::holdings::Holdings;
 use crate::init::Lifelines;
+use crate::member_state::MemberState;
 use crate::mutex::lock;
 pub use crate::postgres::status::{PostgresStatus, Walsender, Xlog};
 use crate::readings;
@@ -173,14 +173,14 @@ pub struct NodeView {
     /// The member has data, in use or set aside, that may hold acknowledged commits which the cluster lacks.
     pub keeps_lost_commits: bool,
     /// The answer to a roll call, without what the running server and store add to it.
-    pub holdings: Holdings,
+    pub member_state: MemberState,
     /// The data directory, once the loop runs.
     pub data_dir: Option<std::path::PathBuf>,
     /// Why this standby cluster will never get newer data.
     pub outdated: Option<String>,
     /// The newest timeline that is known to be the owner's in the archive that this standby cluster follows.
     pub followed_timeline: Option<Timeline>,
-    /// Whether this member has cut itself off from the leader's WAL. A failover before the end of the lease depends on this and on `suspects`.
+    /// Whether this member has stopped receiving the leader's WAL. A failover before the end of the lease depends on this and on `suspects`.
     pub wal_link: WalLink,
     /// The leader that this member suspects of having failed, because it has been silent.
     pub suspects: Option<MemberName>,
@@ -191,7 +191,7 @@ pub struct NodeView {
     /// The leader and the timeline from which this standby received its WAL.
     pub received: Option<Received>,
     pub ledger: MembersLedger,
-    pub verdict: howdah_member::node::OwnVerdict,
+    pub failure_report: howdah_member::node::OwnFailureReport,
 
     /// When the loop last finished a turn.
     pub last_turn: Moment,
@@ -323,7 +323,7 @@ impl NodeView {
             last_failure: None,
             checksum_failures: 0,
             keeps_lost_commits: false,
-            holdings: Holdings::default(),
+            member_state: MemberState::default(),
             data_dir: None,
             outdated: None,
             followed_timeline: None,
@@ -333,7 +333,7 @@ impl NodeView {
             leader_unwatched: None,
             received: None,
             ledger: MembersLedger::new(now),
-            verdict: Default::default(),
+            failure_report: Default::default(),
             last_turn: now,
             next_turn: now,
             reason: "starting".to_owned(),

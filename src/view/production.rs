@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::config::defaults::Release;
 use crate::config::{Config, DcsSection, production};
-pub use crate::postgres::hba::exposure as access;
+pub use crate::postgres::exposure as access;
 pub use crate::postgres::production::Server;
 use crate::support::build;
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use howdah::postgres::bootstrap;
 use howdah::postgres::clone::{self, CloneError, CloneRequest, Method, Progress, Source};
-use howdah::postgres::comparison::{self, Server, Verdict};
+use howdah::postgres::comparison::{self, Relation, Server};
 use howdah::postgres::control;
 use howdah::postgres::directory::{self, Contents, Removal};
 use howdah::postgres::files::changes;
@@ -746,10 +746,10 @@ async fn a_former_primary_rejoins_directly_or_by_rewind_as_its_history_demands()
         .batch_execute("CHECKPOINT; SELECT pg_create_physical_replication_slot('node_2')")
         .await
         .unwrap();
-    let verdict = comparison::check(&first.settings, version, &upstream(&second), STOPPED)
+    let relation = comparison::check(&first.settings, version, &upstream(&second), STOPPED)
         .await
-        .verdict;
-    assert!(matches!(verdict, Verdict::Same { .. }), "{verdict:?}");
+        .relation;
+    assert!(matches!(relation, Relation::Same { .. }), "{relation:?}");
 
     // The old primary accepts a write of its own, so the histories diverge.
     let arguments = configure(&first, None);
@@ -764,10 +764,13 @@ async fn a_former_primary_rejoins_directly_or_by_rewind_as_its_history_demands()
         .batch_execute("INSERT INTO t VALUES (2)")
         .await
         .unwrap();
-    let verdict = comparison::check(&first.settings, version, &upstream(&second), STOPPED)
+    let relation = comparison::check(&first.settings, version, &upstream(&second), STOPPED)
         .await
-        .verdict;
-    assert!(matches!(verdict, Verdict::Diverged { .. }), "{verdict:?}");
+        .relation;
+    assert!(
+        matches!(relation, Relation::Diverged { .. }),
+        "{relation:?}"
+    );
 
     assert!(
         rewind::source_is_ready(&first.settings, version, &upstream(&second))
@@ -815,16 +818,16 @@ async fn a_former_primary_rejoins_directly_or_by_rewind_as_its_history_demands()
     let arguments = configure(&first, Some(&second));
     let postmaster = start(&first.settings, &arguments).await;
     let first_admin = client(&first).await;
-    let verdict = comparison::check(&first.settings, version, &upstream(&second), RUNNING)
+    let relation = comparison::check(&first.settings, version, &upstream(&second), RUNNING)
         .await
-        .verdict;
-    assert!(matches!(verdict, Verdict::Same { .. }), "{verdict:?}");
-    let verdict = comparison::check(&second.settings, version, &upstream(&first), RUNNING)
+        .relation;
+    assert!(matches!(relation, Relation::Same { .. }), "{relation:?}");
+    let relation = comparison::check(&second.settings, version, &upstream(&first), RUNNING)
         .await
-        .verdict;
+        .relation;
     assert!(
-        matches!(verdict, Verdict::Undecided { .. }),
-        "a standby is no leader: {verdict:?}"
+        matches!(relation, Relation::Undecided { .. }),
+        "a standby is no leader: {relation:?}"
     );
     eventually("the rewound node has the leader's row only", async || {
         value(
@@ -880,15 +883,15 @@ async fn two_timelines_of_one_number_are_told_apart() {
 
     halt(&first, &postmaster).await;
 
-    let verdict = comparison::check(&first.settings, version, &upstream(&second), STOPPED)
+    let relation = comparison::check(&first.settings, version, &upstream(&second), STOPPED)
         .await
-        .verdict;
-    let Verdict::Diverged {
+        .relation;
+    let Relation::Diverged {
         reason,
         is_rewindable: false,
-    } = &verdict
+    } = &relation
     else {
-        panic!("{verdict:?}");
+        panic!("{relation:?}");
     };
     assert!(
         reason.contains("different timelines of the same number"),
@@ -906,11 +909,11 @@ async fn another_clusters_server_tells_no_history_and_hands_out_no_data() {
     let (version, there) = (major(&ours), upstream(&theirs));
     let mine = control::read(&ours.settings).await.unwrap().system_id;
     halt(&ours, &our_postmaster).await;
-    let verdict = comparison::check(&ours.settings, version, &there, STOPPED)
+    let relation = comparison::check(&ours.settings, version, &there, STOPPED)
         .await
-        .verdict;
-    let Verdict::Undecided { reason } = verdict else {
-        panic!("{verdict:?}");
+        .relation;
+    let Relation::Undecided { reason } = relation else {
+        panic!("{relation:?}");
     };
     assert!(reason.contains("another cluster's server"), "{reason}");
     let ready = rewind::source_is_ready(&ours.settings, version, &there).await;
@@ -984,7 +987,7 @@ async fn a_standby_compares_histories_on_one_connection_to_the_leader() {
     let (leader, connections) = counted(first.settings.port).await;
     let compared = comparison::check(&second.settings, version, &leader, RUNNING).await;
     assert!(
-        matches!(compared.verdict, Verdict::Same { .. }),
+        matches!(compared.relation, Relation::Same { .. }),
         "{compared:?}"
     );
     assert_eq!(connections.load(Ordering::Relaxed), 1);

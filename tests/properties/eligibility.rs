@@ -21,7 +21,7 @@ pub(crate) const PROPERTIES: &[Property] = &[
 fn route(case: &Case<'_>) -> Option<Route> {
     let settings = &case.obs.settings;
     Some(match (case.step(), &case.decision.why) {
-        (Step::Write(Write::ClaimInitialize), _) => Route::Bootstrap,
+        (Step::Write(Write::LockInitialize), _) => Route::Bootstrap,
         (Step::Adopt | Step::Take, _)
         | (Step::Acquire, Why::PrimaryTakesFreeKey | Why::FailsafeTakesKeyBack) => Route::Resume,
         (Step::Acquire, Why::StandbyLeaderTakesFreeKey) => Route::StandbyCluster,

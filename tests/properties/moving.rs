@@ -1,6 +1,6 @@
 //! The phases of a move, taken by members that die, fail and go on late, and of which several may believe that they lead.
 
-use howdah_core::moving::{Move, Phase, Route, Step, Wish, duty, plan, retreat};
+use howdah_core::moving::{Action, Move, Phase, Route, Step, duty, plan, retreat};
 use proptest::prelude::*;
 use proptest::test_runner::{Config, RngSeed, TestRunner};
 
@@ -9,7 +9,7 @@ const MEMBERS: usize = 3;
 #[derive(Debug, Clone, Copy)]
 enum Event {
     /// The member reads the record, and takes this many steps of a new plan. It drops the one that it had.
-    Begins(usize, Option<Wish>, usize),
+    Begins(usize, Option<Action>, usize),
     /// The member takes this many steps.
     Steps(usize, usize),
     /// The member's next step has its effect, but the member never learns of it.
@@ -70,9 +70,9 @@ impl World {
         !self.is_fenced && !self.is_lost
     }
 
-    fn begin(&mut self, member: usize, wish: Option<Wish>) {
-        let mut steps = match (&self.record, wish) {
-            (Some(record), Some(wish)) => plan(record.phase, wish).unwrap_or_default().to_vec(),
+    fn begin(&mut self, member: usize, action: Option<Action>) {
+        let mut steps = match (&self.record, action) {
+            (Some(record), Some(action)) => plan(record.phase, action).unwrap_or_default().to_vec(),
             (Some(record), None) => duty(record.phase).to_vec(),
             (None, _) => Vec::new(),
         };
@@ -120,7 +120,7 @@ impl World {
             Step::Drain => self.copy = (self.commits, record.cutover),
             Step::Open if self.copy.1 == record.cutover => {}
             Step::Probe if record.phase == Phase::Salvaging => {
-                *steps = plan(record.phase, Wish::Cancel).unwrap().to_vec()
+                *steps = plan(record.phase, Action::Cancel).unwrap().to_vec()
             }
             Step::Open => *steps = retreat(record.route).to_vec(),
             Step::Record(_) | Step::Forget | Step::Fence | Step::Lift | Step::Probe => {
@@ -149,8 +149,8 @@ impl World {
     fn play(&mut self, events: &[Event]) -> Result<(), TestCaseError> {
         for event in events {
             match *event {
-                Event::Begins(member, wish, count) => {
-                    self.begin(member, wish);
+                Event::Begins(member, action, count) => {
+                    self.begin(member, action);
                     self.play(&[Event::Steps(member, count)])?;
                 }
                 Event::Steps(member, count) => {
@@ -187,20 +187,20 @@ impl World {
     }
 
     /// Lets one leader work undisturbed.
-    fn settle(&mut self, wish: Option<Wish>) -> Result<(), TestCaseError> {
-        self.play(&[Event::Begins(0, wish, 20)])
+    fn settle(&mut self, action: Option<Action>) -> Result<(), TestCaseError> {
+        self.play(&[Event::Begins(0, action, 20)])
     }
 }
 
 fn events() -> impl Strategy<Value = Vec<Event>> {
-    let wish = prop_oneof![
+    let action = prop_oneof![
         8 => Just(None),
-        8 => Just(Some(Wish::Cutover)),
-        2 => Just(Some(Wish::TakeOver)),
-        1 => proptest::sample::select(&[Wish::Rehearse, Wish::Cancel, Wish::Finish, Wish::Abandon][..]).prop_map(Some),
+        8 => Just(Some(Action::Cutover)),
+        2 => Just(Some(Action::TakeOver)),
+        1 => proptest::sample::select(&[Action::Rehearse, Action::Cancel, Action::Finish, Action::Abandon][..]).prop_map(Some),
     ];
     let event = prop_oneof![
-        10 => (0..MEMBERS, wish, 1..6_usize).prop_map(|(member, wish, count)| Event::Begins(member, wish, count)),
+        10 => (0..MEMBERS, action, 1..6_usize).prop_map(|(member, action, count)| Event::Begins(member, action, count)),
         6 => (0..MEMBERS, 1..5_usize).prop_map(|(member, count)| Event::Steps(member, count)),
         1 => (0..MEMBERS).prop_map(Event::StepsUnaware),
         3 => Just(Event::Commit),
@@ -237,7 +237,7 @@ fn from_every_state_a_command_leads_to_exactly_one_side_that_takes_writes() {
             world.play(&[Event::SourceIsLost(loses_source)])?;
             world.settle(None)?;
             if loses_source {
-                world.settle(Some(Wish::TakeOver))?;
+                world.settle(Some(Action::TakeOver))?;
             }
             prop_assert_ne!(world.is_open(), world.source_takes_writes());
             if world.record.is_some() {
@@ -266,7 +266,7 @@ fn a_lost_cluster_leaves_the_source_closed_only_in_a_cutover_and_cancel_opens_it
                 !world.is_fenced || world.record.as_ref().is_some_and(|it| it.cutover.is_some())
             );
             world.play(&[Event::SourceIsLost(false), Event::DataIsLost])?;
-            world.settle(Some(Wish::Cancel))?;
+            world.settle(Some(Action::Cancel))?;
             world.play(&[Event::Steps(1, 20), Event::Steps(2, 20)])?;
             prop_assert!(world.source_takes_writes() && !world.is_open());
         }

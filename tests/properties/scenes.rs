@@ -50,12 +50,21 @@ fn scene() -> impl Strategy<Value = Scene> {
 /// The first scenes of a bootstrap, or of a leader in failsafe mode. Unrelated scenes would hardly ever take the memory through these phases.
 fn opening() -> impl Strategy<Value = Vec<Scene>> {
     let claim = "directory empty; leader nobody; initialize absent";
-    let claimed = "directory empty; leader nobody; initialize in progress; tried write=done";
+    let initialize_lock =
+        "directory empty; leader nobody; initialize in progress; tried write=done";
     let openings = vec![
         vec![claim],
-        vec![claim, claimed],
-        vec![claim, claimed, "job ended bootstrap well; store silent"],
-        vec![claim, claimed, "job ended bootstrap badly; store silent"],
+        vec![claim, initialize_lock],
+        vec![
+            claim,
+            initialize_lock,
+            "job ended bootstrap well; store silent",
+        ],
+        vec![
+            claim,
+            initialize_lock,
+            "job ended bootstrap badly; store silent",
+        ],
         vec![
             "leader a; lease from 100; i am primary on 1 at 1000; set failsafe on",
             "leader a; lease from 100; i am primary on 1 at 1000; set failsafe on; tried write=done",

@@ -60,13 +60,13 @@ pub(crate) const EXCEPTIONS: &[Exception] = &[
         has_run_out && (case.obs.lease.is_some() || case.obs.cluster().is_none())
     }),
     ("No other member could take the free key.", |case| {
-        let has_rivals = case.known().system_id().is_some() && has_rival(case);
+        let has_competitors = case.known().system_id().is_some() && has_competitor(case);
         let is_unfit = !case.is_primary()
             || case.job().is_some()
             || case.obs.stopping
             || case.system_id().is_none()
             || case.system_id() != case.known().system_id();
-        case.obs.cluster().is_some_and(|it| it.is_unlocked()) && !has_rivals && is_unfit
+        case.obs.cluster().is_some_and(|it| it.is_unlocked()) && !has_competitors && is_unfit
     }),
     ("Nothing shows that the server is a primary.", |case| {
         let postgres = &case.obs.postgres;
@@ -95,7 +95,7 @@ pub(crate) const EXCEPTIONS: &[Exception] = &[
 ];
 
 /// Whether the store lists another member that may lead.
-fn has_rival(case: &Case<'_>) -> bool {
+fn has_competitor(case: &Case<'_>) -> bool {
     let mut members = case.known().members.values();
     members.any(|it| it.name != case.obs.me && !it.tags.never_leads())
 }
@@ -232,7 +232,7 @@ fn key_is_vacant(case: &Case<'_>) -> Option<bool> {
             let has_died = death.is_some_and(|it| key.session.as_ref() == Some(&it.session));
             let is_cut_off = obs
                 .postgres
-                .cut
+                .receive_stop
                 .is_some_and(|it| it.done && known.sync.revision == Some(it.from));
             has_died || is_revoked(case) || is_cut_off
         });
@@ -249,15 +249,15 @@ fn pause_has_ended(case: &Case<'_>) -> Option<bool> {
 /// Whether this member and a quorum of other voters have stopped confirming the commits of `primary`.
 fn is_cut_off(case: &Case<'_>, primary: &MemberName) -> bool {
     let (obs, sync) = (case.obs, &case.known().sync);
-    let Some(cut) = obs.postgres.cut.filter(|it| it.done) else {
+    let Some(receive_stop) = obs.postgres.receive_stop.filter(|it| it.done) else {
         return false;
     };
     let others = obs.peers.iter().flatten().filter(|peer| {
         let link = peer.answer.as_ref().map(|it| it.wal_link);
-        sync.standbys.contains(&peer.name) && link == Some(WalLink::Cut(cut.from))
+        sync.standbys.contains(&peer.name) && link == Some(WalLink::Stopped(receive_stop.from))
     });
     sync.leader.as_ref() == Some(primary)
-        && sync.revision == Some(cut.from)
+        && sync.revision == Some(receive_stop.from)
         && sync.standbys.contains(&obs.me)
         && others.count() >= sync.quorum as usize
 }
@@ -298,7 +298,7 @@ fn rests_alone(case: &Case<'_>) -> bool {
         && case.is_primary()
         && obs.settings.standby_cluster.is_none()
         && obs.heard.members.or(obs.heard.standbys).is_none()
-        && has_rival(case)
+        && has_competitor(case)
 }
 
 fn isolation_is_noticed(case: &Case<'_>) -> Option<bool> {
@@ -321,7 +321,7 @@ fn asking_is_brief(case: &Case<'_>) -> Option<bool> {
         return None;
     };
     let is_exposed = case.obs.heard.members.is_none() && !case.decision.memory.freezes_commits();
-    (is_exposed && has_rival(case)).then(|| {
+    (is_exposed && has_competitor(case)).then(|| {
         targets
             .iter()
             .all(|it| it.time_limit * ATTEMPTS <= Duration::from_secs(2))

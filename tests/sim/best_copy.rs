@@ -70,7 +70,7 @@ fn start_of_all(seed: u64, mix: Mix, plant: impl FnOnce(&mut World)) -> Result<(
         }
     }
     disks.sort_by_key(|(node, ..)| *node);
-    let is_copy = |disk: &Disk| disk.pg.present && disk.pg.edition == 0;
+    let is_copy = |disk: &Disk| disk.pg.present && disk.pg.data_version == 0;
     let copies = disks
         .iter()
         .filter(|(_, it, back)| is_copy(it) && *back != NEVER);

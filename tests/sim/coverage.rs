@@ -31,8 +31,8 @@ macro_rules! cases {
 }
 
 cases!(Step:
-    Rest, AskPeers { .. }, CallRoll, AskFailsafe { .. }, ReleasePromises, AskToStepDown { .. }, Knock { .. }, RereadStore, Renew, Acquire, Adopt, Take,
-    TakeOver, CutOff { .. }, EndCut, Release { .. }, HandOver { .. }, ForgetLease, Write(_), Start(_), CancelJob, Kill, Follow(_),
+    Rest, AskPeers { .. }, CallRoll, AskFailsafe { .. }, ReleasePromises, AskToStepDown { .. }, ProbePrimary { .. }, RereadStore, Renew, Acquire, Adopt, Take,
+    TakeOver, StopReceiving { .. }, ResumeReceiving, Release { .. }, HandOver { .. }, ForgetLease, Write(_), Start(_), CancelJob, Kill, Follow(_),
     SetSynchronousNames(_), ArmWatchdog, Answer { .. }, Exit { .. },
 );
 cases!(Job:

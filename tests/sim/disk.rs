@@ -174,7 +174,7 @@ fn a_successor_whose_disk_hangs_before_its_cut_off_ends_makes_way() {
         world.kill_container(leader, 10 * ttl());
         let next = world.next_writer(leader, ttl());
         world.after(6000);
-        assert!(world.nodes[next].cut.is_some());
+        assert!(world.nodes[next].receive_stop.is_some());
         world.hang_disk(next, 4 * ttl());
         world.next_writer(next, 3 * ttl());
     });

@@ -22,8 +22,9 @@ use howdah::ha::Memory;
 use howdah::ha::decide;
 use howdah::ha::decision::Job;
 use howdah::ha::observation::{
-    Acknowledged, Connection, Cut, Death, Divergence, JobEnd, JobView, LeaseView, Observation,
-    Replication, SenderSyncState, Silence, StandbyNames, StoreView, Synchronous, Upstream,
+    Acknowledged, Connection, Death, Divergence, JobEnd, JobView, LeaseView, Observation,
+    ReceiveStop, Replication, SenderSyncState, Silence, StandbyNames, StoreView, Synchronous,
+    Upstream,
 };
 use howdah::types::{Lsn, MemberName, Moment, PgState, Revision, Role};
 
@@ -62,7 +63,7 @@ struct Node {
     frozen: bool,
     pg: Pg,
     /// The node receives no WAL until `sync` has a revision other than this one.
-    cut: Option<Revision>,
+    receive_stop: Option<Revision>,
     connected: bool,
     set: Option<StandbyNames>,
     divergence: Divergence,
@@ -191,7 +192,7 @@ impl Model {
                     alive: true,
                     frozen: false,
                     pg,
-                    cut: None,
+                    receive_stop: None,
                     connected: node != 0,
                     set: (node == 0).then(|| StandbyNames::Managed(names.clone())),
                     divergence: Divergence::Unchecked,
@@ -218,7 +219,7 @@ impl Model {
                 leader: Some(name(0)),
                 quorum,
                 standbys: voters.iter().map(|node| name(*node)).collect(),
-                edition: 0,
+                generation: 0,
             },
             ..Cluster::default()
         };
@@ -386,7 +387,7 @@ impl Model {
         obs.postgres.standby_names = n.set.clone();
         obs.postgres.replication = self.replication(node);
         let receives = !matches!(pg.follows, None | Some(Upstream::Nobody));
-        obs.postgres.cut = n.cut.map(|from| Cut {
+        obs.postgres.receive_stop = n.receive_stop.map(|from| ReceiveStop {
             from,
             done: pg.server == Server::Up && pg.recovery && !receives,
         });

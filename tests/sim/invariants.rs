@@ -1,9 +1,9 @@
 //! The invariants of every run, one per file. Each is checked at the earliest point where a violation can be seen.
 
 mod data;
-mod edition;
 mod election;
 mod failsafe;
+mod data_version;
 mod history;
 mod isolation;
 mod kept;
@@ -54,14 +54,14 @@ pub(crate) fn committed(world: &mut World, node: usize) {
 
 /// Runs the checks for a server that is about to start.
 pub(crate) fn starts(world: &mut World, node: usize) {
-    edition::uses_data(world, node);
+    data_version::uses_data(world, node);
     data::starts(world, node);
 }
 
 /// Runs the checks for a started server that has begun to accept connections.
 pub(crate) fn opened(world: &mut World, node: usize) {
     history::opened(world, node);
-    edition::writes(world, node);
+    data_version::writes(world, node);
     data::writes(world, node);
     standby_cluster::opened(world, node);
 }
@@ -69,7 +69,7 @@ pub(crate) fn opened(world: &mut World, node: usize) {
 /// Runs the checks for a server that has left recovery.
 pub(crate) fn promoted(world: &mut World, node: usize) {
     planned::promoted(world, node);
-    edition::writes(world, node);
+    data_version::writes(world, node);
     data::writes(world, node);
     kept::promoted(world, node);
     watchdog::promoted(world, node);

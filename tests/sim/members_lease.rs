@@ -83,7 +83,7 @@ fn a_leader_that_stands_still_for_less_than_the_timeout_stays() {
     }
 }
 
-/// Planted fault: the leader overwrites a revoked `tenure` with its next edition.
+/// Planted fault: the leader overwrites a revoked `tenure` with its next generation.
 fn disregards_the_revocation(obs: &Observation, memory: &Memory) -> Decision {
     let mut obs = obs.clone();
     if let howdah::ha::observation::StoreView::Fresh(cluster) = &mut obs.store

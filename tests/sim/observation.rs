@@ -53,7 +53,7 @@ pub(crate) fn plain(
         disk_hangs_since: None,
         job_stalled_since: None,
         silence: None,
-        verdicts: Default::default(),
+        failure_reports: Default::default(),
         death: None,
         holder: howdah::ha::ledger::HolderView::default(),
         grant: None,
@@ -63,7 +63,7 @@ pub(crate) fn plain(
 /// Returns the core's view of the server `pg`, with defaults for everything that only the agent knows.
 pub(crate) fn server(pg: &Pg) -> Local {
     Local {
-        directory: pg.directory(&system_id(pg.edition)),
+        directory: pg.directory(&system_id(pg.data_version)),
         succeeds: pg.succeeds.map(system_id),
         untried: pg.before.is_some(),
         process: pg.process(),
@@ -87,7 +87,7 @@ pub(crate) fn server(pg: &Pg) -> Local {
         is_left_behind: pg.is_left_behind,
         is_quiet: false,
         is_damaged: false,
-        cut: None,
+        receive_stop: None,
         received_at: None,
         refusal: None,
         malfunction: None,

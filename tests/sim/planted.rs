@@ -266,7 +266,7 @@ pub(crate) fn lets_held_commits_go(obs: &Observation, memory: &Memory) -> Decisi
 }
 
 /// Does not report that it cannot serve.
-pub(crate) fn hides_its_ailment(obs: &Observation, memory: &Memory) -> Decision {
+pub(crate) fn hides_its_failure(obs: &Observation, memory: &Memory) -> Decision {
     let mut obs = obs.clone();
     obs.serving_problem = None;
     decide(&obs, memory)
@@ -275,8 +275,8 @@ pub(crate) fn hides_its_ailment(obs: &Observation, memory: &Memory) -> Decision 
 /// Demotes itself whenever it cannot serve, with no limit on how often.
 pub(crate) fn steps_down_again(obs: &Observation, memory: &Memory) -> Decision {
     let decision = decide(obs, memory);
-    let ails = obs.serving_problem.is_some() && matches!(decision.why, Why::Leading { .. });
-    if ails && obs.now.since(obs.agent_since) > Duration::from_secs(10) {
+    let fails_since = obs.serving_problem.is_some() && matches!(decision.why, Why::Leading { .. });
+    if fails_since && obs.now.since(obs.agent_since) > Duration::from_secs(10) {
         let job = Job::Stop {
             mode: StopMode::Fast,
             bound: None,

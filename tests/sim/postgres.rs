@@ -10,7 +10,7 @@ use howdah::ha::observation::{
     Control, ControlState, Damage, Directory, Position, Process, Upstream,
 };
 use howdah::types::{Lsn, MemberName, Moment, ReplicationState, SystemId, Timeline};
-use howdah::wal::comparison::Verdict;
+use howdah::wal::comparison::Relation;
 
 use crate::world::{Spool, Stall};
 
@@ -81,9 +81,9 @@ pub(crate) struct Pg {
     pub(crate) replay_paused: bool,
     /// What has stopped working in the running server, and since when.
     pub(crate) stall: Option<(Stall, Moment)>,
-    /// Identifies the upgrade that produced the data. Each edition has its own system identifier.
-    pub(crate) edition: u64,
-    /// The edition that the data were upgraded from.
+    /// Identifies the upgrade that produced the data. Each version has its own system identifier.
+    pub(crate) data_version: u64,
+    /// The version that the data were upgraded from.
     pub(crate) succeeds: Option<u64>,
     /// The data from before the upgrade, kept until a server has been started on the new data.
     pub(crate) before: Option<Box<Pg>>,
@@ -91,7 +91,7 @@ pub(crate) struct Pg {
     pub(crate) damage: Option<Damage>,
     /// The marker that says which member has opened the timeline.
     pub(crate) opener: Option<(Timeline, MemberName)>,
-    /// The edition of the dynamic settings that is cached in the directory.
+    /// The version of the dynamic settings that is cached in the directory.
     pub(crate) cached_settings: Option<usize>,
     /// The files make transactions read-only by default. The simulated clients override that.
     pub(crate) waits_for_standbys: bool,
@@ -149,7 +149,7 @@ impl Pg {
             replayed: 0,
             replay_paused: false,
             stall: None,
-            edition: 0,
+            data_version: 0,
             succeeds: None,
             before: None,
             damage: None,
@@ -222,7 +222,7 @@ impl Pg {
             follows: Some(upstream),
             asked: source.asked,
             replayed: source.replayed,
-            edition: source.edition,
+            data_version: source.data_version,
             succeeds: source.succeeds,
             generation,
             ..Pg::empty()
@@ -230,14 +230,14 @@ impl Pg {
     }
 
     /// Replaces the data with the result of `pg_upgrade`. The old data are kept until a server is started.
-    pub(crate) fn upgraded(&mut self, edition: u64) {
+    pub(crate) fn upgraded(&mut self, data_version: u64) {
         let before = Box::new(self.clone());
         *self = Pg {
             present: true,
             history: vec![Segment {
                 timeline: 1,
                 start: before.end,
-                branch: edition,
+                branch: data_version,
             }],
             end: before.end + 1,
             checkpoint: before.end + 1,
@@ -246,8 +246,8 @@ impl Pg {
             room: before.room,
             asked: before.asked,
             told: before.end + 1,
-            edition,
-            succeeds: Some(before.edition),
+            data_version,
+            succeeds: Some(before.data_version),
             generation: before.generation + 1,
             cached_settings: before.cached_settings,
             before: Some(before),
@@ -300,7 +300,7 @@ impl Pg {
         };
         self.present
             && howdah::ha::lacks_waypoint(me, cluster, waypoint, evidence)
-            && crate::store::system_id(self.edition) == waypoint.system_id
+            && crate::store::system_id(self.data_version) == waypoint.system_id
     }
 
     pub(crate) fn postmaster(&self) -> Option<u64> {
@@ -449,7 +449,7 @@ impl Pg {
     /// Whether PostgreSQL would try to stream from `other`, judging by timeline numbers alone. On a different history with the same number, it stops
     /// at the first record that does not link to the previous one.
     pub(crate) fn may_stream_from(&self, other: &Pg) -> bool {
-        if self.edition != other.edition {
+        if self.data_version != other.data_version {
             return false;
         }
         let Some(at) = other
@@ -497,7 +497,7 @@ impl Pg {
     pub(crate) fn rewind_to(&mut self, source: &Pg, upstream: Upstream) {
         if !matches!(
             self.judge(source),
-            Verdict::Diverged {
+            Relation::Diverged {
                 is_rewindable: false,
                 ..
             }

@@ -24,7 +24,7 @@ fn among_sole(world: &mut World, fault: Lasting) {
 
 fn among_hidden(world: &mut World, fault: Lasting) {
     among_lasting(world, fault);
-    world.production.as_mut().unwrap().hides_ailments = true;
+    world.production.as_mut().unwrap().hides_failures = true;
 }
 
 /// `src/host/settings.rs` compares the same file with what the production mode really sets.
@@ -171,7 +171,7 @@ fn planted_loyalty_to_a_node_behind_a_firewall_is_found() {
 /// Takes the standbys that cut it off for dead, and goes on without them.
 fn empties_sync(obs: &Observation, memory: &Memory) -> Decision {
     let mut obs = obs.clone();
-    if obs.verdicts.own.take().is_none() {
+    if obs.failure_reports.own.take().is_none() {
         return decide(&obs, memory);
     }
     let decision = crate::planted::asks_nobody(&obs, memory);

@@ -45,7 +45,7 @@ fn somebody_leads_although_everybody_ails() {
 }
 
 #[test]
-fn planted_hidden_ailment_is_found() {
+fn planted_hidden_failure_is_found() {
     let broken_rule = |seed: u64, core: Core| {
         let mut world = World::calm(seed, 3, Dynamic::PLAIN);
         world.after(15_000);
@@ -69,7 +69,7 @@ fn planted_hidden_ailment_is_found() {
         rule
     };
     // The bug shows only if that member happens to have all WAL.
-    assert!((0..10).any(|seed| broken_rule(seed, planted::hides_its_ailment) == Some("serving")));
+    assert!((0..10).any(|seed| broken_rule(seed, planted::hides_its_failure) == Some("serving")));
     for seed in 0..3 {
         assert_eq!(broken_rule(seed, howdah::ha::decide), None, "seed {seed}");
     }

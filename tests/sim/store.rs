@@ -272,8 +272,8 @@ pub(crate) fn entries(segments: &[crate::postgres::Segment]) -> Vec<HistoryEntry
         .collect()
 }
 
-/// Returns the system identifier of the data with this `Pg::edition`.
-pub(crate) fn system_id(edition: u64) -> SystemId {
-    let number = 7_000_000_000_000_000_001 + edition;
+/// Returns the system identifier of the data with this `Pg::data_version`.
+pub(crate) fn system_id(data_version: u64) -> SystemId {
+    let number = 7_000_000_000_000_000_001 + data_version;
     number.to_string().parse().expect("digits")
 }

@@ -134,21 +134,21 @@ fn stalls(world: &mut World) {
     }
 }
 
-/// Planted fault: a restarted agent ignores the cut-off marker of the previous agent.
+/// Planted fault: a restarted agent ignores the receive stop marker of the previous agent.
 fn forgets_that_it_was_cut_off(obs: &Observation, memory: &Memory) -> Decision {
     let mut obs = obs.clone();
     if obs.now.since(obs.agent_since) < Duration::from_secs(10) {
-        obs.postgres.cut = None;
+        obs.postgres.receive_stop = None;
     }
     decide(&obs, memory)
 }
 
-/// Planted fault: ends the cut-off without waiting for a new revision of `sync`.
+/// Planted fault: ends the receive stop without waiting for a new revision of `sync`.
 fn comes_back_by_itself(obs: &Observation, memory: &Memory) -> Decision {
     let decision = decide(obs, memory);
     if let Why::AwaitingReadmission { .. } | Why::TooFewVotes { .. } = decision.why {
         return Decision {
-            step: Step::EndCut,
+            step: Step::ResumeReceiving,
             ..decision
         };
     }
@@ -179,12 +179,12 @@ fn disregards_the_revision(obs: &Observation, memory: &Memory) -> Decision {
     decision
 }
 
-/// Planted fault: takes over although another cut-off member has more WAL.
+/// Planted fault: takes over although another receive stop member has more WAL.
 pub(crate) fn is_not_the_most_advanced(obs: &Observation, memory: &Memory) -> Decision {
     let mut obs = obs.clone();
     for peer in obs.peers.iter_mut().flatten() {
         if let Some(answer) = &mut peer.answer
-            && matches!(answer.wal_link, WalLink::Cut(_))
+            && matches!(answer.wal_link, WalLink::Stopped(_))
         {
             answer.lsn = answer.lsn.min(Lsn(1));
         }
@@ -200,7 +200,7 @@ fn counts_who_is_not_cut_off(obs: &Observation, memory: &Memory) -> Decision {
         if let (Some(answer), Some(revision)) = (&mut peer.answer, revision)
             && answer.wal_link != WalLink::Unknown
         {
-            answer.wal_link = WalLink::Cut(revision);
+            answer.wal_link = WalLink::Stopped(revision);
         }
     }
     decide(&obs, memory)

@@ -6,7 +6,7 @@ use std::ops::Range;
 use howdah::ha::observation::ControlState;
 use howdah::types::history::HistoryEntry;
 use howdah::types::{Lsn, Segment, Timeline};
-use howdah::wal::comparison::{Content, LocalPosition, Verdict, judge};
+use howdah::wal::comparison::{Content, LocalPosition, Relation, judge};
 use howdah::wal::history::{Layout, Lineage};
 use howdah::wal::replayed::Files;
 
@@ -35,11 +35,13 @@ impl Pg {
     }
 
     /// Compares this server's history with the leader's. The first record of a branch counts as written when the branch begins.
-    pub(crate) fn judge(&self, leader: &Pg) -> Verdict {
+    pub(crate) fn judge(&self, leader: &Pg) -> Relation {
         let (own, leaders) = (self.lineage(), leader.lineage());
-        let common = self
-            .end
-            .min(own.parting(&leaders).at.map_or(leader.end, |it| it.0));
+        let common = self.end.min(
+            own.divergence_point(&leaders)
+                .at
+                .map_or(leader.end, |it| it.0),
+        );
         let is_shared = |timeline| leader.history.iter().any(|it| it.timeline == timeline);
         let mine = self
             .history
@@ -57,7 +59,7 @@ impl Pg {
                 ControlState::InProduction | ControlState::ShutDown
             ),
         };
-        let content = match is_same && self.edition == leader.edition {
+        let content = match is_same && self.data_version == leader.data_version {
             true => Content::Same,
             false => Content::Differs(Lsn(common)),
         };
@@ -74,7 +76,7 @@ impl Pg {
 }
 
 impl Files for Pg {
-    fn edition(&self, file: Segment) -> Option<(i64, i64)> {
+    fn generation(&self, file: Segment) -> Option<(i64, i64)> {
         let exists = self.history.iter().any(|it| it.timeline == file.timeline.0);
         exists.then(|| (self.end.cast_signed(), self.bytes_before(self.end).into()))
     }

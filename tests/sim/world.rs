@@ -159,7 +159,7 @@ pub(crate) struct World {
     scheduler: Option<Scheduler>,
     /// The agents that have been started and not polled yet, each with its node and process ID.
     spawned: Vec<(usize, u64, Program)>,
-    /// Every edition of the settings, the initial one first.
+    /// Every version of the settings, the initial one first.
     settings: Vec<(Dynamic, Allowed)>,
     /// The members run as services on hosts, where PostgreSQL can outlive init.
     pub(crate) on_hosts: bool,
@@ -222,7 +222,7 @@ pub(crate) struct World {
     pub(crate) consumed: Vec<Consumed>,
     room: Room,
     pub(crate) coverage: Coverage,
-    /// The edition and number of every timeline opened so far.
+    /// The version and number of every timeline opened so far.
     opened: BTreeSet<(u64, u32)>,
     pub(crate) core: Core,
 }

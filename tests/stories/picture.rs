@@ -17,9 +17,9 @@ use howdah_core::cluster::{
 };
 use howdah_core::ha::decision::{Data, Write};
 use howdah_core::ha::observation::{
-    Acknowledged, Connection, Control, ControlState, Cut, Death, Directory, Divergence,
-    FailsafeView, Heard, JobView, LeaseView, Local, Observation, Outcome, Peer, PeerAnswer,
-    Position, Process, Promise, Received, Replication, Request, SenderSyncState, Settings, Silence,
+    Acknowledged, Connection, Control, ControlState, Death, Directory, Divergence, FailsafeView,
+    Heard, JobView, LeaseView, Local, Observation, Outcome, Peer, PeerAnswer, Position, Process,
+    Promise, ReceiveStop, Received, Replication, Request, SenderSyncState, Settings, Silence,
     StandbyNames, StoreView, Synchronous, Tried, Upstream, WatchdogView,
 };
 use howdah_core::ha::{Decision, Memory, Step, decide, lease_term};
@@ -197,7 +197,7 @@ impl Picture {
                 is_left_behind: false,
                 is_quiet: false,
                 is_damaged: false,
-                cut: None,
+                receive_stop: None,
                 received_at: None,
                 refusal: None,
                 malfunction: None,
@@ -223,7 +223,7 @@ impl Picture {
             disk_hangs_since: None,
             job_stalled_since: None,
             silence: None,
-            verdicts: Default::default(),
+            failure_reports: Default::default(),
             death: None,
             holder: howdah_core::ha::ledger::HolderView::default(),
             grant: None,
@@ -470,8 +470,8 @@ impl Picture {
                 primaries::change(&mut self.obs, &mut self.cluster, &words)?
             }
             "cut" => {
-                self.obs.postgres.cut = match rest {
-                    ["from", revision, how @ ..] => Some(Cut {
+                self.obs.postgres.receive_stop = match rest {
+                    ["from", revision, how @ ..] => Some(ReceiveStop {
                         from: Revision(number(revision)?),
                         done: how != ["begun"],
                     }),
@@ -507,7 +507,7 @@ impl Picture {
 
     /// The link that a member reports after it has cut off its WAL stream under the current synchronous state.
     fn away(&self) -> WalLink {
-        WalLink::Cut(self.cluster.sync.revision.unwrap_or(Revision(0)))
+        WalLink::Stopped(self.cluster.sync.revision.unwrap_or(Revision(0)))
     }
 
     /// Parses "container of b ended in session 7".
@@ -700,12 +700,12 @@ impl Picture {
                 "acquire" => tried.acquire = outcome,
                 "write" => {
                     tried.write = outcome;
-                    tried.claimed = (outcome == Some(Outcome::Done)).then_some(Revision(1));
+                    tried.initialize_lock = (outcome == Some(Outcome::Done)).then_some(Revision(1));
                 }
                 "release" => tried.release = outcome,
                 "hand-over" => tried.hand_over = outcome,
                 "names" => tried.names = outcome,
-                "cut-off" => tried.cut_off = outcome,
+                "cut-off" => tried.stop_receiving = outcome,
                 "kill" => tried.killed = outcome,
                 "step-down" => tried.step_down = outcome,
                 "failsafe" => tried.failsafe = outcome,
@@ -790,7 +790,7 @@ impl Picture {
                 .filter(|_| quorum != Some(2))
                 .map(|names| names.split(',').map(name).collect())
                 .unwrap_or_default(),
-            edition: 0,
+            generation: 0,
         };
         Ok(())
     }

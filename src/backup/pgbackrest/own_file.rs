@@ -15,7 +15,8 @@ use crate::config::env::inherited;
 use crate::inventory::DECRYPTION_ERRORS;
 use crate::options::{Address, PROGRAM};
 use crate::postgres::process::binaries::{self, ChildKind};
-use crate::postgres::wal::{beside, if_present};
+use crate::postgres::wal::if_present;
+use crate::support::threads::spawn_blocking_with;
 
 /// An owner that is slow to answer a claim loses its stanza, so a busy server must not delay these commands.
 const NICENESS: &str = "0";
@@ -56,7 +57,7 @@ impl OwnFile<'_> {
             .join(format!("to-repository-{repository}"))
             .join(self.name);
         let preparing = (self.address.clone(), outgoing.clone());
-        let configuration = beside(&preparing, move |(address, outgoing)| {
+        let configuration = spawn_blocking_with(&preparing, move |(address, outgoing)| {
             place(outgoing, &text)?;
             configuration_for(repository, address.configuration())
         });
@@ -83,7 +84,9 @@ impl OwnFile<'_> {
             ])
             .arg(&outgoing);
         let pushed = run(command, Some(READ_COMMAND_TIMEOUT)).await;
-        let _is_left = beside(&outgoing, |it| fs::remove_file(it)).await.is_err();
+        let _is_left = spawn_blocking_with(&outgoing, |it| fs::remove_file(it))
+            .await
+            .is_err();
         pushed.map(drop)
     }
 }

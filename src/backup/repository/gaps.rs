@@ -8,32 +8,32 @@ use crate::postgres::wal::content::LocalWal;
 use crate::types::{Lsn, WallTime};
 
 use crate::inventory::{BackupInfo, Part};
-use crate::timelines::{Cause, Epoch, Gap};
+use crate::timelines::{Cause, Gap, Incarnation};
 
 /// The whole segments of an archive by name, each with the time of its arrival.
 pub(crate) type Segments = BTreeMap<String, WallTime>;
 
-/// The WAL of an epoch, as it would be in `directory`.
+/// The WAL of an incarnation, as it would be in `directory`.
 #[must_use]
-pub(crate) fn wal_of(part: &Part, epoch: &Epoch, directory: PathBuf) -> LocalWal {
-    LocalWal::fetched(directory, part.segment_size(), epoch.lineage())
+pub(crate) fn wal_of(part: &Part, incarnation: &Incarnation, directory: PathBuf) -> LocalWal {
+    LocalWal::fetched(directory, part.segment_size(), incarnation.lineage())
 }
 
-/// The gaps in an epoch after its first backup, oldest first. `unarchived` is what the primary had published before `segments` were listed, if it
-/// writes to this epoch. Without it, WAL that is missing at the very end cannot be noticed.
+/// The gaps in an incarnation after its first backup, oldest first. `unarchived` is what the primary had published before `segments` were listed, if it
+/// writes to this incarnation. Without it, WAL that is missing at the very end cannot be noticed.
 #[must_use]
 pub fn find(
     part: &Part,
-    epoch: &Epoch,
+    incarnation: &Incarnation,
     segments: &Segments,
     unarchived: Option<&Unarchived>,
 ) -> Vec<Gap> {
-    let wal = wal_of(part, epoch, PathBuf::new());
+    let wal = wal_of(part, incarnation, PathBuf::new());
     let size = wal.segment_bytes();
     let backups: Vec<&BackupInfo> = part
         .backups
         .iter()
-        .filter(|made| made.is_in(epoch))
+        .filter(|made| made.is_in(incarnation))
         .collect();
     let segment_of = |lsn: Lsn| Lsn(lsn.0 - lsn.0 % size);
     let Some(mut next) = backups.iter().map(|made| segment_of(made.start)).min() else {
@@ -45,7 +45,7 @@ pub fn find(
     // Another history's segments are as good as missing, at the very end too.
     let end = present.keys().next_back().map(|last| Lsn(last.0 + size));
     let is_barred = |start: Lsn| {
-        epoch
+        incarnation
             .barred
             .iter()
             .any(|it| it.contains(wal.segment(start)))
@@ -54,7 +54,7 @@ pub fn find(
     if let Some(end) = end.filter(|it| !present.contains_key(&Lsn(it.0 - size))) {
         present.insert(end, None);
     } else if let Some(end) =
-        unarchived.filter(|it| it.timeline == epoch.timeline && part.segment_bytes.is_some())
+        unarchived.filter(|it| it.timeline == incarnation.timeline && part.segment_bytes.is_some())
     {
         present.entry(end.lsn).or_default();
     }
@@ -77,7 +77,7 @@ pub fn find(
                 cause: match unarchived {
                     _ if has_expired => Cause::Expired,
                     // The name is taken, so the segment never arrives, even if the primary still lists it.
-                    _ if is_barred(next) && wal.segment(next).timeline != epoch.timeline => {
+                    _ if is_barred(next) && wal.segment(next).timeline != incarnation.timeline => {
                         Cause::Lost
                     }
                     Some(unarchived) if next >= unarchived.lsn => Cause::Pending,
@@ -120,9 +120,13 @@ mod tests {
     }
 
     /// A cluster that failed over in segment 6, and whose archive has these segments.
-    fn surveyed(backups: Vec<BackupInfo>, present: &[(u32, u32)], unarchived: Option<u64>) -> Part {
+    fn with_segments(
+        backups: Vec<BackupInfo>,
+        present: &[(u32, u32)],
+        unarchived: Option<u64>,
+    ) -> Part {
         let history = parse_history("1\t0/6000100\tno recovery target specified\n").unwrap();
-        let mut epoch = Tree::default().epoch(Timeline(2), history, None);
+        let mut incarnation = Tree::default().incarnation(Timeline(2), history, None);
         let mut part = Part {
             backups,
             segment_bytes: Some(16 << 20),
@@ -132,14 +136,19 @@ mod tests {
             .iter()
             .map(|(timeline, number)| (format!("{timeline:08X}00000000{number:08X}"), WallTime(0)));
         let unarchived = unarchived.map(unarchived_from);
-        epoch.gaps = find(&part, &epoch, &segments.collect(), unarchived.as_ref());
-        part.epochs.push(epoch);
+        incarnation.gaps = find(
+            &part,
+            &incarnation,
+            &segments.collect(),
+            unarchived.as_ref(),
+        );
+        part.incarnations.push(incarnation);
         part
     }
 
     fn gaps(present: &[(u32, u32)], unarchived: Option<u64>) -> Vec<(u64, u64, Cause)> {
-        let part = surveyed(vec![made(3, 0)], present, unarchived);
-        let gaps = part.epochs[0].gaps.iter();
+        let part = with_segments(vec![made(3, 0)], present, unarchived);
+        let gaps = part.incarnations[0].gaps.iter();
         gaps.map(|it| (it.start.0 / SEGMENT, it.end.0 / SEGMENT, it.cause))
             .collect()
     }
@@ -165,29 +174,34 @@ mod tests {
 
     #[test]
     fn a_segment_whose_name_another_history_has_is_not_waited_for() {
-        let mut part = surveyed(vec![made(3, 0)], &[], None);
+        let mut part = with_segments(vec![made(3, 0)], &[], None);
         let names = ["000000010000000000000003", "000000010000000000000004"];
         let taken = names[1].parse().unwrap();
-        part.epochs[0].bar(&[crate::stanza::branch::Foreign {
+        part.incarnations[0].bar(&[crate::stanza::branch::Foreign {
             first: taken,
             last: taken,
             reviewed: None,
         }]);
         let segments = names.map(|it| (it.to_owned(), WallTime(0))).into();
-        let gaps = find(&part, &part.epochs[0], &segments, Some(&unarchived_from(4)));
+        let gaps = find(
+            &part,
+            &part.incarnations[0],
+            &segments,
+            Some(&unarchived_from(4)),
+        );
         assert_eq!(gaps[0].cause, Cause::Lost);
     }
 
     #[test]
     fn a_gap_splits_the_period_at_its_last_commit() {
-        let mut part = surveyed(
+        let mut part = with_segments(
             vec![made(2, 10_000), made(5, 50_000)],
             &[(1, 2), (1, 3), (1, 5), (2, 6)],
             None,
         );
         let after = (WallTime(51_000), WallTime(90_000));
         assert_eq!(part.ranges(Some(after.1)), [after]);
-        part.epochs[0].gaps[0].last_commit = Some(WallTime(20_000));
+        part.incarnations[0].gaps[0].last_commit = Some(WallTime(20_000));
         assert_eq!(
             part.ranges(Some(after.1)),
             [(WallTime(11_000), WallTime(19_999)), after]
@@ -200,7 +214,7 @@ mod tests {
             is_kept: true,
             ..made(2, 0)
         };
-        let part = surveyed(vec![kept, made(5, 50_000)], &[(1, 2), (1, 5), (2, 6)], None);
-        assert_eq!(part.epochs[0].gaps[0].cause, Cause::Expired);
+        let part = with_segments(vec![kept, made(5, 50_000)], &[(1, 2), (1, 5), (2, 6)], None);
+        assert_eq!(part.incarnations[0].gaps[0].cause, Cause::Expired);
     }
 }

@@ -1,4 +1,4 @@
-//! Reads which history the repositories hold: its epochs and gaps, and the WAL and backups that belong to another.
+//! Reads which history the repositories hold: its incarnations and gaps, and the WAL and backups that belong to another.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +16,7 @@ use crate::types::{SystemId, Timeline};
 
 /// What a running cluster knows better than its archive.
 #[derive(Debug, Clone, Default)]
-pub struct Reader {
+pub struct ClusterFacts {
     pub system_id: Option<SystemId>,
     /// No higher timeline can be the cluster's. A primary gives its own.
     pub timeline: Option<Timeline>,
@@ -24,17 +24,17 @@ pub struct Reader {
     pub unarchived: Option<Unarchived>,
 }
 
-/// Like [`pgbackrest::info`], but also reads the epochs of the cluster's history that lead to those backups, and their gaps.
+/// Like [`pgbackrest::info`], but also reads the incarnations of the cluster's history that lead to those backups, and their gaps.
 ///
 /// # Errors
 /// Fails if [`pgbackrest::info`] does, or if a history cannot be read and no usable repository is left.
-pub async fn survey(
+pub async fn read_inventory(
     address: &Address,
     known: &mut Histories,
-    reader: &Reader,
+    cluster_facts: &ClusterFacts,
 ) -> Result<Inventory, ProgramError> {
     let mut inventory = pgbackrest::info(address).await?;
-    let (mut failure, stranger) = (None, Reader::default());
+    let (mut failure, unknown) = (None, ClusterFacts::default());
     for repository in inventory
         .repositories
         .iter_mut()
@@ -44,7 +44,7 @@ pub async fn survey(
         let reading = async {
             let record = wal_archive::read_record(address, repository).await?;
             for (at, part) in repository.parts.iter_mut().enumerate() {
-                let is_readers = at == present && part.owner == reader.system_id;
+                let is_own = at == present && part.owner == cluster_facts.system_id;
                 if let Some(id) = &part.archive.clone() {
                     let archive = WalArchive::new(address, number, id);
                     read(
@@ -52,7 +52,7 @@ pub async fn survey(
                         record.as_ref(),
                         part,
                         known,
-                        if is_readers { reader } else { &stranger },
+                        if is_own { cluster_facts } else { &unknown },
                     )
                     .await?;
                 }
@@ -77,7 +77,7 @@ async fn read(
     record: Option<&Record>,
     part: &mut Part,
     known: &mut Histories,
-    reader: &Reader,
+    cluster_facts: &ClusterFacts,
 ) -> Result<(), ProgramError> {
     let tree = archive.tree().await?;
     let (key, began) = (archive.key(), clock::now());
@@ -86,7 +86,7 @@ async fn read(
         None => {
             let listing = history_cache::Listing {
                 segments: archive.segments(&tree).await?.into(),
-                unarchived: reader.unarchived.clone(),
+                unarchived: cluster_facts.unarchived.clone(),
             };
             known.put_listing(key, &listing, began..clock::now());
             listing
@@ -97,7 +97,7 @@ async fn read(
         tree: &tree,
         branch: record.and_then(|it| it.branches.get(archive.id)),
         disputed: record.and_then(|it| it.disputed(archive.id)),
-        highest: reader.timeline,
+        highest: cluster_facts.timeline,
         ancestors: BTreeMap::new(),
         commits: known.commits(key).clone(),
     };
@@ -115,13 +115,13 @@ async fn read(
             }
         }
     };
-    let (mut epochs, mut unarchived) = (
-        std::mem::take(&mut part.epochs),
+    let (mut incarnations, mut unarchived) = (
+        std::mem::take(&mut part.incarnations),
         listing.unarchived.as_ref(),
     );
-    for epoch in epochs.iter_mut().rev() {
-        epoch.gaps = gaps::find(part, epoch, &part.segments, unarchived.take());
+    for incarnation in incarnations.iter_mut().rev() {
+        incarnation.gaps = gaps::find(part, incarnation, &part.segments, unarchived.take());
     }
-    part.epochs = epochs;
+    part.incarnations = incarnations;
     Ok(())
 }

@@ -18,7 +18,7 @@ use crate::postgres::wal::commits;
 use crate::postgres::wal::content::{Lineage, LocalWal};
 use crate::stanza::succession::LastCommit;
 use crate::stanza::{Record, wire};
-use crate::timelines::{self, Epoch, NewestSegment, Tree};
+use crate::timelines::{self, Incarnation, NewestSegment, Tree};
 use crate::types::history::{HistoryEntry, parse_history};
 use crate::types::{Segment, Timeline, WallTime};
 
@@ -95,13 +95,13 @@ impl<'a> WalArchive<'a> {
         Ok(segments)
     }
 
-    /// Reads the epoch of the cluster's history that ends with this timeline.
-    pub(crate) async fn history(&self, timeline: Timeline) -> Result<Epoch, ProgramError> {
+    /// Reads the incarnation of the cluster's history that ends with this timeline.
+    pub(crate) async fn history(&self, timeline: Timeline) -> Result<Incarnation, ProgramError> {
         let tree = self.tree().await?;
         let ancestors = self
             .ancestors(timeline, &tree, &mut Histories::default())
             .await?;
-        Ok(tree.epoch(timeline, ancestors, None))
+        Ok(tree.incarnation(timeline, ancestors, None))
     }
 
     pub(crate) async fn tree(&self) -> Result<Tree, ProgramError> {
@@ -138,8 +138,11 @@ impl<'a> WalArchive<'a> {
         )
     }
 
-    /// The newest WAL of an epoch, or `None` if the archive has none.
-    pub(crate) async fn newest(&self, of: &Epoch) -> Result<Option<NewestSegment>, ProgramError> {
+    /// The newest WAL of an incarnation, or `None` if the archive has none.
+    pub(crate) async fn newest(
+        &self,
+        of: &Incarnation,
+    ) -> Result<Option<NewestSegment>, ProgramError> {
         let Some(folder) = &of.newest else {
             return Ok(None);
         };

@@ -4,7 +4,7 @@ use crate::config::Backup;
 use crate::config::restore::{Restore, Target, TargetTimeline};
 use crate::inventory::{BackupInfo, Inventory, Part};
 use crate::target_timeline::NoTimeline;
-use crate::timelines::{Epoch, Gap, after};
+use crate::timelines::{Gap, Incarnation, after};
 use crate::timestamps::{self, iso_utc};
 use crate::types::{Lsn, PgVersion, SystemId, Timeline, WallTime};
 
@@ -163,26 +163,26 @@ pub fn nothing(restore: &Restore) -> Unreachable {
     }
 }
 
-/// Chooses the backup to start from. `epoch` is the epoch that contains the target; with `None`, a backup on any timeline qualifies. `newest` is when
-/// the epoch's last WAL was archived.
+/// Chooses the backup to start from. `incarnation` is the one that contains the target; with `None`, a backup on any timeline qualifies. `newest` is when
+/// the incarnation's last WAL was archived.
 ///
 /// # Errors
 /// [`Unreachable`] if the named backup does not exist, or if no backup leads to the target.
 pub fn choose<'a>(
     restore: &Restore,
     part: &'a Part,
-    epoch: Option<&Epoch>,
+    incarnation: Option<&Incarnation>,
     newest: Option<WallTime>,
 ) -> Result<&'a BackupInfo, Unreachable> {
     let backups = &part.backups;
     if backups.is_empty() {
         return Err(nothing(restore));
     }
-    if let Some(Epoch {
+    if let Some(Incarnation {
         timeline,
         ancestors,
         ..
-    }) = epoch
+    }) = incarnation
         && (ancestors.is_empty() && timeline.0 > 1)
         && backups.iter().all(|made| made.timeline != *timeline)
     {
@@ -193,11 +193,11 @@ pub fn choose<'a>(
         target: restore.target.to_string(),
         range: range(part, newest),
     };
-    // A time between two epochs is in neither: the later one would give the rows from after the restore.
-    let since = epoch.and_then(|epoch| epoch.since);
+    // A time between two incarnations is in neither: the later one would give the rows from after the restore.
+    let since = incarnation.and_then(|incarnation| incarnation.since);
     let is_too_early = matches!((&restore.target, since), (Target::Time(time), Some(since)) if timestamps::wall(*time) < after(since));
     let obstacle = |made: &BackupInfo| {
-        made.gap_in(epoch?)
+        made.gap_in(incarnation?)
             .filter(|gap| is_in_the_way(gap, made, &restore.target))
     };
     let beyond = |gap: &Gap| Unreachable::Gap {
@@ -206,7 +206,7 @@ pub fn choose<'a>(
         // No time can be given unless the last commit before the gap has been read.
         range: match backups.iter().find(|made| {
             made.end <= gap.start
-                && epoch.is_some_and(|it| made.is_in(it) && made.gap_in(it) == Some(gap))
+                && incarnation.is_some_and(|it| made.is_in(it) && made.gap_in(it) == Some(gap))
         }) {
             Some(first) if part.ranges(newest).is_empty() => {
                 format!("from position {} to just before {}", first.end, gap.start)
@@ -221,17 +221,18 @@ pub fn choose<'a>(
             label: label.clone(),
             there: labels.collect::<Vec<_>>().join(", "),
         })?;
-        return match epoch.filter(|epoch| !named.is_in(epoch)) {
-            Some(epoch) => Err(Unreachable::Elsewhere {
+        return match incarnation.filter(|incarnation| !named.is_in(incarnation)) {
+            Some(incarnation) => Err(Unreachable::Elsewhere {
                 label: label.clone(),
-                timeline: epoch.timeline,
+                timeline: incarnation.timeline,
                 own: named.timeline,
             }),
             None if is_too_early && restore.timeline.number().is_none() => Err(outside()),
             None => obstacle(named).map_or(Ok(named), |gap| Err(beyond(gap))),
         };
     }
-    let is_ours = |made: &&BackupInfo| epoch.is_none_or(|epoch| made.is_in(epoch));
+    let is_ours =
+        |made: &&BackupInfo| incarnation.is_none_or(|incarnation| made.is_in(incarnation));
     let ours: Vec<&BackupInfo> = backups.iter().filter(is_ours).collect();
     // The backups that precede the target, with the best start first.
     let latest_first = ours.iter().rev().copied();
@@ -260,7 +261,7 @@ pub fn choose<'a>(
         Target::Name(_) | Target::Transaction(_) => ours
             .iter()
             .copied()
-            .filter(|made| has_later_wal(made, epoch))
+            .filter(|made| has_later_wal(made, incarnation))
             .collect(),
     };
     let best = *starts.first().ok_or_else(outside)?;
@@ -282,7 +283,7 @@ pub fn choose<'a>(
 pub fn after_gap<'a>(
     restore: &Restore,
     part: &'a Part,
-    epoch: &'a Epoch,
+    incarnation: &'a Incarnation,
     tried: &BackupInfo,
 ) -> Option<(&'a BackupInfo, &'a Gap)> {
     if restore.backup.is_some()
@@ -290,21 +291,23 @@ pub fn after_gap<'a>(
     {
         return None;
     }
-    let gap = tried.gap_in(epoch)?;
+    let gap = tried.gap_in(incarnation)?;
     let next = (part.backups.iter())
         .filter(|made| {
-            made.start >= gap.end && made.is_in(epoch) && has_later_wal(made, Some(epoch))
+            made.start >= gap.end
+                && made.is_in(incarnation)
+                && has_later_wal(made, Some(incarnation))
         })
         .find(|made| {
-            made.gap_in(epoch)
+            made.gap_in(incarnation)
                 .is_none_or(|it| !is_in_the_way(it, made, &restore.target))
         })?;
     Some((next, gap))
 }
 
 /// Whether the archive goes on after the backup. One that is exempt from expiry outlasts that WAL.
-fn has_later_wal(made: &BackupInfo, epoch: Option<&Epoch>) -> bool {
-    !made.is_kept || epoch.and_then(|it| made.gap_in(it)).is_none()
+fn has_later_wal(made: &BackupInfo, incarnation: Option<&Incarnation>) -> bool {
+    !made.is_kept || incarnation.and_then(|it| made.gap_in(it)).is_none()
 }
 
 /// Whether a recovery from `made` is known to end at `gap` before it reaches the target.
@@ -380,9 +383,9 @@ mod tests {
     use crate::target_timeline::{self, Followed, with_pinned_timeline};
     use crate::types::history::HistoryEntry;
 
-    fn epoch<'a>(restore: &Restore, part: &'a Part) -> Option<&'a Epoch> {
+    fn incarnation<'a>(restore: &Restore, part: &'a Part) -> Option<&'a Incarnation> {
         match target_timeline::choose(restore, part).unwrap() {
-            Followed::Epoch(epoch) => Some(epoch),
+            Followed::Incarnation(incarnation) => Some(incarnation),
             Followed::Named(_) | Followed::OfBackup => None,
         }
     }
@@ -443,7 +446,7 @@ mod tests {
             switch_point: Lsn(0x400_0000),
             reason: "before 2026-03-01 13:00:00+00".to_owned(),
         };
-        let epoch = |timeline, ancestors: &[HistoryEntry], since, until| Epoch {
+        let incarnation = |timeline, ancestors: &[HistoryEntry], since, until| Incarnation {
             timeline: Timeline(timeline),
             ancestors: ancestors.to_vec(),
             since,
@@ -459,7 +462,10 @@ mod tests {
                 made("a", 10_000_000, 0x300_0000),
                 made("b", 20_000_000, 0x500_0000),
             ],
-            epochs: vec![epoch(1, &[], None, at), epoch(2, &[left], at, None)],
+            incarnations: vec![
+                incarnation(1, &[], None, at),
+                incarnation(2, &[left], at, None),
+            ],
             ..Part::default()
         }
     }
@@ -486,8 +492,14 @@ mod tests {
         };
         let first = TargetTimeline::Number(Timeline(1));
         for (timeline, followed) in [
-            (TargetTimeline::Latest, Followed::Epoch(&part.epochs[1])),
-            (TargetTimeline::Abandoned, Followed::Epoch(&part.epochs[0])),
+            (
+                TargetTimeline::Latest,
+                Followed::Incarnation(&part.incarnations[1]),
+            ),
+            (
+                TargetTimeline::Abandoned,
+                Followed::Incarnation(&part.incarnations[0]),
+            ),
             (TargetTimeline::Current, Followed::OfBackup),
             (first, Followed::Named(Timeline(1))),
         ] {
@@ -496,11 +508,11 @@ mod tests {
                 Ok(followed)
             );
         }
-        part.epochs.remove(0);
+        part.incarnations.remove(0);
         let undo = target_timeline::choose(&asking(TargetTimeline::Abandoned), &part);
         assert_eq!(undo, Err(NoTimeline::NotRestored));
         // Only the user can choose between two clusters' timelines.
-        part.rivals.push(Timeline(3));
+        part.competing_timelines.push(Timeline(3));
         let latest = target_timeline::choose(&asking(TargetTimeline::Latest), &part);
         assert!(matches!(latest, Err(NoTimeline::Ambiguous { .. })));
         assert!(target_timeline::choose(&asking(first), &part).is_ok());
@@ -509,20 +521,20 @@ mod tests {
     #[test]
     fn no_backup_leads_to_a_timeline_without_its_history() {
         let mut part = restored();
-        let mut epoch = part.epochs[1].clone();
-        epoch.ancestors.clear();
+        let mut incarnation = part.incarnations[1].clone();
+        incarnation.ancestors.clear();
         let no_history = Unreachable::NoHistory {
             timeline: Timeline(2),
         };
         for backup in [None, Some("a")] {
             let restore = restore_spec(Target::End, backup);
-            let refused = choose(&restore, &part, Some(&epoch), None);
+            let refused = choose(&restore, &part, Some(&incarnation), None);
             assert_eq!(refused, Err(no_history.clone()));
         }
         // A backup on the target's timeline needs no history file.
         part.backups[1].timeline = Timeline(2);
         let restore = restore_spec(Target::End, None);
-        let made = choose(&restore, &part, Some(&epoch), None).unwrap();
+        let made = choose(&restore, &part, Some(&incarnation), None).unwrap();
         assert_eq!(made.label, "b");
     }
 
@@ -543,9 +555,9 @@ mod tests {
             (Target::Name("sale".to_owned()), "a", "2"),
         ] {
             let restore = restore_spec(target, None);
-            let epoch = epoch(&restore, &part);
-            let made = choose(&restore, &part, epoch, None).unwrap();
-            let settled = with_pinned_timeline(&restore, made, epoch);
+            let incarnation = incarnation(&restore, &part);
+            let made = choose(&restore, &part, incarnation, None).unwrap();
+            let settled = with_pinned_timeline(&restore, made, incarnation);
             assert_eq!(
                 (made.label.as_str(), settled.timeline.to_string().as_str()),
                 (label, timeline)
@@ -557,12 +569,12 @@ mod tests {
                 "{settled:?}"
             );
         }
-        // A named backup selects its own epoch, if that can contain the target.
+        // A named backup selects its own incarnation, if that can contain the target.
         let restore = restore_spec(Target::End, Some("b"));
-        let its = epoch(&restore, &part);
+        let its = incarnation(&restore, &part);
         assert_eq!(its.unwrap().timeline, Timeline(1));
         let restore = restore_spec(time(35_000), Some("b"));
-        let refused = choose(&restore, &part, epoch(&restore, &part), None).unwrap_err();
+        let refused = choose(&restore, &part, incarnation(&restore, &part), None).unwrap_err();
         assert!(
             refused
                 .to_string()
@@ -643,8 +655,9 @@ mod tests {
         let loaded = Config::load(None, &FakeEnvironment::new(&variables)).unwrap();
         let restore = loaded.config.bootstrap.restore.unwrap();
         let chosen = |gap: Option<u64>| {
-            let mut epoch = crate::timelines::Tree::default().epoch(Timeline(1), Vec::new(), None);
-            epoch.gaps.extend(gap.map(|number| Gap {
+            let mut incarnation =
+                crate::timelines::Tree::default().incarnation(Timeline(1), Vec::new(), None);
+            incarnation.gaps.extend(gap.map(|number| Gap {
                 segment: number.to_string(),
                 start: Lsn(number << 24),
                 end: Lsn((number + 1) << 24),
@@ -652,7 +665,7 @@ mod tests {
                 last_commit: None,
                 cause: crate::timelines::Cause::Lost,
             }));
-            choose(&restore, &part, Some(&epoch), None).map(|made| made.label.as_str())
+            choose(&restore, &part, Some(&incarnation), None).map(|made| made.label.as_str())
         };
         assert_eq!((chosen(None), chosen(Some(4))), (Ok("a"), Ok("b")));
         assert!(matches!(chosen(Some(6)), Err(Unreachable::Gap { .. })));

@@ -12,15 +12,15 @@ use crate::types::Lsn;
 
 /// Fails if the last recovery of this data directory ended before the WAL segment `newest`.
 pub async fn check(settings: &Settings, newest: &NewestSegment) -> anyhow::Result<()> {
-    let (left, segment_size) = end(settings).await?;
-    let last = wal_file(left.timeline, left.switch_point, segment_size);
+    let (switch, segment_size) = end(settings).await?;
+    let last = wal_file(switch.timeline, switch.switch_point, segment_size);
     // Skip the timeline part of the names, because the newest WAL may be on an earlier timeline.
     if last.get(8..) < newest.segment.get(8..) {
         bail!(
             "the archive continues to {}, but recovery ended at {} on timeline {}: the next WAL in the archive is missing or damaged; restore to an earlier time to do without it",
             newest.segment,
-            left.switch_point,
-            left.timeline
+            switch.switch_point,
+            switch.timeline
         );
     }
     Ok(())
@@ -30,13 +30,13 @@ pub async fn check(settings: &Settings, newest: &NewestSegment) -> anyhow::Resul
 /// still be writing, so only a gap is a failure.
 pub async fn probe(settings: &Settings, command: &str) -> anyhow::Result<()> {
     // A bootstrap method may supply data that needs no recovery.
-    let Ok((left, segment_size)) = end(settings).await else {
+    let Ok((switch, segment_size)) = end(settings).await else {
         return Ok(());
     };
     let place = settings.data_dir.join("howdah.probe");
     let fetch = async |segments: u64| {
-        let next = Lsn(left.switch_point.0 + segments * u64::from(segment_size));
-        let name = wal_file(left.timeline, next, segment_size);
+        let next = Lsn(switch.switch_point.0 + segments * u64::from(segment_size));
+        let name = wal_file(switch.timeline, next, segment_size);
         let never = std::future::pending::<()>();
         let is_there = archive::fetch(settings, command, &name, &place, never).await;
         // The file usually does not exist.
@@ -44,7 +44,7 @@ pub async fn probe(settings: &Settings, command: &str) -> anyhow::Result<()> {
         anyhow::Ok(is_there?.then_some(name))
     };
     let (second, first) = (fetch(2).await?, fetch(1).await?);
-    let (end, timeline) = (left.switch_point, left.timeline);
+    let (end, timeline) = (switch.switch_point, switch.timeline);
     match (first, second) {
         (None, Some(later)) => bail!(
             "the archive has {later}, and the recovery has ended at {end} on timeline {timeline}: the WAL between them cannot be fetched; set a \
@@ -82,7 +82,7 @@ async fn end(settings: &Settings) -> anyhow::Result<(HistoryEntry, u32)> {
     let version = version.context("the data directory has no version")?;
     let history =
         crate::postgres::wal::history::newest_history(settings, version).unwrap_or_default();
-    let left = history.into_iter().next_back();
-    let left = left.context("recovery did not start a new timeline")?;
-    Ok((left, segment_size))
+    let switch = history.into_iter().next_back();
+    let switch = switch.context("recovery did not start a new timeline")?;
+    Ok((switch, segment_size))
 }

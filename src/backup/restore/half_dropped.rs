@@ -47,21 +47,21 @@ pub(crate) async fn before_the_drop(
     let version = directory::major_version(&restored.data_dir)
         .context("the data directory has no version")?;
     let history = newest_history(restored, version).unwrap_or_default();
-    let (left, ancestors) = history
+    let (switch, ancestors) = history
         .split_last()
         .context("recovery did not start a new timeline")?;
     let wal = |directory| {
         LocalWal::fetched(
             directory,
             segment_bytes,
-            Lineage::new(ancestors, left.timeline),
+            Lineage::new(ancestors, switch.timeline),
         )
     };
     let last = ArchivedWal::open(address, restored, work, wal)?
-        .last_commit(backup.end..left.switch_point)
+        .last_commit(backup.end..switch.switch_point)
         .await?;
     let end = last.map_or(backup.end, |last| last.next);
-    if end >= left.switch_point {
+    if end >= switch.switch_point {
         return Ok(None);
     }
     tracing::warn!(

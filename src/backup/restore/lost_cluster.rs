@@ -11,7 +11,7 @@ use crate::config::Backup;
 use crate::config::restore::{Restore, Target, TargetTimeline};
 use crate::inventory::{self, Inventory};
 use crate::options::Address;
-use crate::origin::{Origin, Repository, Wishes};
+use crate::origin::{Options, Origin, Repository};
 use crate::pgbackrest::{self, ProgramError};
 use crate::restore::choice::RestoreSpec;
 use crate::types::Role;
@@ -31,7 +31,7 @@ impl NewCluster<'_> {
         let (stanza, place) = (backup.stanza.as_str(), &backup.repository.place);
         let (repository, last) = self.look_at(backup).await?;
         let anew = "To create a new cluster instead, set PATRONI_BACKUP_START_ANEW=on, or a different PATRONI_BACKUP_STANZA if it needs backups";
-        match (self.wishes(backup).origin(repository), last) {
+        match (self.options(backup).origin(repository), last) {
             (Origin::New, _) => Ok(None),
             (Origin::Anew, _) => {
                 tracing::warn!(
@@ -66,7 +66,7 @@ impl NewCluster<'_> {
         }
     }
 
-    fn wishes(&self, backup: &Backup) -> Wishes {
+    fn options(&self, backup: &Backup) -> Options {
         let source = self.restore;
         let is_fresh = |(restore, (config, _)): (&Restore, &(_, _))| {
             restore.target == Target::End
@@ -74,7 +74,7 @@ impl NewCluster<'_> {
                 && !restore.follow
                 && !succeeds_source(restore, config)
         };
-        Wishes {
+        Options {
             restore_if_lost: backup.restore_if_lost,
             start_anew: backup.start_anew,
             has_source: source.is_some(),
@@ -113,11 +113,11 @@ impl NewCluster<'_> {
 
     /// Reads the cluster's own repositories. Returns `None` if they cannot be read and a cluster may be created all the same.
     async fn read_inventory(&self, backup: &Backup) -> anyhow::Result<Option<Inventory>> {
-        let (address, wishes) = (
+        let (address, options) = (
             Address::of(backup, &self.settings.data_dir),
-            self.wishes(backup),
+            self.options(backup),
         );
-        let read = match wishes.must_know() {
+        let read = match options.must_know() {
             true => pgbackrest::info(&address).await,
             false => tokio::time::timeout(LOOK_TIMEOUT, pgbackrest::info(&address))
                 .await
@@ -145,7 +145,7 @@ impl NewCluster<'_> {
             true => Repository::Undecryptable,
             false => Repository::Unreadable,
         };
-        if wishes.origin(repository) == Origin::Refused {
+        if options.origin(repository) == Origin::Refused {
             return Err(anyhow!(trouble)).context(unknown);
         }
         tracing::warn!("{unknown}, so a new one is created: {trouble}");

@@ -23,7 +23,7 @@ use crate::postgres::files::params::PendingRestart;
 use crate::postgres::files::write;
 use crate::postgres::process::Postmaster;
 use crate::postgres::wal::archive;
-use crate::repository::scan::Reader;
+use crate::repository::scan::ClusterFacts;
 use crate::restore::choice;
 use crate::restore::source::{self, Found};
 use crate::support::causes;
@@ -357,7 +357,7 @@ impl Recovered<'_> {
         }
         if self.is_own {
             cluster.check_nobody_has_data()?;
-            if source::find(restore, source, &Reader::default())
+            if source::find(restore, source, &ClusterFacts::default())
                 .await?
                 .newest
                 != found.newest

@@ -11,7 +11,7 @@ use crate::types::{PgVersion, SystemId};
 use crate::pgbackrest::ProgramError;
 use crate::repository::history_cache::Histories;
 use crate::repository::saved_configuration;
-use crate::repository::scan::{Reader, survey};
+use crate::repository::scan::{ClusterFacts, read_inventory};
 use crate::repository::wal_archive::WalArchive;
 use crate::target_timeline::{self, Followed};
 
@@ -53,23 +53,23 @@ pub enum SourceError {
 pub async fn find(
     restore: &Restore,
     address: &Address,
-    reader: &Reader,
+    cluster_facts: &ClusterFacts,
 ) -> Result<Found, SourceError> {
     // A restore cannot wait for WAL that is still to come.
-    let reader = Reader {
+    let cluster_facts = ClusterFacts {
         unarchived: None,
-        ..reader.clone()
+        ..cluster_facts.clone()
     };
-    let mut inventory = survey(address, &mut Histories::default(), &reader).await?;
+    let mut inventory = read_inventory(address, &mut Histories::default(), &cluster_facts).await?;
     // A primary knows which history is its own.
-    if reader.timeline.is_some() {
+    if cluster_facts.timeline.is_some() {
         let parts = inventory
             .repositories
             .iter_mut()
             .flat_map(|it| &mut it.parts);
-        parts.for_each(|part| part.rivals.clear());
+        parts.for_each(|part| part.competing_timelines.clear());
     }
-    let present = generations(&inventory)
+    let present = upgrade_periods(&inventory)
         .into_iter()
         .next()
         .unwrap_or_default();
@@ -84,17 +84,18 @@ pub(crate) async fn find_of_any_major(
     restore: &Restore,
     address: &Address,
 ) -> Result<Found, SourceError> {
-    let inventory = survey(address, &mut Histories::default(), &Reader::default()).await?;
-    let mut generations = generations(&inventory).into_iter();
-    let latest = generations.next().unwrap_or_default();
+    let inventory =
+        read_inventory(address, &mut Histories::default(), &ClusterFacts::default()).await?;
+    let mut upgrade_periods = upgrade_periods(&inventory).into_iter();
+    let latest = upgrade_periods.next().unwrap_or_default();
     let refused = match find_of(restore, address, &inventory, &latest).await {
         Err(SourceError::Unreachable(refused)) => refused,
         found => return found,
     };
     let major = latest.major.map(PgVersion::major).unwrap_or_default();
     let is_to_end = restore.target == Target::End;
-    for generation in generations {
-        match find_of(restore, address, &inventory, &generation).await {
+    for upgrade_period in upgrade_periods {
+        match find_of(restore, address, &inventory, &upgrade_period).await {
             Err(SourceError::Unreachable(_)) => {}
             // The end of an earlier version is not the end of the archive.
             Ok(found) if is_to_end && restore.backup.is_none() => {
@@ -119,22 +120,22 @@ pub(crate) async fn find_of_any_major(
 
 /// The time between two upgrades, by which its parts are recognised in all repositories.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-struct Generation {
+struct UpgradePeriod {
     owner: Option<SystemId>,
     major: Option<PgVersion>,
     /// How often the cluster has returned to this data later, by undoing an upgrade.
     returns: usize,
 }
 
-/// The parts of a repository with their generations, the latest one first.
-fn parts(repository: &Repository) -> impl Iterator<Item = (Generation, &Part)> {
+/// The parts of a repository with their periods, the latest one first.
+fn parts(repository: &Repository) -> impl Iterator<Item = (UpgradePeriod, &Part)> {
     repository.parts.iter().enumerate().rev().map(|(at, part)| {
         let returns = repository.parts[at + 1..]
             .iter()
             .filter(|it| it.owner == part.owner)
             .count();
         (
-            Generation {
+            UpgradePeriod {
                 owner: part.owner.clone(),
                 major: part.major,
                 returns,
@@ -144,16 +145,16 @@ fn parts(repository: &Repository) -> impl Iterator<Item = (Generation, &Part)> {
     })
 }
 
-/// The generations that the cluster has had, the latest one first.
-fn generations(inventory: &Inventory) -> Vec<Generation> {
-    let mut all: Vec<Generation> = Vec::new();
+/// The periods that the cluster has had, the latest one first.
+fn upgrade_periods(inventory: &Inventory) -> Vec<UpgradePeriod> {
+    let mut all: Vec<UpgradePeriod> = Vec::new();
     for repository in &inventory.repositories {
         // A repository may have been added late, or have missed an upgrade.
         let mut place = 0;
-        for (generation, _) in parts(repository) {
-            match all.iter().position(|known| *known == generation) {
+        for (upgrade_period, _) in parts(repository) {
+            match all.iter().position(|known| *known == upgrade_period) {
                 Some(at) => place = at,
-                None => all.insert(place, generation),
+                None => all.insert(place, upgrade_period),
             }
             place += 1;
         }
@@ -165,12 +166,12 @@ async fn find_of(
     restore: &Restore,
     address: &Address,
     inventory: &Inventory,
-    generation: &Generation,
+    upgrade_period: &UpgradePeriod,
 ) -> Result<Found, SourceError> {
     let mut found: Option<Found> = None;
     let mut failure: Option<SourceError> = None;
     for repository in inventory.usable() {
-        let part = parts(repository).find(|(its, _)| its == generation);
+        let part = parts(repository).find(|(its, _)| its == upgrade_period);
         let part = part.map(|(_, part)| part.clone()).unwrap_or_default();
         match find_in(restore, address, repository.number, &part).await {
             Ok(next) => {
@@ -217,29 +218,32 @@ async fn find_in(
     let followed = target_timeline::choose(restore, part).map_err(Unreachable::from)?;
     let as_named;
     let mut part = part;
-    let epoch = match (followed, &archive) {
-        (Followed::Epoch(epoch), _) => Some(epoch.clone()),
+    let incarnation = match (followed, &archive) {
+        (Followed::Incarnation(incarnation), _) => Some(incarnation.clone()),
         (Followed::Named(timeline), Some(archive)) => {
-            let mut epoch = archive.history(timeline).await?;
-            as_named = part.as_named(&epoch);
+            let mut incarnation = archive.history(timeline).await?;
+            as_named = part.as_named(&incarnation);
             part = &as_named;
-            epoch.bar(&part.foreign);
-            epoch.gaps = crate::repository::gaps::find(part, &epoch, &part.segments, None);
-            Some(epoch)
+            incarnation.bar(&part.foreign);
+            incarnation.gaps =
+                crate::repository::gaps::find(part, &incarnation, &part.segments, None);
+            Some(incarnation)
         }
         (Followed::OfBackup, _) | (Followed::Named(_), None) => None,
     };
-    let newest = match (&archive, epoch.as_ref().or(part.epochs.last())) {
-        (Some(archive), Some(epoch)) => archive.newest(epoch).await?,
+    let newest = match (&archive, incarnation.as_ref().or(part.incarnations.last())) {
+        (Some(archive), Some(incarnation)) => archive.newest(incarnation).await?,
         _ => None,
     };
-    // The start of the epoch is the fallback if nothing was archived since the restore that began it.
-    let since = epoch.as_ref().and_then(|epoch| epoch.since);
+    // The start of the incarnation is the fallback if nothing was archived since the restore that began it.
+    let since = incarnation
+        .as_ref()
+        .and_then(|incarnation| incarnation.since);
     let latest = newest.as_ref().map(|newest| newest.at).or(since);
-    let epoch = epoch.as_ref();
-    let first = choice::choose(restore, part, epoch, latest)?;
+    let incarnation = incarnation.as_ref();
+    let first = choice::choose(restore, part, incarnation, latest)?;
     let starts = std::iter::successors(Some((first, None)), |(tried, _)| {
-        choice::after_gap(restore, part, epoch?, tried).map(|(next, gap)| (next, Some(gap)))
+        choice::after_gap(restore, part, incarnation?, tried).map(|(next, gap)| (next, Some(gap)))
     });
     let starts: Vec<_> = starts.collect();
     let last = part
@@ -250,9 +254,9 @@ async fn find_in(
     for (backup, gap) in starts.into_iter().rev() {
         found = Some(Found {
             configuration: saved_configuration::load(address, part, last.unwrap_or(backup)).await?,
-            barred: epoch.map_or(&part.foreign, |it| &it.barred).clone(),
+            barred: incarnation.map_or(&part.foreign, |it| &it.barred).clone(),
             warnings: warnings(backup, gap),
-            restore: target_timeline::with_pinned_timeline(restore, backup, epoch),
+            restore: target_timeline::with_pinned_timeline(restore, backup, incarnation),
             backup: backup.clone(),
             major: part.major,
             range: choice::range(part, latest),

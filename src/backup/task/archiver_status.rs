@@ -10,6 +10,7 @@ use crate::postgres::sql::Target;
 use crate::postgres::wal::spool::Spool;
 use crate::postgres::{Settings, directory, usage, wal};
 use crate::report;
+use crate::support::threads::spawn_blocking_with;
 use crate::types::WallTime;
 
 /// How long the archiver gets to try a file again. If it is slower, the backup itself waits for it.
@@ -32,7 +33,7 @@ pub(super) async fn check(address: &Address, settings: &Settings) -> Result<(), 
         Spool::of(&settings.data_dir).queue()
     };
     while clock::now() < until
-        && wal::beside(settings, look)
+        && spawn_blocking_with(settings, look)
             .await
             .is_ok_and(|it| it.contains(&name))
     {
@@ -82,9 +83,9 @@ pub(super) async fn state(settings: &Settings) -> anyhow::Result<report::Archive
         )
         .await?;
     let (until, segment_bytes): (Option<f64>, i64) = (row.get(0), row.get(1));
-    let backlog = wal::beside(&settings.data_dir, |it| usage::backlog(it)).await?;
+    let backlog = spawn_blocking_with(&settings.data_dir, |it| usage::backlog(it)).await?;
     let wal = wal::directory_of(&settings.data_dir);
-    let free = wal::beside(&wal, |it| directory::free_space(it)).await;
+    let free = spawn_blocking_with(&wal, |it| directory::free_space(it)).await;
     Ok(report::Archive {
         waiting: backlog.segments,
         since: backlog.since,

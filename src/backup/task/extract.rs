@@ -25,7 +25,7 @@ use crate::postgres::directory::{self, Removal};
 use crate::postgres::process::binaries;
 use crate::postgres::sql::{Session, Target, quote_identifier};
 use crate::report::Report;
-use crate::repository::scan::Reader;
+use crate::repository::scan::ClusterFacts;
 use crate::restore::recovery::{self, Recovery};
 use crate::restore::source;
 use crate::stanza::Trust;
@@ -67,16 +67,24 @@ pub(super) async fn serve(
             );
             continue;
         }
-        let reader = role::reader(&*view);
+        let cluster_facts = role::cluster_facts(&*view);
         let working = async {
             match request {
                 Request::Extract(extraction, reply) => {
-                    extract(&backup, &settings, &reader, &extraction, reply, &report).await;
+                    extract(
+                        &backup,
+                        &settings,
+                        &cluster_facts,
+                        &extraction,
+                        reply,
+                        &report,
+                    )
+                    .await;
                 }
                 Request::Removals(period, mut reply) => {
                     let address = Address::of(&backup, &settings.data_dir);
                     let found = tokio::select! {
-                        found = removals::search(&address, &settings, &reader, period) => found,
+                        found = removals::search(&address, &settings, &cluster_facts, period) => found,
                         () = reply.closed() => return,
                     };
                     let _gone = reply
@@ -139,12 +147,12 @@ async fn clear(settings: &Settings) {
 async fn extract(
     backup: &Backup,
     settings: &Settings,
-    reader: &Reader,
+    cluster_facts: &ClusterFacts,
     extraction: &Extraction,
     reply: oneshot::Sender<Result<(), String>>,
     report: &watch::Sender<Arc<Report>>,
 ) {
-    let task = match Task::examine(backup, settings, reader, extraction).await {
+    let task = match Task::examine(backup, settings, cluster_facts, extraction).await {
         Ok(task) => task,
         Err(error) => return drop(reply.send(Err(causes::line(&error)))),
     };
@@ -190,7 +198,7 @@ impl<'a> Task<'a> {
     async fn examine(
         backup: &Backup,
         settings: &'a Settings,
-        reader: &Reader,
+        cluster_facts: &ClusterFacts,
         extraction: &'a Extraction,
     ) -> anyhow::Result<Task<'a>> {
         let session = connect(settings, &settings.database).await?;
@@ -236,7 +244,7 @@ impl<'a> Task<'a> {
             tracing::warn!("{error:#}");
         }
         let address = Address::of(backup, &settings.data_dir);
-        let found = source::find(&extraction.moment.of(backup), &address, reader).await?;
+        let found = source::find(&extraction.moment.of(backup), &address, cluster_facts).await?;
         recovery::check_room(
             WorkDirectory::of(&settings.data_dir).dir(),
             found.backup.size,

@@ -12,7 +12,7 @@ use crate::inventory::Inventory;
 use crate::options::Address;
 use crate::pgbackrest::{self, ProgramError};
 use crate::repository::history_cache::Histories;
-use crate::repository::scan::{Reader, survey};
+use crate::repository::scan::{ClusterFacts, read_inventory};
 use crate::repository::wal_archive::{self, WalArchive};
 use crate::stanza::branch::Branch;
 use crate::types::{Moment, PgVersion, SystemId, Timeline};
@@ -33,7 +33,7 @@ struct Source {
     /// What the archive shows, and since when.
     seen: Option<(Shown, Moment)>,
     /// The timeline to follow or the reason why there is none, once `seen` has been judged.
-    verdict: Option<Result<Timeline, String>>,
+    outcome: Option<Result<Timeline, String>>,
     judged: Option<Moment>,
 }
 
@@ -55,11 +55,11 @@ pub async fn watch(followed: Restore, mut context: Context) {
         }
         let found = FollowedStanza {
             timeline: source
-                .verdict
+                .outcome
                 .clone()
                 .and_then(Result::ok)
                 .or(known.timeline),
-            outdated: source.verdict.clone().and_then(Result::err),
+            outdated: source.outcome.clone().and_then(Result::err),
         };
         if found != known {
             if let Some(reason) = &found.outdated {
@@ -96,7 +96,7 @@ impl Source {
             .find(|it| it.owner.as_ref().is_some_and(|it| it != ours))
         {
             let major = part.major.map(PgVersion::major).unwrap_or_default();
-            (self.seen, self.verdict) = (
+            (self.seen, self.outcome) = (
                 None,
                 Some(Err(format!(
                     "{stanza} continues with different data, on PostgreSQL {major}, {again}"
@@ -123,15 +123,15 @@ impl Source {
         });
         let shown = (branch, newest);
         if self.seen.as_ref().is_none_or(|(seen, _)| *seen != shown) {
-            (self.seen, self.verdict) = (Some((shown, now)), None);
+            (self.seen, self.outcome) = (Some((shown, now)), None);
         }
         let is_early = is_unrecorded
             && self
                 .seen
                 .as_ref()
                 .is_some_and(|(_, since)| now.since(*since) < UNRECORDED_DELAY);
-        // Time can show that a rival has ended.
-        let holds = self.verdict.as_ref().is_some_and(|it| {
+        // Time can show that a competing timeline has ended.
+        let holds = self.outcome.as_ref().is_some_and(|it| {
             it.is_ok()
                 || self
                     .judged
@@ -142,14 +142,14 @@ impl Source {
         }
         self.judged = Some(now);
         // A timeline that arrives during the survey has not had its time yet.
-        let reader = Reader {
+        let cluster_facts = ClusterFacts {
             system_id: Some(ours.clone()),
             timeline: newest,
             unarchived: None,
         };
-        let inventory = survey(address, &mut Histories::default(), &reader).await?;
-        self.verdict = inventory.present().find_map(|part| {
-            let head = part.epochs.last()?;
+        let inventory = read_inventory(address, &mut Histories::default(), &cluster_facts).await?;
+        self.outcome = inventory.present().find_map(|part| {
+            let head = part.incarnations.last()?;
             let fork = head.barred.iter().find(|it| own.is_some_and(|own| own <= it.timeline()));
             Some(match (fork, part.choices()) {
                 (Some(fork), _) => Err(format!("{stanza} has another history in {fork}, {again}")),

@@ -19,7 +19,7 @@ use crate::postgres::directory::Removal;
 use crate::postgres::directory::exchange::Replacement;
 use crate::postgres::sql::Target;
 use crate::postgres::wal::archive::{self, LastSegment};
-use crate::postgres::wal::{archiver, beside, spool::Spool};
+use crate::postgres::wal::{archiver, spool::Spool};
 use crate::postgres::{Settings, control, directory, subscriptions};
 use crate::report::{RequestOutcome, Restoration};
 use crate::restore::choice::RestoreSpec;
@@ -30,9 +30,10 @@ use howdah_member::task::update_report;
 
 use super::BackupWorker;
 use super::role;
-use crate::repository::scan::Reader;
+use crate::repository::scan::ClusterFacts;
 use crate::restore::recovery::{self, ARCHIVE_POLL_INTERVAL, ARCHIVE_WAIT_TIMEOUT, Recovery};
 use crate::restore::source;
+use crate::support::threads::spawn_blocking_with;
 
 /// Proof that the restored files are beside the data directory and have been recovered to the target.
 #[derive(Debug)]
@@ -55,13 +56,13 @@ impl BackupWorker {
         restore_spec: &RestoreSpec,
         reply: oneshot::Sender<RequestOutcome>,
     ) -> Option<Restored> {
-        let reader = role::reader(&*self.context.view.get());
+        let cluster_facts = role::cluster_facts(&*self.context.view.get());
         let paused = self.context.view.get().is_paused();
         let examined = match paused {
             true => Err(anyhow!(
                 "the cluster is paused, and its replicas would not follow: run patronictl resume"
             )),
-            false => examine(backup, settings, restore_spec, &reader).await,
+            false => examine(backup, settings, restore_spec, &cluster_facts).await,
         };
         let task = match examined {
             Ok(task) => task,
@@ -210,7 +211,9 @@ async fn await_history(settings: &Settings) {
         clock::now() + ARCHIVE_WAIT_TIMEOUT,
     );
     while clock::now() < until {
-        let queue = beside(&spool, Spool::queue).await.unwrap_or_default();
+        let queue = spawn_blocking_with(&spool, Spool::queue)
+            .await
+            .unwrap_or_default();
         if !queue.iter().any(|name| name.ends_with(".history")) {
             return;
         }
@@ -268,7 +271,7 @@ async fn examine(
     backup: &Backup,
     settings: &Settings,
     restore_spec: &RestoreSpec,
-    reader: &Reader,
+    cluster_facts: &ClusterFacts,
 ) -> anyhow::Result<Task> {
     let session = Target::local(settings)
         .connect()
@@ -286,7 +289,7 @@ async fn examine(
     let shared = recovery::shared_settings(&session).await?;
     recovery::archive_everything(&session, settings).await?;
     let address = Address::of(backup, &settings.data_dir);
-    let found = source::find(&restore_spec.of(backup), &address, reader).await?;
+    let found = source::find(&restore_spec.of(backup), &address, cluster_facts).await?;
     recovery::check_room(&staging, found.backup.size).await?;
     Ok(Task { found, shared })
 }

@@ -19,7 +19,7 @@ use crate::clock;
 use crate::cluster::{Primaries, wire};
 use crate::config::Backup;
 use crate::context::Context;
-use crate::gate::{self, Verdict};
+use crate::gate::{self, Action};
 use crate::ha::decision::Data;
 use crate::inventory::Inventory;
 use crate::options::{Address, WorkDirectory};
@@ -262,15 +262,15 @@ impl Task {
                 .await?;
             let refusal = BackupError::of_standing(&plan.standing, backup, system_id)
                 .map(|it| it.to_string());
-            let verdict = match (&plan.standing, &refusal) {
+            let action = match (&plan.standing, &refusal) {
                 (Standing::Owner | Standing::Forked, _) => {
-                    Some(Verdict::Archive(plan.barred.clone()))
+                    Some(Action::Archive(plan.barred.clone()))
                 }
-                (Standing::Copy | Standing::Unrelated { .. }, _) => Some(Verdict::Discard),
-                (_, refusal) => refusal.clone().map(Verdict::Hold),
+                (Standing::Copy | Standing::Unrelated { .. }, _) => Some(Action::Discard),
+                (_, refusal) => refusal.clone().map(Action::Hold),
             };
             bar_standby(settings, &plan.identity.trust, Some(system_id)).await?;
-            local::set_verdict(settings, verdict.as_ref(), timeline).await?;
+            local::set_action(settings, action.as_ref(), timeline).await?;
             if plan.standing == Standing::Owner {
                 self.repositories.supply_histories(settings).await?;
             }
@@ -280,7 +280,7 @@ impl Task {
             Ok(found) => found,
             Err(error) => {
                 let reason = causes::line(&error);
-                // A repository or a store that is away takes no verdict back.
+                // A repository or a store that is away takes no action back.
                 if !matches!(
                     *self.standing.borrow(),
                     Some(Ok(Standing::Owner
@@ -479,7 +479,7 @@ async fn bar_standby(
     trust: &Trust,
     data: Option<&SystemId>,
 ) -> anyhow::Result<()> {
-    let text = trust.barred(data).map(|it| Verdict::Discard.text(it));
+    let text = trust.barred(data).map(|it| Action::Discard.text(it));
     local::set(settings, gate::STANDBY, text).await?;
     Ok(())
 }

@@ -15,7 +15,7 @@ use crate::postgres::wal::commits::Commit;
 use crate::repository::commits::ArchivedWal;
 use crate::repository::gaps;
 use crate::repository::history_cache::Histories;
-use crate::repository::scan::{Reader, survey};
+use crate::repository::scan::{ClusterFacts, read_inventory};
 use crate::restore::recovery;
 use crate::support::causes;
 use crate::timelines::after;
@@ -32,7 +32,7 @@ const MAX_COMMITS: usize = 1000;
 pub(super) async fn search(
     address: &Address,
     settings: &Settings,
-    reader: &Reader,
+    cluster_facts: &ClusterFacts,
     period: RangeInclusive<WallTime>,
 ) -> anyhow::Result<Removals> {
     let mut warnings = Vec::new();
@@ -44,14 +44,14 @@ pub(super) async fn search(
         ));
     }
     drop(session);
-    let inventory = survey(address, &mut Histories::default(), reader).await?;
+    let inventory = read_inventory(address, &mut Histories::default(), cluster_facts).await?;
     let part = inventory.present().max_by_key(|part| part.segments.len());
-    let (part, epoch) = part
-        .and_then(|part| Some((part, part.epochs.last()?)))
+    let (part, incarnation) = part
+        .and_then(|part| Some((part, part.incarnations.last()?)))
         .context("the archive has no WAL of this cluster")?;
     let work = WorkDirectory::of(&settings.data_dir);
     let mut archive = ArchivedWal::open(address, settings, &work, |directory| {
-        gaps::wal_of(part, epoch, directory)
+        gaps::wal_of(part, incarnation, directory)
     })?;
     // A segment is archived after its last commit.
     let recent = part
@@ -61,14 +61,17 @@ pub(super) async fn search(
     let mut segments: Vec<Lsn> = recent
         .filter_map(|(name, _)| Some(archive.wal().locate(name)?.1))
         .filter(|start| {
-            !epoch
+            !incarnation
                 .gaps
                 .iter()
                 .any(|gap| (gap.start..gap.end).contains(start))
         })
         .collect();
     segments.sort_unstable();
-    let gaps = epoch.gaps.iter().filter(|gap| segments.contains(&gap.end));
+    let gaps = incarnation
+        .gaps
+        .iter()
+        .filter(|gap| segments.contains(&gap.end));
     warnings.extend(gaps.map(|gap| {
         format!(
             "The archive lacks the WAL from {} to {}",

@@ -1,7 +1,7 @@
 //! Which member does what for the backups, and when that changes.
 
 use crate::clock;
-use crate::repository::scan::Reader;
+use crate::repository::scan::ClusterFacts;
 use crate::stanza::{Trust, ownership};
 use crate::types::{Moment, PgState, Timeline};
 use howdah_member::task::{MemberView, ViewReceiver};
@@ -29,8 +29,8 @@ pub fn trust(view: &dyn MemberView) -> Option<Trust> {
 }
 
 /// What this member knows better than the archive.
-pub(super) fn reader(view: &dyn MemberView) -> Reader {
-    Reader {
+pub(super) fn cluster_facts(view: &dyn MemberView) -> ClusterFacts {
+    ClusterFacts {
         system_id: view.system_id().cloned(),
         timeline: primary_timeline(view),
         unarchived: (view.current_cluster(clock::now()))

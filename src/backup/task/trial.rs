@@ -9,12 +9,12 @@ use crate::options::{Address, WorkDirectory};
 use crate::postgres::needs::Needs;
 use crate::postgres::process::binaries::{self, ToolError};
 use crate::postgres::sql::{SqlError, Target};
-use crate::postgres::wal::beside;
 use crate::postgres::{Settings, directory};
 use crate::support::causes::PRINTED;
 
 use crate::pgbackrest::{self, ProgramError};
 use crate::restore::scratch::{self, RestoredServer};
+use crate::support::threads::spawn_blocking_with;
 
 const DATABASES_QUERY: &str = "SELECT datname::text FROM pg_catalog.pg_database WHERE datallowconn";
 const DISABLE_EVENT_TRIGGERS: &str = "UPDATE pg_catalog.pg_event_trigger SET evtenabled = 'D'";
@@ -67,7 +67,7 @@ fn place(settings: &Settings) -> PathBuf {
 /// Removes the trial's directory, including what a cancelled trial has left.
 pub(crate) async fn clear(settings: &Settings) -> Result<(), TrialError> {
     let path = place(settings);
-    let removed = beside(&path, |path| {
+    let removed = spawn_blocking_with(&path, |path| {
         directory::remove(path, directory::Removal::Scratch).map_err(|error| error.source)
     });
     let removed = removed.await;
@@ -86,7 +86,7 @@ pub(crate) async fn run(
     clear(settings).await?;
     let dir = place(settings);
     let work_dir = dir.parent().unwrap_or(&dir).to_owned();
-    let free = beside(&work_dir, |it| directory::free_space(it)).await;
+    let free = spawn_blocking_with(&work_dir, |it| directory::free_space(it)).await;
     let free = free.unwrap_or_default();
     // Require twice the backup's size, so that half remains for the live data.
     let needed = made.size * 2 + (64 << 20);

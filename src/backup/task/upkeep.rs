@@ -95,16 +95,16 @@ impl LastCommits {
             .iter_mut()
             .filter_map(|it| it.parts.last_mut())
         {
-            for epoch in &part.epochs {
+            for incarnation in &part.incarnations {
                 let mut whole_from = part.backups.first().map_or(Lsn::ZERO, |first| first.start);
-                for gap in &epoch.gaps {
+                for gap in &incarnation.gaps {
                     let from = std::mem::replace(&mut whole_from, gap.end);
                     if self.0.contains_key(&gap.segment) {
                         continue;
                     }
                     let searching = async {
                         let mut wal = ArchivedWal::open(address, settings, &work, |directory| {
-                            gaps::wal_of(part, epoch, directory)
+                            gaps::wal_of(part, incarnation, directory)
                         })?;
                         let near = Lsn(gap
                             .start
@@ -126,7 +126,11 @@ impl LastCommits {
                     }
                 }
             }
-            for gap in part.epochs.iter_mut().flat_map(|epoch| &mut epoch.gaps) {
+            for gap in part
+                .incarnations
+                .iter_mut()
+                .flat_map(|incarnation| &mut incarnation.gaps)
+            {
                 gap.last_commit = self.0.get(&gap.segment).copied().flatten();
             }
         }

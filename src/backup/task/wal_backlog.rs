@@ -11,6 +11,7 @@ use crate::postgres::wal::spool::Spool;
 use crate::postgres::{Settings, wal};
 
 use crate::pgbackrest;
+use crate::support::threads::spawn_blocking_with;
 
 /// The interval between two checks for new WAL.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -26,7 +27,7 @@ pub(super) async fn push(address: &Address, settings: &Settings) -> Infallible {
     let mut seen = BTreeMap::new();
     let mut offered = BTreeSet::new();
     loop {
-        let waiting = wal::beside(&Spool::of(&settings.data_dir), Spool::queue).await;
+        let waiting = spawn_blocking_with(&Spool::of(&settings.data_dir), Spool::queue).await;
         for name in waiting.unwrap_or_default() {
             let now = clock::now();
             let since = *seen.entry(name.clone()).or_insert(now);

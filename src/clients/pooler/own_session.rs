@@ -16,7 +16,7 @@ use crate::backoff::Backoff;
 use crate::config::Secret;
 use crate::config::pooler::{password_file, password_in_use};
 use crate::config::superusers::is_password;
-use crate::postgres::pooler::{self, ROLE, Survey};
+use crate::postgres::pooler::{self, PrimaryFacts, ROLE};
 use crate::support::causes;
 
 use super::Primary;
@@ -53,11 +53,14 @@ fn login(instance: &Instance, password: &Secret) -> tokio_postgres::Config {
 }
 
 /// Asks about the primary through a PgBouncer that has just started with this password. Fails if it cannot log in to the server.
-pub(super) async fn survey(instance: &Instance, password: &Secret) -> anyhow::Result<Survey> {
+pub(super) async fn query_primary(
+    instance: &Instance,
+    password: &Secret,
+) -> anyhow::Result<PrimaryFacts> {
     let asking = async {
         let (client, connection) = login(instance, password).connect(NoTls).await?;
         tokio::spawn(connection);
-        Survey::take(&client).await
+        PrimaryFacts::take(&client).await
     };
     let answer = tokio::time::timeout(LOGIN_TIMEOUT, asking).await;
     answer.context("the primary does not answer")?
@@ -84,7 +87,7 @@ pub(super) async fn keep(
     instance: &Instance,
     passwords: Passwords,
     mut primary: watch::Receiver<Primary>,
-    survey: &Cell<Survey>,
+    facts: &Cell<PrimaryFacts>,
 ) {
     let mut wait = RECONNECT_BACKOFF;
     loop {
@@ -93,7 +96,7 @@ pub(super) async fn keep(
             let told = connection.parameter("server_version").map(str::to_owned);
             tokio::select! {
                 ended = connection => Ok(ended.map(|()| Finding::Closed)?),
-                found = watch_server(instance, &client, told, &passwords, &mut primary, &mut wait, survey) => found,
+                found = watch_server(instance, &client, told, &passwords, &mut primary, &mut wait, facts) => found,
             }
         };
         let found = attending.await;
@@ -134,7 +137,7 @@ async fn watch_server(
     passwords: &Passwords,
     primary: &mut watch::Receiver<Primary>,
     backoff: &mut Backoff,
-    survey: &Cell<Survey>,
+    facts: &Cell<PrimaryFacts>,
 ) -> anyhow::Result<Finding> {
     let is_rotating = passwords.in_use != passwords.configured;
     let look = "SELECT pg_catalog.current_setting('server_version'), rolpassword FROM pg_catalog.pg_authid WHERE rolname = current_user";
@@ -145,7 +148,7 @@ async fn watch_server(
             primary.wait_for(|it| *it != Primary::Drains).await?;
             continue;
         }
-        survey.set(Survey::take(client).await?);
+        facts.set(PrimaryFacts::take(client).await?);
         for message in client.simple_query(look).await? {
             let SimpleQueryMessage::Row(row) = message else {
                 continue;

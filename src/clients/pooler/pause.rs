@@ -16,8 +16,8 @@ pub enum Primary {
     Serves,
     /// The primary is about to stop, and waits for its sessions to end.
     Drains,
-    /// This member is cut off from the cluster, and its clients should go to another.
-    CutOff,
+    /// This member is partitioned from the cluster, and its clients should go to another.
+    Partitioned,
 }
 
 /// A command for PgBouncer.

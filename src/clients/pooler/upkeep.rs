@@ -10,7 +10,7 @@ use crate::backoff::Backoff;
 use crate::clock;
 use crate::config::pooler::password_in_use;
 use crate::config::{Config, Loaded, Secret, secrets};
-use crate::postgres::pooler::{Defaults, ROLE, Survey};
+use crate::postgres::pooler::{Defaults, PrimaryFacts, ROLE};
 use crate::support::causes;
 use crate::support::silent_peers::SilentPeers;
 
@@ -102,16 +102,16 @@ impl Upkeep {
     }
 
     /// Like [`Upkeep::wanted`], for the PgBouncer that serves clients. Logs each new warning.
-    async fn wanted_for_clients(&mut self, survey: Survey) -> anyhow::Result<Settings> {
+    async fn wanted_for_clients(&mut self, facts: PrimaryFacts) -> anyhow::Result<Settings> {
         // Every member is taken to have a pooler. A router without a member knows of no other.
         let poolers = match self.surroundings.is_member {
             true => u32::try_from(*self.surroundings.members.borrow()).unwrap_or(u32::MAX),
             false => 1,
         };
         let (share, pooler) = (&mut self.circumstances.share, &self.loaded.config.pooler);
-        (share.connections, share.poolers) = (survey.connections, poolers);
+        (share.connections, share.poolers) = (facts.connections, poolers);
         share.promised = pooler.is_size_given.then_some(pooler.size);
-        self.circumstances.defaults = survey.defaults;
+        self.circumstances.defaults = facts.defaults;
         let Built {
             settings,
             mut warnings,
@@ -176,14 +176,14 @@ impl Upkeep {
         let data_dir = is_member.then(|| self.loaded.config.postgresql.data_dir.clone());
         let place = data_dir.clone();
         let previous = tokio::task::spawn_blocking(move || password_in_use(&place?)).await?;
-        let (survey, in_use) = self.await_login(program, previous).await?;
-        if survey.has_lookup_database {
+        let (facts, in_use) = self.await_login(program, previous).await?;
+        if facts.has_lookup_database {
             self.try_lookup_database(program, &in_use).await?;
         }
         // This is decided once, because a change restarts PgBouncer, and an upgrade must not disconnect its clients.
         self.circumstances.tracks_search_path =
-            survey.version.at_least(REPORTS_SEARCH_PATH) && program.can_track_search_path();
-        let wanted = self.wanted_for_clients(survey).await?;
+            facts.version.at_least(REPORTS_SEARCH_PATH) && program.can_track_search_path();
+        let wanted = self.wanted_for_clients(facts).await?;
         self.publish(&wanted);
         Ok(Start {
             settings: wanted.with_password(&in_use),
@@ -192,7 +192,7 @@ impl Upkeep {
                 configured: wanted.password().clone(),
                 data_dir,
             },
-            survey,
+            facts,
         })
     }
 
@@ -201,23 +201,23 @@ impl Upkeep {
         &mut self,
         program: &Program,
         previous: Option<Secret>,
-    ) -> anyhow::Result<(Survey, Secret)> {
+    ) -> anyhow::Result<(PrimaryFacts, Secret)> {
         let mut wait = LOGIN_BACKOFF;
         loop {
             let wanted = self.wanted().await?.settings;
-            let failure = match self.survey(program, &wanted).await? {
-                Ok(survey) => return Ok((survey, wanted.password().clone())),
+            let failure = match self.query_primary(program, &wanted).await? {
+                Ok(facts) => return Ok((facts, wanted.password().clone())),
                 Err(failure) => failure,
             };
             if let Some(previous) = previous.as_ref().filter(|it| *it != wanted.password())
-                && let Ok(survey) = self
-                    .survey(program, &wanted.with_password(previous))
+                && let Ok(facts) = self
+                    .query_primary(program, &wanted.with_password(previous))
                     .await?
             {
                 tracing::info!(
                     "the pooler keeps its previous password until the leader sets the new one"
                 );
-                return Ok((survey, previous.clone()));
+                return Ok((facts, previous.clone()));
             }
             // The first attempts may come before the leader has made the role.
             if wait.is_about_to_level_off() {
@@ -241,7 +241,7 @@ impl Upkeep {
     ) -> anyhow::Result<()> {
         self.circumstances.uses_lookup_database = true;
         let wanted = self.wanted().await?.settings.with_password(password);
-        let Err(failure) = self.survey(program, &wanted).await? else {
+        let Err(failure) = self.query_primary(program, &wanted).await? else {
             return Ok(());
         };
         self.circumstances.uses_lookup_database = false;
@@ -254,21 +254,21 @@ impl Upkeep {
     }
 
     /// Asks the primary through a PgBouncer with these settings. The outer error says that PgBouncer refuses them.
-    async fn survey(
+    async fn query_primary(
         &self,
         program: &Program,
         settings: &Settings,
-    ) -> anyhow::Result<anyhow::Result<Survey>> {
+    ) -> anyhow::Result<anyhow::Result<PrimaryFacts>> {
         let trial = Instance::try_out(program, settings, self.surroundings.server).await?;
-        Ok(own_session::survey(&trial, settings.password()).await)
+        Ok(own_session::query_primary(&trial, settings.password()).await)
     }
 
     /// Applies every change to the running PgBouncer, and keeps the pooler's own session open. Returns when a change needs a restart.
     pub(super) async fn maintain(&mut self, program: &Program, instance: &Instance, start: Start) {
         let (mut settings, mut passwords) = (start.settings, start.passwords);
-        let (primary, survey) = (self.surroundings.primary.clone(), Cell::new(start.survey));
+        let (primary, facts) = (self.surroundings.primary.clone(), Cell::new(start.facts));
         let attend = |passwords: &Passwords| {
-            own_session::keep(instance, passwords.clone(), primary.clone(), &survey)
+            own_session::keep(instance, passwords.clone(), primary.clone(), &facts)
         };
         let mut session = std::pin::pin!(attend(&passwords));
         let (mut console, mut clients) = (instance.console(), SilentPeers::default());
@@ -296,9 +296,9 @@ impl Upkeep {
                 if looks_at_clients {
                     disconnect_silent(&settings, &mut clients, &mut console).await;
                 }
-                self.wanted_for_clients(survey.get()).await
+                self.wanted_for_clients(facts.get()).await
             };
-            let wanted = beside(checking, &mut session, &mut has_session_ended).await;
+            let wanted = with_session(checking, &mut session, &mut has_session_ended).await;
             let is_new = wanted.as_ref().ok() != last_seen.as_ref();
             if !(is_new || is_requested || has_session_ended) {
                 continue;
@@ -310,7 +310,7 @@ impl Upkeep {
                 passwords.configured = wanted.password().clone();
                 if passwords.configured == passwords.in_use {
                     Instance::try_out(program, &wanted, self.surroundings.server).await?;
-                } else if self.survey(program, &wanted).await?.is_err() {
+                } else if self.query_primary(program, &wanted).await?.is_err() {
                     wanted = wanted.with_password(&passwords.in_use);
                 }
                 let needs_restart = wanted.need_restart(&settings);
@@ -322,7 +322,7 @@ impl Upkeep {
                 }
                 anyhow::Ok(needs_restart)
             };
-            match beside(applying, &mut session, &mut has_session_ended).await {
+            match with_session(applying, &mut session, &mut has_session_ended).await {
                 Ok(true) => {
                     return tracing::info!("restarting the pooler to apply its new settings");
                 }
@@ -339,7 +339,7 @@ impl Upkeep {
 }
 
 /// Does some work while the pooler's own session goes on, because that must react at once to a primary that drains.
-async fn beside<T>(
+async fn with_session<T>(
     work: impl Future<Output = T>,
     session: &mut (impl Future<Output = ()> + Unpin),
     has_session_ended: &mut bool,
@@ -371,7 +371,7 @@ async fn disconnect_silent(settings: &Settings, clients: &mut SilentPeers, conso
 pub(super) struct Start {
     pub(super) settings: Settings,
     passwords: Passwords,
-    survey: Survey,
+    facts: PrimaryFacts,
 }
 
 /// Settings that may still need a key decrypted.

@@ -16,8 +16,8 @@ use crate::peers::{Client, ReportedIdentity};
 use crate::pooler::Primary;
 use crate::stores::{Freshness, Store};
 
-use super::cut_off::CutOff;
 use super::forward::{ForwarderRequest, Order, RouteSender};
+use super::partition::Partition;
 use super::report::{self, ClusterSnapshot, HeldSessions, Report};
 use super::routing::{Backend, Routes, RoutingState, Rules, STORE_KEY};
 use super::status::RoutingSummary;
@@ -84,7 +84,7 @@ impl Follower {
             asked: BTreeSet::new(),
             updates: sender.clone(),
         };
-        let (mut last_sent, mut cut_off) = (Routes::default(), CutOff::default());
+        let (mut last_sent, mut partition) = (Routes::default(), Partition::default());
         if let Some(store) = self.store.take() {
             tokio::spawn(watch(store, sender.clone()));
         }
@@ -110,8 +110,8 @@ impl Follower {
                 .for_each(|backend| names.fill_in(backend));
             // The clients of a router without a member may have no other host to go to.
             let (is_alone, now) = (self.agent.is_some() && routing.is_alone(), clock::now());
-            routes.is_cut_off = cut_off.next(is_alone, routes.primary.is_some(), now);
-            let verdict_due = cut_off.changes_in(now);
+            routes.is_partitioned = partition.next(is_alone, routes.primary.is_some(), now);
+            let change_due = partition.changes_in(now);
             self.members.send_replace(routing.member_count());
             let known = RoutingSummary {
                 is_ready: routes.primary.is_some() || !routes.replicas.is_empty(),
@@ -139,7 +139,7 @@ impl Follower {
             }
             misdirected = found;
             tokio::select! {
-                () = tokio::time::sleep(verdict_due.unwrap_or_default()), if verdict_due.is_some() => {}
+                () = tokio::time::sleep(change_due.unwrap_or_default()), if change_due.is_some() => {}
                 heard = updates.recv() => {
                     let Some(heard) = heard else { return };
                     take(heard, &mut routing, &mut names);
@@ -151,7 +151,7 @@ impl Follower {
                     None => return,
                     Some(ForwarderRequest::Find(member)) => {
                         if last_sent.primary.as_ref().is_some_and(|primary| primary.name == member) {
-                            cut_off.fail();
+                            partition.fail();
                         }
                         let backend = last_sent.backends_mut().find(|backend| backend.name == member);
                         if let Some(backend) = backend {
@@ -237,7 +237,7 @@ fn log_change(before: &Routes, after: &Routes) {
             .collect::<Vec<_>>()
             .join(", ")
     };
-    match (before.is_cut_off, after.is_cut_off) {
+    match (before.is_partitioned, after.is_partitioned) {
         (false, true) => tracing::warn!(
             "this member reaches neither the store, nor the primary, nor most members; its ports for the primary are closed, so that clients try their next host"
         ),

@@ -6,9 +6,9 @@
 mod accept;
 mod choice;
 mod closing;
-mod cut_off;
 mod drain;
 mod hold;
+mod partition;
 mod periodic_checks;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -326,8 +326,9 @@ impl Forwarder {
         if routes.stopping_primary.is_some() && self.routes.stopping_primary.is_none() {
             self.pooler_logs_in_until = Some(clock::now() + POOLER_LOGIN_GRACE);
         }
-        if std::mem::replace(&mut self.routes, routes).is_cut_off != self.routes.is_cut_off {
-            self.follow_cut_off();
+        if std::mem::replace(&mut self.routes, routes).is_partitioned != self.routes.is_partitioned
+        {
+            self.follow_partition();
         }
         for key in self.sessions.keys() {
             let Some(session) = self.sessions.get(key) else {
@@ -464,7 +465,7 @@ impl Forwarder {
         let (port, has_tried) = (session.port, !session.unreachable.is_empty());
         let is_over_limit = session.is_pooled && self.is_pooler_at_its_limit();
         let Some(place) = self.choose(key, now).filter(|_| !is_over_limit) else {
-            if now >= until || (self.routes.is_cut_off && port == Port::Primary) {
+            if now >= until || (self.routes.is_partitioned && port == Port::Primary) {
                 return self.refuse(key, Refusal::NoServer);
             }
             // Servers that could not be reached may be there again after a pause, and the pooler may have closed a connection.

@@ -310,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn a_verdict_on_a_first_packet_stands_whatever_follows() {
+    fn a_decision_on_a_first_packet_stands_whatever_follows() {
         use rand::{Rng as _, SeedableRng as _};
         (0..3000)
             .map(rand::rngs::SmallRng::seed_from_u64)
@@ -325,8 +325,8 @@ mod tests {
                 let mut bytes = [packet(codes[rng.random_range(0..4)], &rest), rest].concat();
                 let at = rng.random_range(0..bytes.len());
                 bytes[at] = rng.random();
-                let verdicts = (0..=bytes.len()).map(|end| opening(&bytes[..end]));
-                let mut decided = verdicts.skip_while(|it| *it == Opening::Unfinished);
+                let decisions = (0..=bytes.len()).map(|end| opening(&bytes[..end]));
+                let mut decided = decisions.skip_while(|it| *it == Opening::Unfinished);
                 assert!(decided.all(|it| it == opening(&bytes)), "{bytes:?}");
 
                 let mut dialogue = ProtocolState::Opening;

@@ -9,7 +9,7 @@ use crate::pooler::Primary;
 /// The state of the primary that these routes lead to, for the pooler.
 pub(super) fn primary(state: &RoutingState, routes: &Routes) -> Primary {
     match &routes.primary {
-        _ if routes.is_cut_off => Primary::CutOff,
+        _ if routes.is_partitioned => Primary::Partitioned,
         _ if state.is_primary_draining(routes) => Primary::Drains,
         Some(_) => Primary::Serves,
         None => Primary::Absent,

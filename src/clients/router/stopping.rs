@@ -32,7 +32,7 @@ pub(super) async fn drain(
     let (sender, drained) = oneshot::channel();
     forwarder.order(Order::Stop(sender));
     let time_is_over = tokio::time::sleep(match primary {
-        Primary::Serves | Primary::CutOff => limit,
+        Primary::Serves | Primary::Partitioned => limit,
         Primary::Absent | Primary::Drains => SUCCESSOR_TIMEOUT + limit,
     });
     let own = async {

@@ -12,7 +12,7 @@ use super::{ClusterArgument, Done, Failure, Session, error, settings};
 use crate::cluster::{Cluster, ForkKind, Intent, wire};
 use crate::config::Config;
 use crate::config::inherited::{self, Inherited};
-use crate::holdings::{Data, Holdings, RollCall, WalEnd};
+use crate::member_state::{Data, MemberState, RollCall, WalEnd};
 use crate::peers::roll_call::Caller;
 use crate::peers::{Client, ClientSettings};
 use crate::postgres::directory;
@@ -261,7 +261,9 @@ pub(super) async fn call_roll(config: &Config) -> Result<Option<RollCall>, Failu
 }
 
 /// Repeats the question while the member has not looked at its data directory, so that an empty one does not count as a holder of data.
-async fn once_read<F: Future<Output = Option<Holdings>>>(ask: impl Fn() -> F) -> Option<Holdings> {
+async fn once_read<F: Future<Output = Option<MemberState>>>(
+    ask: impl Fn() -> F,
+) -> Option<MemberState> {
     let mut answer = ask().await?;
     let repeating = async {
         while answer.data == Data::Unread {
@@ -296,12 +298,12 @@ async fn refuse_unless_all_are_empty(config: &Config, cluster: Option<&Cluster>)
 }
 
 /// Fails if another member answers that has data or a vote. Returns what this member holds, as far as it says so.
-async fn refuse_unless_alone(config: &Config, disk: &StoreDisk) -> Result<Holdings, Failure> {
+async fn refuse_unless_alone(config: &Config, disk: &StoreDisk) -> Result<MemberState, Failure> {
     let (mut alive, roll) = tokio::join!(disk.voting_partners(), call_roll(config));
     let roll = roll?.unwrap_or_default();
     if alive.is_empty() {
         // A node that has not started yet may have a vote.
-        let holds = |it: &Holdings| {
+        let holds = |it: &MemberState| {
             it.data != Data::Empty || it.store.as_ref().is_some_and(|it| !it.is_open)
         };
         alive = roll.hosts(|it| it.is_some_and(holds)).0;
@@ -337,11 +339,11 @@ mod tests {
             (vec![Data::Untold, Data::Empty], Some(Data::Untold)),
             (vec![], None),
         ] {
-            let holdings = |data| Holdings {
+            let member_state = |data| MemberState {
                 data,
-                ..Holdings::default()
+                ..MemberState::default()
             };
-            let answers = RefCell::new(answers.into_iter().map(holdings));
+            let answers = RefCell::new(answers.into_iter().map(member_state));
             let answer = once_read(|| std::future::ready(answers.borrow_mut().next())).await;
             assert_eq!(answer.map(|it| it.data), expected);
         }

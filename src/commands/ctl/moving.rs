@@ -15,7 +15,7 @@ use crate::peers::Members;
 use crate::postgres::files::introspect;
 use crate::types::PgState;
 use crate::view::upgrade::Finding;
-use howdah_moving::check::{self, ALL_WAYS, Here, Survey, Way};
+use howdah_moving::check::{self, ALL_WAYS, Here, SourceInventory, Way};
 use howdah_moving::report::{Status, fingerprint};
 use howdah_moving::tools::Tools;
 use howdah_moving::{LISTS_ALL, PREFIX, Source, fence};
@@ -184,7 +184,7 @@ impl Session<'_> {
                     .collect()
             }
         };
-        let mut survey = Survey::take(
+        let mut inventory = SourceInventory::take(
             Tools::connect(&address, &settings).await?,
             &wanted,
             &here,
@@ -193,13 +193,13 @@ impl Session<'_> {
         .await?;
         if [Some(Route::Logical), None]
             .into_iter()
-            .any(|way| !survey.findings(way).any(|it| it.blocks))
+            .any(|way| !inventory.findings(way).any(|it| it.blocks))
         {
-            howdah_moving::import::trial::load_schemas(&mut survey, &settings, version).await;
+            howdah_moving::import::trial::load_schemas(&mut inventory, &settings, version).await;
         }
-        let obstacles = |way: Way| survey.findings(way).filter(|it| it.blocks).count();
+        let obstacles = |way: Way| inventory.findings(way).filter(|it| it.blocks).count();
         // The check of the physical route ends at these two obstacles, which are the hardest to remove.
-        let fits = survey.is_superuser && survey.tools.version.major() == version.major();
+        let fits = inventory.is_superuser && inventory.tools.version.major() == version.major();
         let ways = ALL_WAYS
             .iter()
             .copied()
@@ -214,15 +214,15 @@ impl Session<'_> {
         };
         self.screen.line(&format!(
             "{address} runs PostgreSQL {}, and this member {}",
-            survey.tools.version.major(),
+            inventory.tools.version.major(),
             version.major()
         ))?;
         for way in ALL_WAYS.iter().copied().take_while(|way| *way != best) {
             self.screen
                 .line(&format!("\n{} is not possible as things are:", title(way)))?;
-            self.show_remedies(survey.findings(way).filter(|it| it.blocks))?;
+            self.show_remedies(inventory.findings(way).filter(|it| it.blocks))?;
         }
-        let verdict = match (obstacles(best), best) {
+        let conclusion = match (obstacles(best), best) {
             (0, Some(route)) => format!(
                 "is possible: set PATRONI_IMPORT_FROM and PATRONI_IMPORT_FOLLOW={}",
                 route.name()
@@ -230,12 +230,13 @@ impl Session<'_> {
             (0, None) => "is possible: set PATRONI_IMPORT_FROM".to_owned(),
             (_, _) => "is not possible as things are:".to_owned(),
         };
-        self.screen.line(&format!("\n{} {verdict}", title(best)))?;
-        let databases = survey.databases(best).into_iter();
+        self.screen
+            .line(&format!("\n{} {conclusion}", title(best)))?;
+        let databases = inventory.databases(best).into_iter();
         let databases: Vec<String> = databases
             .map(|it| format!("{} ({} MB)", it.name, it.bytes >> 20))
             .collect();
-        let parameters: Vec<String> = survey
+        let parameters: Vec<String> = inventory
             .parameters(best)
             .iter()
             .map(|(name, value)| format!("{name} = {value}"))
@@ -248,10 +249,12 @@ impl Session<'_> {
                 self.screen.line(&format!("{what}: {}", names.join(", ")))?;
             }
         }
-        self.show_remedies(survey.findings(best))?;
+        self.show_remedies(inventory.findings(best))?;
         if best == Some(Route::Physical) && obstacles(Some(Route::Logical)) > 0 {
             self.screen.line("\nThe logical route would need more:")?;
-            let mut needs = survey.findings(Some(Route::Logical)).filter(|it| it.blocks);
+            let mut needs = inventory
+                .findings(Some(Route::Logical))
+                .filter(|it| it.blocks);
             needs.try_for_each(|it| self.screen.line(&format!("- {}", it.text)))?;
         }
         match obstacles(best) {

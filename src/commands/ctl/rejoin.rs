@@ -4,7 +4,7 @@ use clap::Args;
 
 use super::alone::{call_roll, is_picked_up, unwritable};
 use super::{Done, Session, error, settings};
-use crate::holdings::Holdings;
+use crate::member_state::MemberState;
 use crate::stores::StoreDisk;
 
 #[derive(Debug, Args)]
@@ -27,8 +27,8 @@ impl Session<'_> {
                 "nothing was changed, because this member does not wait beside another cluster; start it if it is stopped",
             );
         };
-        let is_related = |it: &Holdings| roll.own.database()?.is_related_to(it.database()?);
-        let can_be_joined = |it: &Holdings| {
+        let is_related = |it: &MemberState| roll.own.database()?.is_related_to(it.database()?);
+        let can_be_joined = |it: &MemberState| {
             it.serves() && !it.holds(&store.identity) && is_related(it) != Some(false)
         };
         let Some(hosts) = roll.hosts(|it| it.is_some_and(can_be_joined)).any() else {

@@ -93,10 +93,10 @@ fn summary(nodes: &[StoreNode]) -> String {
         voters.clone().count(),
         voters.filter(|node| node.answers).count(),
     );
-    let verdict = match running.checked_sub(all / 2 + 1) {
+    let conclusion = match running.checked_sub(all / 2 + 1) {
         None => "The store has no majority.".to_owned(),
         Some(0) => "The store loses its majority if one of them stops.".to_owned(),
         Some(spare) => format!("The store keeps its majority without {spare} of them."),
     };
-    format!("Running voters: {running} of {all}. {verdict}")
+    format!("Running voters: {running} of {all}. {conclusion}")
 }

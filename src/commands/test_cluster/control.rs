@@ -87,17 +87,17 @@ fn too_slow(what: &str) -> Response {
 }
 
 async fn status(State(cluster): Cluster) -> Json<Value> {
-    let survey = cluster.survey().await;
-    let members: Vec<Value> = survey
+    let statuses = cluster.statuses().await;
+    let members: Vec<Value> = statuses
         .roles()
         .map(|(member, role)| {
             let fault = cluster.fault_of(member).map(|fault| fault.name());
             json!({"name": member.to_string(), "role": role, "fault": fault})
         })
         .collect();
-    let leader = survey.leader().map(|member| member.to_string());
+    let leader = statuses.leader().map(|member| member.to_string());
     Json(
-        json!({"healthy": cluster.is_healthy(&survey).await, "leader": leader, "members": members}),
+        json!({"healthy": cluster.is_healthy(&statuses).await, "leader": leader, "members": members}),
     )
 }
 

@@ -29,9 +29,9 @@ pub(super) enum Role {
 }
 
 /// The role and the status document of each member at one moment.
-pub(super) struct Survey(Vec<(Role, Value)>);
+pub(super) struct Statuses(Vec<(Role, Value)>);
 
-impl Survey {
+impl Statuses {
     pub(super) fn roles(&self) -> impl Iterator<Item = (Member, Role)> {
         (0..).map(Member).zip(self.0.iter().map(|(role, _)| *role))
     }
@@ -92,9 +92,9 @@ impl Api {
         })
     }
 
-    pub(super) async fn survey(&self, is_reachable: impl Fn(Member) -> bool) -> Survey {
+    pub(super) async fn statuses(&self, is_reachable: impl Fn(Member) -> bool) -> Statuses {
         let ask = |position| self.status(Member(position), is_reachable(Member(position)));
-        Survey(join_all((0..self.urls.len()).map(ask)).await)
+        Statuses(join_all((0..self.urls.len()).map(ask)).await)
     }
 
     async fn status(&self, member: Member, is_reachable: bool) -> (Role, Value) {
@@ -111,26 +111,26 @@ impl Api {
     }
 
     /// Whether the cluster is ready for the next fault: all replicas stream from the leader, and commits wait for them as configured.
-    pub(super) async fn is_healthy(&self, survey: &Survey) -> bool {
-        let Some(leader) = survey.leader() else {
+    pub(super) async fn is_healthy(&self, statuses: &Statuses) -> bool {
+        let Some(leader) = statuses.leader() else {
             return false;
         };
         let replicas = self.urls.len() - 1;
-        let senders = survey.0[leader.0].1["replication"].as_array();
+        let senders = statuses.0[leader.0].1["replication"].as_array();
         let streams = |member: &Member| {
             let name = member.to_string();
             let mut senders = senders.into_iter().flatten();
             senders.any(|it| it["application_name"] == name.as_str() && it["state"] == "streaming")
         };
-        if survey.with_role(Role::Replica).filter(streams).count() < replicas {
+        if statuses.with_role(Role::Replica).filter(streams).count() < replicas {
             return false;
         }
         let (is_known, config) = self.get(&self.urls[leader.0], "config").await;
         let is_protected = match &config["synchronous_mode"] {
             mode if value::text(mode).eq_ignore_ascii_case("quorum") => {
-                survey.count("quorum_standby") == replicas
+                statuses.count("quorum_standby") == replicas
             }
-            mode if value::parse_bool(mode) == Some(true) => survey.count("sync_standby") > 0,
+            mode if value::parse_bool(mode) == Some(true) => statuses.count("sync_standby") > 0,
             _ => true,
         };
         is_known && is_protected && self.get(&self.router, "readiness").await.0

@@ -19,7 +19,7 @@ use super::fault::{Action, Fault, Member, Target};
 use super::network::{Link, Network};
 use super::process::{self, Log, Program, Running};
 use super::say;
-use super::survey::{Api, Role, Survey};
+use super::statuses::{Api, Role, Statuses};
 use super::variables::Variables;
 
 /// The interval between two polls of a condition.
@@ -236,22 +236,22 @@ impl Supervisor {
         self.children()[member.0].fault.map(|(fault, _)| fault)
     }
 
-    pub(super) async fn survey(&self) -> Survey {
+    pub(super) async fn statuses(&self) -> Statuses {
         self.api
-            .survey(|member| self.fault_of(member).is_none_or(Fault::is_reachable))
+            .statuses(|member| self.fault_of(member).is_none_or(Fault::is_reachable))
             .await
     }
 
-    pub(super) async fn is_healthy(&self, survey: &Survey) -> bool {
+    pub(super) async fn is_healthy(&self, statuses: &Statuses) -> bool {
         let has_fault = self.children().iter().any(|child| child.fault.is_some());
-        !has_fault && self.api.is_healthy(survey).await
+        !has_fault && self.api.is_healthy(statuses).await
     }
 
-    /// Waits for two healthy surveys in a row, because right after a fault has ended the members may not have reacted to it yet.
+    /// Waits for two healthy rounds in a row, because right after a fault has ended the members may not have reacted to it yet.
     async fn await_health(&self) {
         let mut was_healthy = false;
         loop {
-            let is_healthy = self.is_healthy(&self.survey().await).await;
+            let is_healthy = self.is_healthy(&self.statuses().await).await;
             if is_healthy && was_healthy {
                 return;
             }
@@ -285,9 +285,9 @@ impl Supervisor {
                 Target::Named(member) => {
                     bail!("there is no {member}: the cluster has {count} members")
                 }
-                Target::Leader => self.survey().await.leader(),
+                Target::Leader => self.statuses().await.leader(),
                 Target::Replica => self
-                    .survey()
+                    .statuses()
                     .await
                     .with_role(Role::Replica)
                     .find(has_no_fault),

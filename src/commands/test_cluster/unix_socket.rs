@@ -34,7 +34,7 @@ pub(super) async fn serve(supervisor: Arc<Supervisor>, listener: UnixListener) {
 
 /// Closes the connection at once while there is no primary, which `pg_isready` reports as no response.
 async fn forward(supervisor: Arc<Supervisor>, mut client: UnixStream) {
-    let Some(leader) = supervisor.survey().await.leader() else {
+    let Some(leader) = supervisor.statuses().await.leader() else {
         return;
     };
     let port = supervisor.layout.members[leader.0].postgres.own;

@@ -25,17 +25,17 @@ pub(super) struct Presented<'a> {
     pub(super) now: UnixTime,
 }
 
-pub(super) type Verdict = Result<ServerCertVerified, Error>;
+pub(super) type Verification = Result<ServerCertVerified, Error>;
 
 impl Presented<'_> {
-    pub(super) fn verify_with(&self, verifier: &dyn ServerCertVerifier) -> Verdict {
+    pub(super) fn verify_with(&self, verifier: &dyn ServerCertVerifier) -> Verification {
         verifier.verify_server_cert(self.certificate, self.chain, self.name, self.ocsp, self.now)
     }
 }
 
 /// Decides which certificates are accepted.
 pub(super) trait Rule: std::fmt::Debug + Send + Sync {
-    fn check(&self, presented: &Presented<'_>) -> Verdict;
+    fn check(&self, presented: &Presented<'_>) -> Verification;
 }
 
 /// Ignores the host name. Without a verifier for the chain it checks nothing, which is encryption without authentication.
@@ -43,7 +43,7 @@ pub(super) trait Rule: std::fmt::Debug + Send + Sync {
 struct AnyName(Option<Arc<dyn ServerCertVerifier>>);
 
 impl Rule for AnyName {
-    fn check(&self, presented: &Presented<'_>) -> Verdict {
+    fn check(&self, presented: &Presented<'_>) -> Verification {
         let Some(chain) = &self.0 else {
             return Ok(ServerCertVerified::assertion());
         };
@@ -84,7 +84,7 @@ impl ServerCertVerifier for RelaxedVerifier {
         name: &ServerName<'_>,
         ocsp: &[u8],
         now: UnixTime,
-    ) -> Verdict {
+    ) -> Verification {
         self.rule.check(&Presented {
             certificate,
             name,

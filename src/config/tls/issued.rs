@@ -46,8 +46,8 @@ const VALIDITY: Duration = DAY.saturating_mul(90);
 /// How often the files are checked. The user's own certificate can be renewed at any time.
 const CHECK_INTERVAL: Duration = clock::BEAT.saturating_mul(8);
 
-/// The file that holds the [`Edition`] of the others. It is written last.
-const EDITION_FILE: &str = "edition";
+/// The file that holds the [`Generation`] of the others. It is written last.
+const GENERATION_FILE: &str = "edition";
 const FILES: [TlsFile; 6] = [
     TlsFile::Authorities,
     TlsFile::ServerAuthorities,
@@ -59,7 +59,7 @@ const FILES: [TlsFile; 6] = [
 
 /// Identifies what the files were made from: the renewal period and the user's own files.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Edition(String);
+pub struct Generation(String);
 
 struct Authority {
     certificate: String,
@@ -188,7 +188,7 @@ impl OwnFiles {
 ///
 /// # Errors
 /// Fails if the files cannot be written, or if the user's own certificate cannot be used. The files of an earlier call remain usable.
-pub fn provide(production: &Production) -> anyhow::Result<Edition> {
+pub fn provide(production: &Production) -> anyhow::Result<Generation> {
     provide_at(production, since_1970()).context("provide the cluster's certificates")
 }
 
@@ -237,44 +237,44 @@ fn since_1970() -> Duration {
     Duration::from_millis(u64::try_from(clock::wall().0).unwrap_or_default())
 }
 
-/// A certificate's dates depend only on this. So whatever the clock said, it is valid for as long as its edition is the current one.
+/// A certificate's dates depend only on this. So whatever the clock said, it is valid for as long as its generation is the current one.
 fn start_of_period(now: Duration) -> Duration {
     Duration::from_secs(now.as_secs() - now.as_secs() % RENEWAL_PERIOD.as_secs())
 }
 
-fn provide_at(production: &Production, now: Duration) -> anyhow::Result<Edition> {
+fn provide_at(production: &Production, now: Duration) -> anyhow::Result<Generation> {
     let own = production.own_certificate.as_ref();
     let own = own.map(OwnFiles::read).transpose()?;
     let start = start_of_period(now);
-    let mut edition = start.as_secs().to_string();
+    let mut generation = start.as_secs().to_string();
     if let Some(own) = &own {
         let digest = Sha256::new()
             .chain_update(&own.identity)
             .chain_update(&own.authorities);
-        edition = format!("{edition} {}", hexadecimal(&digest.finalize()));
+        generation = format!("{generation} {}", hexadecimal(&digest.finalize()));
     }
     let directory = &production.directory;
     private_directory::create(directory)
         .with_context(|| format!("create {}", directory.display()))?;
-    let edition_file = directory.join(EDITION_FILE);
+    let generation_file = directory.join(GENERATION_FILE);
     let is_current = || {
         let is_whole = FILES.iter().all(|file| production.path(*file).exists());
-        is_whole && fs::read_to_string(&edition_file).is_ok_and(|found| found == edition)
+        is_whole && fs::read_to_string(&generation_file).is_ok_and(|found| found == generation)
     };
     if is_current() {
-        return Ok(Edition(edition));
+        return Ok(Generation(generation));
     }
     // The agent and the router start together. If both issued, one could read a certificate of its own and then the other's key.
     let turn = File::open(directory)?;
     rustix::io::retry_on_intr(|| flock(&turn, FlockOperation::LockExclusive))?;
     if is_current() {
-        return Ok(Edition(edition));
+        return Ok(Generation(generation));
     }
     for (file, text) in contents(production, own.as_ref(), start)? {
         replace(directory, &production.path(file), &text)?;
     }
-    replace(directory, &edition_file, &edition)?;
-    Ok(Edition(edition))
+    replace(directory, &generation_file, &generation)?;
+    Ok(Generation(generation))
 }
 
 fn contents(
@@ -304,7 +304,7 @@ fn contents(
 }
 
 /// Keeps the files up to date. After each renewal this process gets a SIGHUP, which makes it reload PostgreSQL or the pooler. Never returns.
-pub async fn keep(production: Production, mut edition: Edition) {
+pub async fn keep(production: Production, mut generation: Generation) {
     let mut last_problem = None;
     loop {
         tokio::time::sleep_until(clock::beat(CHECK_INTERVAL)).await;
@@ -313,7 +313,7 @@ pub async fn keep(production: Production, mut edition: Edition) {
         match provided.unwrap_or_else(|error| Err(error.into())) {
             Ok(provided) => {
                 last_problem = None;
-                if std::mem::replace(&mut edition, provided) != edition {
+                if std::mem::replace(&mut generation, provided) != generation {
                     tracing::info!("the certificates are renewed");
                     if let Err(error) = kill_process(getpid(), Signal::HUP) {
                         tracing::error!("the renewed certificates are not loaded: {error}");
@@ -396,7 +396,7 @@ mod tests {
     fn processes_that_start_together_use_the_same_key() {
         let place = tempfile::tempdir().unwrap();
         let production = member(place.path(), &secret(), None);
-        fs::remove_file(production.directory.join(EDITION_FILE)).unwrap();
+        fs::remove_file(production.directory.join(GENERATION_FILE)).unwrap();
         let start = || {
             provide_at(&production, TODAY).unwrap();
             fs::read_to_string(production.path(TlsFile::Api)).unwrap()

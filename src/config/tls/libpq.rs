@@ -17,7 +17,7 @@ use webpki::{
     UnknownStatusPolicy,
 };
 
-use super::check::{Presented, RelaxedVerifier, Rule, Verdict};
+use super::check::{Presented, RelaxedVerifier, Rule, Verification};
 use super::legacy::Rewritten;
 
 /// A signature algorithm that checks the original in place of a rewritten certificate.
@@ -107,7 +107,7 @@ impl LikeLibpq {
 }
 
 impl Rule for LikeLibpq {
-    fn check(&self, presented: &Presented<'_>) -> Verdict {
+    fn check(&self, presented: &Presented<'_>) -> Verification {
         let Some(rewritten) = Rewritten::of(presented.certificate) else {
             return presented.verify_with(self.usual.as_ref());
         };

@@ -16,7 +16,7 @@ use rustls::{
     SignatureScheme,
 };
 
-use super::check::{Presented, RelaxedVerifier, Rule, Verdict};
+use super::check::{Presented, RelaxedVerifier, Rule, Verification};
 
 /// Accepts what `chain` accepts, and also the authorities' own certificates.
 #[derive(Debug)]
@@ -66,7 +66,7 @@ impl<V: ?Sized> SelfSigned<V> {
 }
 
 impl Rule for SelfSigned<WebPkiServerVerifier> {
-    fn check(&self, presented: &Presented<'_>) -> Verdict {
+    fn check(&self, presented: &Presented<'_>) -> Verification {
         match presented.verify_with(self.chain.as_ref()) {
             Err(refused) if self.is_ours(presented.certificate, &refused) => {
                 let certificate = ParsedCertificate::try_from(presented.certificate)?;

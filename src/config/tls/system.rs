@@ -9,7 +9,7 @@ use rustls::Error;
 use rustls::client::danger::ServerCertVerifier;
 use rustls::crypto::CryptoProvider;
 
-use super::check::{Presented, Rule, Verdict};
+use super::check::{Presented, Rule, Verification};
 use super::pem::Pem;
 use super::self_signed::server_verifier;
 use crate::{Environment as _, ProcessEnvironment};
@@ -69,7 +69,7 @@ impl SystemAuthorities {
 }
 
 impl Rule for SystemAuthorities {
-    fn check(&self, presented: &Presented<'_>) -> Verdict {
+    fn check(&self, presented: &Presented<'_>) -> Verification {
         presented.verify_with(self.verifier()?.as_ref())
     }
 }

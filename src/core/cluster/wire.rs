@@ -325,13 +325,13 @@ impl Member {
     }
 }
 
-/// Encodes `cut` for the member document and the status: `false`, or the revision of `sync` under which the member was cut off.
+/// Encodes the field `cut` of the member document and the status: `false`, or the revision of `sync` under which the member stopped receiving.
 #[must_use]
 pub fn wal_link_value(wal_link: WalLink) -> Option<Value> {
     match wal_link {
         WalLink::Unknown => None,
         WalLink::Kept => Some(false.into()),
-        WalLink::Cut(revision) => Some(revision.0.into()),
+        WalLink::Stopped(revision) => Some(revision.0.into()),
     }
 }
 
@@ -341,7 +341,7 @@ pub fn parse_wal_link(value: Option<&Value>) -> WalLink {
     match value {
         Some(Value::Bool(false)) => WalLink::Kept,
         Some(Value::Number(revision)) => revision.as_u64().map_or(WalLink::Unknown, |revision| {
-            WalLink::Cut(Revision(revision))
+            WalLink::Stopped(Revision(revision))
         }),
         Some(_) | None => WalLink::Unknown,
     }
@@ -745,7 +745,7 @@ pub fn parse_sync(text: &str, revision: Option<Revision>) -> SyncState {
             .and_then(|n| u32::try_from(n).ok())
             .unwrap_or(0),
         standbys,
-        edition: data.get("edition").and_then(number).unwrap_or(0),
+        generation: data.get("edition").and_then(number).unwrap_or(0),
     }
 }
 
@@ -764,8 +764,8 @@ pub fn sync_text(sync: &SyncState) -> String {
     };
     let mut text =
         json!({"leader": leader.as_str(), "quorum": sync.quorum, "sync_standby": standbys});
-    if sync.edition > 0 {
-        text["edition"] = sync.edition.into();
+    if sync.generation > 0 {
+        text["edition"] = sync.generation.into();
     }
     text.to_string()
 }

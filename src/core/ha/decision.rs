@@ -50,7 +50,7 @@ pub enum Step {
     /// Ask a primary that runs without the leader key to stop.
     AskToStepDown { target: PeerTarget },
     /// Try to connect to the PostgreSQL of a member that does not answer.
-    Knock { conn_url: String },
+    ProbePrimary { conn_url: String },
     /// Read the store again (linearizable), then decide again.
     RereadStore,
     /// Renew the lease, and publish `status` (position and slots) with it.
@@ -65,12 +65,12 @@ pub enum Step {
     TakeOver,
     /// Durably stop the running standby from receiving WAL until the revision of `sync` changes. This invalidates the answers that peers have given
     /// in this turn.
-    CutOff {
+    StopReceiving {
         /// The current revision of `sync`.
         from: Revision,
     },
-    /// End the cut-off that [`Step::CutOff`] began. The upstream is then chosen again.
-    EndCut,
+    /// End the receive stop that [`Step::StopReceiving`] began. The upstream is then chosen again.
+    ResumeReceiving,
     /// Delete the leader key, after publishing the position if one is given.
     Release {
         /// Position of the shutdown checkpoint, if no commit can follow it.
@@ -126,11 +126,11 @@ pub struct PeerTarget {
 #[derive(Debug, Clone, PartialEq)]
 pub enum Write {
     /// Create an empty `initialize` if there is none. This decides which member bootstraps the cluster.
-    ClaimInitialize,
+    LockInitialize,
     /// Set `initialize` to this member's system identifier.
     Initialize(SystemId),
-    /// Delete the empty `initialize` with this revision, because the member that claimed it has failed or is gone.
-    WithdrawClaim(Revision),
+    /// Delete the empty `initialize` with this revision, because the member that locked it has failed or is gone.
+    UnlockInitialize(Revision),
     /// Write the dynamic configuration in force.
     Config,
     /// Empty the failover request.

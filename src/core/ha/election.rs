@@ -19,7 +19,7 @@ pub(super) fn remember(turn: &mut Turn<'_>, cluster: &Cluster) {
     let (obs, leader, running) = (turn.obs, turn.leader(cluster), turn.running());
     let election = &mut turn.memory.election;
     if let Some(leader) = leader {
-        if leader.name != obs.me && election.takeover.claim_in_doubt.is_none() {
+        if leader.name != obs.me && election.takeover.acquire_in_doubt.is_none() {
             turn.memory.sync.forget_election();
             election.takeover.taking_from = None;
         }

@@ -1,7 +1,7 @@
 //! The one answer to "may this member lead?"
 //!
 //! A member has any number of [`Reason`]s against it. [`effects`] says what each of them means on each [`Route`] to the leader key. This member's
-//! reasons are found once per decision (`detection`), and a peer's follow from its answer. Only [`Eligibility::claim`] builds a step that takes the key.
+//! reasons are found once per decision (`detection`), and a peer's follow from its answer. Only [`Eligibility::acquire`] builds a step that takes the key.
 //!
 //! Which of several eligible members leads is the election's question, and whether the last leader is out is the vacancy's.
 
@@ -59,7 +59,7 @@ pub enum Reason {
     TimelineCheck,
     /// The start of its server or its agent has failed.
     StartFailed,
-    /// It has the ailment for which the leader asks to be replaced.
+    /// It has the failure for which the leader asks to be replaced.
     NoBetterOff,
 }
 
@@ -76,7 +76,7 @@ pub enum Route {
     Switchover,
     /// The only member takes the key in order to start its primary again. With a store of its own, it also does so as a standby.
     LoneStart,
-    /// A member without data claims the creation of the cluster.
+    /// A member without data takes the `initialize` lock.
     Bootstrap,
     /// A named candidate takes the free key of a paused cluster.
     Pause,
@@ -106,14 +106,14 @@ pub enum Effect {
 /// The effect of a reason on each route, in the order of [`Route`]. The columns differ on purpose:
 ///
 /// - `TakeOver` is the strictest, because a member that it bars only waits for the election at the end of the lease. One that is no better off
-///   cuts off last, and may then be the only one with every commit.
+///   stops receiving last, and may then be the only one with every commit.
 /// - `Election` lets an impaired member lead, because that is better than no leader. It bars an older timeline only if Patroni would.
 /// - `Failover` is how an operator gives commits up. Like Patroni, it skips the watchdog, which the leader arms before it promotes.
 /// - `Switchover` relies on the leader, which has checked the candidate on the route `HandOver`.
 /// - `LoneStart` has no other member to prefer, and `Bootstrap` no data to judge.
 /// - `Pause` arms no watchdog and judges no disk, and the operator decides when to try again.
 /// - `StandbyCluster` and `Resume` change no server's role. Without the key, a primary could not hand over, and would have to stop at once.
-/// - `Promotion` checks the data again, because a key that was found or handed over has not been claimed on another route.
+/// - `Promotion` checks the data again, because a key that was found or handed over has not been acquired on another route.
 /// - `HandOver` sees only what a peer's answer shows.
 /// - `Request` makes Patroni's checks. A problem may be over when the request is due, and the operator is assumed to know of it.
 /// - `RollCall` comes before the store, which may be as old as the disks. A member that has not served since its start asks for it before an
@@ -150,7 +150,7 @@ fn effects(reason: Reason) -> [Effect; Route::RollCall as usize + 1] {
     }
 }
 
-/// The state of the key that a member claims.
+/// The state of the key that a member acquires.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Key {
     Free,
@@ -185,14 +185,14 @@ impl Eligibility {
     #[must_use]
     pub fn of_document(member: &Member) -> Eligibility {
         Eligibility::of_tags(&member.tags)
-            .with_impairment(Reason::CannotServe, member.cannot_serve.clone())
+            .with_problem(Reason::CannotServe, member.cannot_serve.clone())
     }
 
     /// What a member's answer shows (spec/ha.md §6.2).
     #[must_use]
     pub fn of_answer(answer: &PeerAnswer) -> Eligibility {
         Eligibility::of_tags(&answer.tags)
-            .with_impairment(Reason::CannotServe, answer.cannot_serve.then(String::new))
+            .with_problem(Reason::CannotServe, answer.cannot_serve.then(String::new))
             .with(
                 Reason::NoWatchdog,
                 answer.watchdog_failed.then_some(Why::WatchdogUnusable),
@@ -206,7 +206,7 @@ impl Eligibility {
         self
     }
 
-    pub(super) fn with_impairment(self, reason: Reason, found: Option<String>) -> Eligibility {
+    pub(super) fn with_problem(self, reason: Reason, found: Option<String>) -> Eligibility {
         self.with(reason, found.map(|because| Why::CannotServe { because }))
     }
 
@@ -264,7 +264,7 @@ impl Eligibility {
     ///
     /// # Errors
     /// Returns what bars the member on `route`.
-    pub(super) fn claim(&self, route: Route, key: Key, why: Why) -> Result<(Step, Why), Why> {
+    pub(super) fn acquire(&self, route: Route, key: Key, why: Why) -> Result<(Step, Why), Why> {
         if let Some(bar) = self.bar(route) {
             return Err(bar);
         }
@@ -272,15 +272,15 @@ impl Eligibility {
             Key::Free => Step::Acquire,
             Key::Mine => Step::Adopt,
             Key::Vacated => Step::TakeOver,
-            Key::Uninitialized => Step::Write(Write::ClaimInitialize),
+            Key::Uninitialized => Step::Write(Write::LockInitialize),
             Key::First => Step::Take,
         };
         Ok((step, why))
     }
 
-    /// Like [`Eligibility::claim`], for a member that has nothing else to do if it is barred.
-    pub(super) fn claim_or_rest(&self, route: Route, key: Key, why: Why) -> (Step, Why) {
-        self.claim(route, key, why)
+    /// Like [`Eligibility::acquire`], for a member that has nothing else to do if it is barred.
+    pub(super) fn acquire_or_rest(&self, route: Route, key: Key, why: Why) -> (Step, Why) {
+        self.acquire(route, key, why)
             .unwrap_or_else(|bar| (Step::Rest, bar))
     }
 }

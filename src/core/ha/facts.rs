@@ -20,7 +20,7 @@ pub(super) fn remember(turn: &mut Turn<'_>, cluster: &Cluster) {
     }
 }
 
-/// A fault that takes the leader can also cut a standby off from the store. Whichever of their keys expires first, that standby may have the most
+/// A fault that takes the leader can also partition a standby from the store. Whichever of their keys expires first, that standby may have the most
 /// WAL, so it is not forgotten at once.
 fn remember_members(turn: &mut Turn<'_>, cluster: &Cluster) {
     let (now, ttl) = (turn.obs.now, turn.obs.settings.ttl);

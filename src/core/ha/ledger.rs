@@ -12,8 +12,8 @@ use crate::types::{MemberName, Moment};
 /// A member's record of the leases that it has extended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Grantor {
-    /// The highest edition that this member refuses to extend. It is `None` until the store has been read, because an earlier agent may have closed
-    /// any edition up to the present one.
+    /// The highest generation that this member refuses to extend. It is `None` until the store has been read, because an earlier agent may have closed
+    /// any generation up to the present one.
     closed: Option<u64>,
     extended: Moment,
 }
@@ -28,14 +28,14 @@ impl Grantor {
         }
     }
 
-    /// Permanently refuses this edition and all earlier ones.
-    pub fn close(&mut self, edition: Option<u64>) {
-        self.closed = self.closed.max(edition);
+    /// Permanently refuses this generation and all earlier ones.
+    pub fn close(&mut self, generation: Option<u64>) {
+        self.closed = self.closed.max(generation);
     }
 
-    /// Answers a leader's request. The lease is extended if `edition` is above the closed one in the answer.
-    pub fn answer(&mut self, edition: u64, now: Moment) -> Option<Grant> {
-        if edition > self.closed? {
+    /// Answers a leader's request. The lease is extended if `generation` is above the closed one in the answer.
+    pub fn answer(&mut self, generation: u64, now: Moment) -> Option<Grant> {
+        if generation > self.closed? {
             self.extended = self.extended.max(now);
         }
         self.report(now)
@@ -75,7 +75,7 @@ pub struct Holder {
     term: Duration,
     /// When the first and the last request of each member's unbroken run of answers were sent.
     answers: BTreeMap<MemberName, (Moment, Moment)>,
-    /// The highest edition that a member has closed.
+    /// The highest generation that a member has closed.
     closed: u64,
 }
 
@@ -90,7 +90,7 @@ pub struct HolderView {
     pub frozen: bool,
     /// The members that have been answering for a whole timeout.
     pub steady: BTreeSet<MemberName>,
-    /// The highest edition that a member has closed.
+    /// The highest generation that a member has closed.
     pub closed: u64,
 }
 
@@ -130,7 +130,7 @@ impl Holder {
         }
     }
 
-    /// Notes that the store has confirmed a write. That starts a term, because members watch each edition for a whole timeout.
+    /// Notes that the store has confirmed a write. That starts a term, because members watch each generation for a whole timeout.
     pub fn written(&mut self, tenure: Tenure, sent: Moment) {
         self.term = members_term(tenure.timeout);
         self.counted.clone_from(&tenure.heard_by);
@@ -141,15 +141,15 @@ impl Holder {
         (self.confirmed, self.in_doubt) = (Some(tenure), false);
     }
 
-    /// Notes a member's answer to a request for `edition`.
-    pub fn answered(&mut self, member: &MemberName, edition: u64, sent: Moment, grant: Grant) {
+    /// Notes a member's answer to a request for `generation`.
+    pub fn answered(&mut self, member: &MemberName, generation: u64, sent: Moment, grant: Grant) {
         self.closed = self.closed.max(grant.closed);
         let run = self.answers.entry(member.clone()).or_insert((sent, sent));
         if sent.since(run.1) > self.term / 2 {
             run.0 = sent;
         }
         run.1 = run.1.max(sent);
-        if edition > grant.closed && self.counted.contains(member) {
+        if generation > grant.closed && self.counted.contains(member) {
             self.extend(sent);
         }
     }

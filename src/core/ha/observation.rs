@@ -4,13 +4,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::cluster::{Cluster, CrossSite, Grant, Tags, WalLink, Waypoint};
-use crate::holdings::{self, Database, RollCall};
+use crate::leader_failure::{FailureReport, FailureReports, OFFER_TIME};
+use crate::member_state::{self, Database, RollCall};
 use crate::tunables::Tunables;
 use crate::types::{
     Lsn, MemberName, Moment, PgState, PgVersion, ReplicationState, Revision, Role, SystemId,
     Timeline, WallTime,
 };
-use crate::verdict::{OFFER_TIME, Verdict, Verdicts};
 
 use super::ledger::HolderView;
 use super::work::Data;
@@ -62,7 +62,7 @@ pub struct Observation {
     pub disk_hangs_since: Option<Moment>,
     /// Set if the leader that this standby monitors does not respond.
     pub silence: Option<Silence>,
-    pub verdicts: Verdicts,
+    pub failure_reports: FailureReports,
     /// A leader whose container has provably ended.
     pub death: Option<Death>,
     /// This member's record of the members' lease, as the leader.
@@ -116,10 +116,10 @@ pub struct Silence {
     pub gone: bool,
 }
 
-/// A cut-off, which keeps this standby from receiving WAL from its leader (`ha::election::takeover`).
+/// A receive stop, which keeps this standby from receiving WAL from its leader (`ha::election::takeover`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Cut {
-    /// The cut-off lasts as long as `sync` has this revision.
+pub struct ReceiveStop {
+    /// The receive stop lasts as long as `sync` has this revision.
     pub from: Revision,
     /// The running server has been confirmed not to receive WAL.
     pub done: bool,
@@ -177,9 +177,10 @@ impl Observation {
     }
 
     /// What `leader` has said against itself, for as long as it makes way.
-    pub(super) fn verdict_on(&self, leader: &MemberName) -> Option<Verdict> {
-        let (of, verdict) = self.verdicts.leader.as_ref()?;
-        (of == leader && self.now.since(verdict.since) < OFFER_TIME).then_some(*verdict)
+    pub(super) fn failure_report_on(&self, leader: &MemberName) -> Option<FailureReport> {
+        let (of, failure_report) = self.failure_reports.leader.as_ref()?;
+        (of == leader && self.now.since(failure_report.since) < OFFER_TIME)
+            .then_some(*failure_report)
     }
 
     /// Whether the store answers but refuses all reads by this member.
@@ -354,8 +355,8 @@ pub struct Tried {
     pub acquire: Option<Outcome>,
     /// Outcome of the last document write in this turn.
     pub write: Option<Outcome>,
-    /// The revision of this node's claim on `initialize`, written in this turn.
-    pub claimed: Option<crate::types::Revision>,
+    /// The revision of this node's lock on `initialize`, written in this turn.
+    pub initialize_lock: Option<crate::types::Revision>,
     /// Outcome of a hand-over in this turn.
     pub hand_over: Option<Outcome>,
     /// Outcome of a release in this turn.
@@ -366,14 +367,14 @@ pub struct Tried {
     /// Outcome of asking the members in failsafe mode. `Done` means that all agreed and the lease was extended, and `Unknown` that the store
     /// answered first.
     pub failsafe: Option<Outcome>,
-    /// Outcome of [`super::Step::CutOff`] in this turn. `Refused` means that the marker cannot be written or removed.
-    pub cut_off: Option<Outcome>,
+    /// Outcome of [`super::Step::StopReceiving`] in this turn. `Refused` means that the marker cannot be written or removed.
+    pub stop_receiving: Option<Outcome>,
     /// Outcome of [`super::Step::Kill`] in this turn.
     pub killed: Option<Outcome>,
     /// Outcome of [`super::Step::AskToStepDown`] in this turn. `Refused` means that the member does not know the request.
     pub step_down: Option<Outcome>,
-    /// The result of [`super::Step::Knock`] in this turn.
-    pub knock: Option<Knock>,
+    /// The result of [`super::Step::ProbePrimary`] in this turn.
+    pub primary_probe: Option<PrimaryProbe>,
     /// The store was read again by [`super::Step::RereadStore`].
     pub reloaded: bool,
     /// Steps carried out in this turn so far.
@@ -382,7 +383,7 @@ pub struct Tried {
 
 /// What can be learnt of a primary whose agent does not answer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Knock {
+pub struct PrimaryProbe {
     /// A connection to its PostgreSQL was refused.
     pub is_refused: bool,
     /// Its address is a loopback address, so no network is in between.
@@ -463,8 +464,8 @@ pub struct Local {
     pub is_astray: bool,
     /// The server's files keep clients from writing until its standbys have the end of its WAL.
     pub waits_for_standbys: bool,
-    /// The cut-off from the leader, if there is one.
-    pub cut: Option<Cut>,
+    /// The receive stop from the leader, if there is one.
+    pub receive_stop: Option<ReceiveStop>,
     /// When this standby last received WAL. This is the time of the last sample before its position advanced.
     pub received_at: Option<Moment>,
 }
@@ -607,11 +608,11 @@ pub enum Directory {
 impl Directory {
     /// Describes the directory for the roll call. `database` has the facts other than its system identifier.
     #[must_use]
-    pub fn holding(&self, database: Database) -> holdings::Data {
+    pub fn holding(&self, database: Database) -> member_state::Data {
         match self {
-            Directory::Empty => holdings::Data::Empty,
-            Directory::Inaccessible(_) => holdings::Data::Unread,
-            Directory::Present { system_id, .. } => holdings::Data::Present(Database {
+            Directory::Empty => member_state::Data::Empty,
+            Directory::Inaccessible(_) => member_state::Data::Unread,
+            Directory::Present { system_id, .. } => member_state::Data::Present(Database {
                 system_id: system_id.clone(),
                 ..database
             }),

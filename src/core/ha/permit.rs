@@ -28,7 +28,7 @@ pub enum Ground {
     Failsafe,
     /// The store's lease, for as long as a member in `tenure` answers.
     MembersLease,
-    /// This member's claim to create the cluster.
+    /// This member's `initialize` lock.
     Bootstrap,
     /// The cluster is paused.
     Pause,

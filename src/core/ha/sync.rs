@@ -226,7 +226,7 @@ pub(super) fn keep(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
         Change::Publish { quorum, voters } => Some(publish(turn, cluster, quorum, &voters)),
         Change::Require { .. } | Change::Wait | Change::Settled if doubt => {
             let again = SyncState {
-                edition: cluster.sync.edition + 1,
+                generation: cluster.sync.generation + 1,
                 ..cluster.sync.clone()
             };
             turn.memory.sync.sync_sent = Some(again.revision);
@@ -458,13 +458,13 @@ fn document(turn: &Turn<'_>, cluster: &Cluster, quorum: usize, voters: &Nodes) -
         leader: Some(turn.obs.me.clone()),
         quorum: u32::try_from(quorum).unwrap_or(u32::MAX),
         standbys,
-        edition: cluster.sync.edition,
+        generation: cluster.sync.generation,
     }
 }
 
 fn publish(turn: &mut Turn<'_>, cluster: &Cluster, quorum: usize, voters: &Nodes) -> (Step, Why) {
     let mut sync = document(turn, cluster, quorum, voters);
-    sync.edition += u64::from(sync == cluster.sync);
+    sync.generation += u64::from(sync == cluster.sync);
     let why = if cluster.sync.leader.as_ref() == Some(&turn.obs.me) {
         Why::PublishingSync {
             quorum: sync.quorum,
@@ -561,11 +561,11 @@ pub(super) fn before_promotion(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice
         };
     };
     // If `sync` has changed, another member led while the votes were counted, and they do not cover the commits acknowledged since. An agent that
-    // was restarted during a take-over finds the revision of the vote in the cut-off marker.
+    // was restarted during a take-over finds the revision of the vote in the receive stop marker.
     let published = cluster.sync.leader.as_ref() == Some(&turn.obs.me);
-    let cut = turn.obs.postgres.cut.filter(|_| !published);
+    let receive_stop = turn.obs.postgres.receive_stop.filter(|_| !published);
     let elected_under = turn.memory.sync.elected_under;
-    let elected_under = elected_under.or(cut.map(|cut| Some(cut.from)));
+    let elected_under = elected_under.or(receive_stop.map(|receive_stop| Some(receive_stop.from)));
     if elected_under.is_some_and(|revision| revision != cluster.sync.revision) {
         return Some((Step::Release { publish: None }, Why::PromotionPostponed));
     }

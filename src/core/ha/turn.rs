@@ -29,8 +29,8 @@ pub(super) enum Vacancy {
     Died(MemberName),
     /// The members have revoked the holder's `tenure` (`members_lease`).
     Revoked(MemberName),
-    /// Enough synchronous standbys have cut themselves off from the holder. Only `takeover` can tell, from their votes.
-    CutOff(MemberName),
+    /// Enough synchronous standbys have stopped receiving from the holder. Only `takeover` can tell, from their votes.
+    StandbysStopped(MemberName),
 }
 
 impl Vacancy {
@@ -38,7 +38,9 @@ impl Vacancy {
     pub(super) fn holder(&self) -> Option<&MemberName> {
         match self {
             Vacancy::Free => None,
-            Vacancy::Died(name) | Vacancy::Revoked(name) | Vacancy::CutOff(name) => Some(name),
+            Vacancy::Died(name) | Vacancy::Revoked(name) | Vacancy::StandbysStopped(name) => {
+                Some(name)
+            }
         }
     }
 }

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use crate::holdings::Hosts;
+use crate::leader_failure::LeaderFailure;
+use crate::member_state::Hosts;
 use crate::types::{Lsn, MemberName, Moment, SystemId, Timeline};
-use crate::verdict::Ailment;
 
 use super::observation::{Malfunction, Source};
 use super::work::ReplaceReason;
@@ -152,8 +152,8 @@ pub enum Why {
     },
 
     // Bootstrap and clone.
-    /// The cluster does not exist yet, so this member claims its creation.
-    ClaimingBootstrap,
+    /// The cluster does not exist yet, so this member takes the `initialize` lock.
+    LockingInitialize,
     /// The cluster does not exist yet, and this member's configuration does not allow it to create one.
     MayNotBootstrap,
     /// Ask the listed members what they hold.
@@ -176,12 +176,12 @@ pub enum Why {
     },
     /// The cluster has gone on without this data, which has not been compared with a leader's since.
     LeftBehind,
-    /// Another member claimed the creation of the cluster first.
+    /// Another member took the `initialize` lock first.
     LostBootstrapRace,
-    /// It is unknown whether this member's claim on `initialize` succeeded.
-    BootstrapClaimInDoubt,
-    /// The member that claimed the creation of the cluster is gone.
-    BootstrapClaimAbandoned,
+    /// It is unknown whether this member's lock on `initialize` succeeded.
+    InitializeLockInDoubt,
+    /// The member that took the `initialize` lock is gone.
+    InitializeLockAbandoned,
     /// Create the cluster.
     Bootstrapping,
     /// Create the cluster as a copy of a remote one.
@@ -551,18 +551,18 @@ pub enum Why {
         leader: MemberName,
         by: MemberName,
     },
-    /// Neither the leader nor the other members answer, so it may be this member that is cut off.
+    /// Neither the leader nor the other members answer, so it may be this member that is partitioned.
     HearingNobody {
         leader: MemberName,
     },
-    /// No member can reach the leader, but it could still acknowledge commits with the standbys that cannot be cut off.
-    CannotCutOff {
+    /// No member can reach the leader, but it could still acknowledge commits with the standbys that cannot stop receiving.
+    CannotStopReceiving {
         leader: MemberName,
         able: usize,
         needed: usize,
     },
     /// This standby stops receiving WAL from the silent leader.
-    CuttingOff {
+    StoppingReceiving {
         leader: MemberName,
     },
     /// This standby stops receiving from the last leader, whose PostgreSQL still sends WAL although the key is free.
@@ -574,20 +574,20 @@ pub enum Why {
         leader: MemberName,
     },
     /// The leader says that it does not serve, and this standby takes part in replacing it.
-    LeaderAils {
+    LeaderFails {
         leader: MemberName,
-        ailment: Ailment,
+        failure: LeaderFailure,
     },
     /// This leader does not serve, and leaves the synchronous state to a successor.
     MakingWay {
-        ailment: Ailment,
+        failure: LeaderFailure,
     },
     /// Commits would go on with fewer standbys, unless one that has lost its connection is alive.
     AskingLostStandbys,
-    /// This member takes the key from a leader that can acknowledge no more commits. Without an ailment, that leader is silent.
+    /// This member takes the key from a leader that can acknowledge no more commits. Without a failure, that leader is silent.
     TakingOver {
         leader: MemberName,
-        ailment: Option<Ailment>,
+        failure: Option<LeaderFailure>,
     },
     /// The leader's container has ended, and with it every process that could write.
     LeaderDied {
@@ -609,13 +609,13 @@ pub enum Why {
     LastWalArrives {
         leader: MemberName,
     },
-    /// This standby has cut itself off from a leader that turned out to be alive, and waits to be readmitted.
+    /// This standby has stopped receiving from a leader that turned out to be alive, and waits to be readmitted.
     AwaitingReadmission {
         leader: MemberName,
     },
-    /// The cut-off ends because the synchronous state has changed.
-    CutEnds,
-    /// The leader readmits the members that have cut themselves off from it.
+    /// The receive stop ends because the synchronous state has changed.
+    ResumingReceiving,
+    /// The leader readmits the members that have stopped receiving from it.
     ReadmittingStandbys,
     /// This member took the key early, and must keep it until the previous leader's lease has ended.
     AwaitingPreviousLease {

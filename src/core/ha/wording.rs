@@ -195,7 +195,7 @@ impl Why {
                 .waits_for(ANOTHER_LEADER),
             Why::RecordingRestore => says("recording that the cluster was restored from its backups")
                 .waits_for(STORE_RESPONSE),
-            Why::ClaimingBootstrap => says("trying to acquire the initialize lock")
+            Why::LockingInitialize => says("trying to acquire the initialize lock")
                 .that_is("the cluster does not exist yet, and it is trying to create it"),
             Why::MayNotBootstrap => says(
                 "waiting for leader to bootstrap: the configuration file of this node has no bootstrap section, so it does not create the cluster",
@@ -218,7 +218,7 @@ impl Why {
             Why::LostBootstrapRace => says("failed to acquire initialize lock; waiting for leader to bootstrap")
                 .that_is("another node creates the cluster")
                 .waits_for("its leader, to copy from"),
-            Why::BootstrapClaimInDoubt => {
+            Why::InitializeLockInDoubt => {
                 says("the store did not say whether the initialize lock is ours; waiting to find out")
                     .waits_for("another node at work, or the end of one lease")
             }
@@ -228,7 +228,7 @@ impl Why {
             }
             Why::WritingInitialize => says("publishing the system identifier"),
             Why::WritingConfig => says("publishing the dynamic configuration"),
-            Why::BootstrapClaimAbandoned => {
+            Why::InitializeLockAbandoned => {
                 says("removing the initialize key: the member that began to create the cluster is gone")
             }
             Why::InitializedCluster => says("initialized a new cluster"),
@@ -591,11 +591,11 @@ impl Why {
                 "neither {leader}, which leads, nor any other member answers here; waiting for the end of its lease"
             ))
             .waits_for(format!("an answer, or the lease of {leader} to end")),
-            Why::CannotCutOff { leader, able, needed } => says(format!(
+            Why::CannotStopReceiving { leader, able, needed } => says(format!(
                 "{leader} leads and answers no member; an election begins when its lease ends, because only {able} of its synchronous standbys can turn away from it and {needed} would have to"
             ))
             .waits_for(format!("the lease of {leader} to end")),
-            Why::CuttingOff { leader } => says(format!(
+            Why::StoppingReceiving { leader } => says(format!(
                 "{leader} leads and answers no member; receiving nothing from it any more"
             ))
             .waits_for("the other synchronous standbys to do the same"),
@@ -605,15 +605,15 @@ impl Why {
             .waits_for("the other synchronous standbys to do the same"),
             Why::AwaitingFitStandby { leader } => says(format!("{leader} leads and answers no member, and this member may not replace it"))
                 .waits_for(format!("a standby that may lead, or the lease of {leader} to end")),
-            Why::LeaderAils { leader, ailment } => says(format!("{leader} leads and does not serve, because {ailment}"))
+            Why::LeaderFails { leader, failure } => says(format!("{leader} leads and does not serve, because {failure}"))
                 .waits_for("its synchronous standbys to agree on a successor"),
-            Why::MakingWay { ailment } => says(format!("making way for a standby, because {ailment}")).waits_for("a standby to take over"),
+            Why::MakingWay { failure } => says(format!("making way for a standby, because {failure}")).waits_for("a standby to take over"),
             Why::AskingLostStandbys => says("asking whether the synchronous standbys that have lost their connection are alive")
                 .waits_for(MEMBER_RESPONSES),
-            Why::TakingOver { leader, ailment: Some(ailment) } => says(format!(
-                "taking the leader lock over from {leader}, which does not serve, because {ailment}"
+            Why::TakingOver { leader, failure: Some(failure) } => says(format!(
+                "taking the leader lock over from {leader}, which does not serve, because {failure}"
             )),
-            Why::TakingOver { leader, ailment: None } => says(format!(
+            Why::TakingOver { leader, failure: None } => says(format!(
                 "taking the leader lock over from {leader}, which answers no member and can no longer acknowledge commits"
             )),
             Why::LeaderDied { leader } => says(format!(
@@ -638,7 +638,7 @@ impl Why {
                 "{leader} leads and answers again; waiting until it takes this member back"
             ))
             .waits_for(format!("{leader} to write the synchronous state again")),
-            Why::CutEnds => says("the synchronous state has changed; receiving WAL again"),
+            Why::ResumingReceiving => says("the synchronous state has changed; receiving WAL again"),
             Why::ReadmittingStandbys => says("taking back members that had turned away from me"),
             Why::AwaitingPreviousLease { until } => {
                 says("keeping the leader lock until the lease of the member that it was taken from is over")

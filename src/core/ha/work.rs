@@ -304,7 +304,7 @@ impl Upstream {
     }
 }
 
-/// The server with whose history the local one is compared. A verdict about one server does not apply to another.
+/// The server with whose history the local one is compared. A result about one server does not apply to another.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Source {
     /// A member of this cluster.

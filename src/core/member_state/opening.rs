@@ -7,18 +7,18 @@ mod tests;
 use std::fmt;
 use std::time::Duration;
 
-use super::claims::{self, Claimant};
-use super::{AWAY_TIMEOUT, Data, Holdings, Hosts, RollCall, StoreCopy};
+use super::successors::{self, Successor};
+use super::{AWAY_TIMEOUT, Data, Hosts, MemberState, RollCall, StoreCopy};
 
 /// How long a member that answers is waited for, if it is still reading its disk or has a newer copy of the store.
 const STARTING_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How long a serving cluster waits for a claimant to stop. A claimant goes on if it does not list these members, or is of an earlier release.
-const CLAIMANT_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long a serving cluster waits for a successor to stop. A successor goes on if it does not list these members, or is of an earlier release.
+const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Why a member's node must not run.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Hindrance {
+pub enum Blocker {
     /// These members may hold something better.
     Unheard(Hosts),
     /// This member has a newer copy of the store, and must win the store's election.
@@ -28,7 +28,7 @@ pub enum Hindrance {
     /// This member's store claims to replace one that has gone on. These members hold that one, and there are none while they are away.
     OriginalGoesOn(Hosts),
     /// This member's store has served beside that member's, which claims to replace it and does not stop.
-    ClaimantGoesOn(String),
+    SuccessorGoesOn(String),
     /// These members hold another cluster.
     OtherCluster(Hosts),
     /// The stored voters are other hosts than the configured nodes.
@@ -37,18 +37,18 @@ pub enum Hindrance {
 
 /// Returns what keeps a member from starting its node, after it has `waited` so long. `nodes` are the addresses of the store's configured nodes.
 #[must_use]
-pub fn hindrance(roll: &RollCall, nodes: &[String], waited: Duration) -> Option<Hindrance> {
+pub fn blocker(roll: &RollCall, nodes: &[String], waited: Duration) -> Option<Blocker> {
     let Some(store) = &roll.own.store else {
         // A store that is in use knows its system identifier, and a new one is formed only by all of its nodes.
         return other_cluster(roll, nodes).filter(|_| roll.is_start_of_all());
     };
-    if let Some(hindrance) = claimed(roll, store, waited)
+    if let Some(blocker) = claimed(roll, store, waited)
         .or_else(|| disputed(roll, store))
         .or_else(|| copied(roll, store, nodes))
         .or_else(|| left_behind(roll, store))
         .or_else(|| other_cluster(roll, nodes))
     {
-        return Some(hindrance);
+        return Some(blocker);
     }
     if copies(roll, store).any(|(_, it)| it.is_current) {
         return None;
@@ -66,70 +66,71 @@ pub fn is_settled(roll: &RollCall, nodes: &[String]) -> bool {
         Some(store) => copies(roll, store).any(|(_, it)| it.is_current),
         None => roll.own.database().is_none() || roll.answers().any(|(_, it)| it.serves()),
     };
-    is_confirmed && hindrance(roll, nodes, Duration::ZERO).is_none()
+    is_confirmed && blocker(roll, nodes, Duration::ZERO).is_none()
 }
 
 /// Returns why a running member must stop. It has started while the members that contradict it were away. `contested` is the time since the
-/// first of the consecutive roll calls for which [`claims::is_contested`] holds.
+/// first of the consecutive roll calls for which [`successors::is_contested`] holds.
 #[must_use]
-pub fn hindrance_while_running(
+pub fn blocker_while_running(
     roll: &RollCall,
     nodes: &[String],
     contested: Duration,
-) -> Option<Hindrance> {
+) -> Option<Blocker> {
     let store = roll.own.store.as_ref()?;
-    let rivals =
-        roll.hosts(|it| it.is_some_and(|it| it.store.is_some() && is_rival(roll, nodes, it)));
+    let competitors =
+        roll.hosts(|it| it.is_some_and(|it| it.store.is_some() && is_competitor(roll, nodes, it)));
     // One of two listed members is no majority of the list, but has one of the store together with a witness.
     let is_original =
-        |it: &Holdings| it.serves() && store.copied_from.iter().any(|from| it.holds(from));
-    let is_outvoted = roll.is_majority(rivals.0.len())
+        |it: &MemberState| it.serves() && store.copied_from.iter().any(|from| it.holds(from));
+    let is_outvoted = roll.is_majority(competitors.0.len())
         || (!shares_store(&roll.own) && roll.answers().any(|(_, it)| is_original(it)));
-    (claims::opponents(roll).map(Hindrance::OriginalGoesOn))
+    (successors::opponents(roll).map(Blocker::OriginalGoesOn))
         .or_else(|| claimed_while_running(roll, store, contested))
         .or_else(|| left_behind(roll, store))
-        .or_else(|| is_outvoted.then_some(Hindrance::OtherCluster(rivals)))
+        .or_else(|| is_outvoted.then_some(Blocker::OtherCluster(competitors)))
 }
 
-/// Keeps a claimant from starting once its original has been seen to go on, even while that one is away.
-fn disputed(roll: &RollCall, store: &StoreCopy) -> Option<Hindrance> {
-    let noted =
-        || claims::has_withdrawn(roll, store).then(|| claims::originals(roll, store, |_| true));
-    claims::opponents(roll)
+/// Keeps a successor from starting once its original has been seen to go on, even while that one is away.
+fn disputed(roll: &RollCall, store: &StoreCopy) -> Option<Blocker> {
+    let noted = || {
+        successors::has_withdrawn(roll, store).then(|| successors::originals(roll, store, |_| true))
+    };
+    successors::opponents(roll)
         .or_else(noted)
-        .map(Hindrance::OriginalGoesOn)
+        .map(Blocker::OriginalGoesOn)
 }
 
 /// Decides for a starting member whose store another one claims to replace.
-fn claimed(roll: &RollCall, store: &StoreCopy, waited: Duration) -> Option<Hindrance> {
-    let Claimant {
+fn claimed(roll: &RollCall, store: &StoreCopy, waited: Duration) -> Option<Blocker> {
+    let Successor {
         host,
         store: theirs,
-    } = claims::claimants(roll).find(|it| !claims::has_gone_on(roll, store, it.store))?;
-    if claims::is_disputed(roll, theirs, store) {
-        return Some(Hindrance::ClaimantGoesOn(host.to_owned()));
+    } = successors::successors(roll).find(|it| !successors::has_gone_on(roll, store, it.store))?;
+    if successors::is_disputed(roll, theirs, store) {
+        return Some(Blocker::SuccessorGoesOn(host.to_owned()));
     }
     // A member that has not answered yet may show that the original has gone on.
     unheard(roll, waited)
         .filter(|_| !theirs.is_current)
-        .or_else(|| Some(Hindrance::LeftBehind(host.to_owned())))
+        .or_else(|| Some(Blocker::LeftBehind(host.to_owned())))
 }
 
 fn claimed_while_running(
     roll: &RollCall,
     store: &StoreCopy,
     contested: Duration,
-) -> Option<Hindrance> {
-    let Claimant {
+) -> Option<Blocker> {
+    let Successor {
         host,
         store: theirs,
-    } = claims::claimants(roll).find(|it| it.store.is_current)?;
-    if claims::serves(roll, store) || claims::is_disputed(roll, theirs, store) {
-        let goes_on = contested >= CLAIMANT_TIMEOUT || claims::is_held_by_most(roll, theirs);
-        return goes_on.then(|| Hindrance::ClaimantGoesOn(host.to_owned()));
+    } = successors::successors(roll).find(|it| it.store.is_current)?;
+    if successors::serves(roll, store) || successors::is_disputed(roll, theirs, store) {
+        let goes_on = contested >= SUCCESSOR_TIMEOUT || successors::is_held_by_most(roll, theirs);
+        return goes_on.then(|| Blocker::SuccessorGoesOn(host.to_owned()));
     }
     // A serving cluster looks lost during each election of its store, so one roll call is not enough.
-    (!roll.own.has_served || !contested.is_zero()).then(|| Hindrance::LeftBehind(host.to_owned()))
+    (!roll.own.has_served || !contested.is_zero()).then(|| Blocker::LeftBehind(host.to_owned()))
 }
 
 /// Whether `store` is on another copied disk of the cluster that `copy` was made from. It can never start among these nodes.
@@ -140,12 +141,12 @@ fn joins_copy(store: &StoreCopy, copy: &StoreCopy, nodes: &[String]) -> bool {
         && !store.voters.iter().any(|it| nodes.contains(it))
 }
 
-fn copied(roll: &RollCall, store: &StoreCopy, nodes: &[String]) -> Option<Hindrance> {
+fn copied(roll: &RollCall, store: &StoreCopy, nodes: &[String]) -> Option<Blocker> {
     let is_joined = |it: &StoreCopy| it.is_current && joins_copy(store, it, nodes);
     let (host, _) = roll
         .answers()
         .find(|(_, it)| it.store.as_ref().is_some_and(is_joined))?;
-    (!claims::serves(roll, store)).then(|| Hindrance::LeftBehind(host.to_owned()))
+    (!successors::serves(roll, store)).then(|| Blocker::LeftBehind(host.to_owned()))
 }
 
 /// The other members' copies of the same store.
@@ -157,21 +158,21 @@ fn copies<'a>(
     all.filter(|(_, it)| it.identity == store.identity)
 }
 
-fn left_behind(roll: &RollCall, store: &StoreCopy) -> Option<Hindrance> {
+fn left_behind(roll: &RollCall, store: &StoreCopy) -> Option<Blocker> {
     let forks = copies(roll, store).filter(|(_, it)| it.history.has_forked_from(&store.history));
     let are_most = forks.clone().count() * 2 > store.voters.len();
     let prevailing =
         (forks.clone()).find(|(_, it)| !store.is_current && (it.is_current || are_most));
-    prevailing.map(|(host, _)| Hindrance::LeftBehind(host.to_owned()))
+    prevailing.map(|(host, _)| Blocker::LeftBehind(host.to_owned()))
 }
 
 /// Whether the member has a store that it shares with other voters. One that is its store's only voter may have been started for a trial.
-fn shares_store(member: &Holdings) -> bool {
+fn shares_store(member: &MemberState) -> bool {
     member.store.as_ref().is_some_and(|it| it.voters.len() > 1)
 }
 
 /// Whether two members hold the same cluster, or `None` if that is unknown.
-fn is_same_cluster(own: &Holdings, other: &Holdings) -> Option<bool> {
+fn is_same_cluster(own: &MemberState, other: &MemberState) -> Option<bool> {
     match (&own.store, &other.store) {
         (Some(mine), Some(theirs))
             if mine.replaces.contains(&theirs.identity)
@@ -186,7 +187,7 @@ fn is_same_cluster(own: &Holdings, other: &Holdings) -> Option<bool> {
     }
 }
 
-fn is_rival(roll: &RollCall, nodes: &[String], other: &Holdings) -> bool {
+fn is_competitor(roll: &RollCall, nodes: &[String], other: &MemberState) -> bool {
     let stores = roll.own.store.as_ref().zip(other.store.as_ref());
     if stores.is_some_and(|(mine, theirs)| joins_copy(theirs, mine, nodes)) {
         return false;
@@ -196,42 +197,42 @@ fn is_rival(roll: &RollCall, nodes: &[String], other: &Holdings) -> bool {
 }
 
 /// Where the members hold different clusters, only one that most of the list holds may start.
-fn other_cluster(roll: &RollCall, nodes: &[String]) -> Option<Hindrance> {
-    let rivals = roll.hosts(|it| it.is_some_and(|it| is_rival(roll, nodes, it)));
-    let agrees = |(_, it): &(&str, &Holdings)| is_same_cluster(&roll.own, it) == Some(true);
+fn other_cluster(roll: &RollCall, nodes: &[String]) -> Option<Blocker> {
+    let competitors = roll.hosts(|it| it.is_some_and(|it| is_competitor(roll, nodes, it)));
+    let agrees = |(_, it): &(&str, &MemberState)| is_same_cluster(&roll.own, it) == Some(true);
     let prevails = roll.is_majority(1 + roll.answers().filter(agrees).count());
-    rivals
+    competitors
         .any()
         .filter(|_| !prevails)
-        .map(Hindrance::OtherCluster)
+        .map(Blocker::OtherCluster)
 }
 
-fn other_voters(roll: &RollCall, store: &StoreCopy, nodes: &[String]) -> Option<Hindrance> {
+fn other_voters(roll: &RollCall, store: &StoreCopy, nodes: &[String]) -> Option<Blocker> {
     let unlisted = store.voters.iter().filter(|it| !nodes.contains(it));
     if unlisted.count() * 2 <= store.voters.len() {
         return None;
     }
     if store.voters.len() > 1 {
-        return Some(Hindrance::OtherVoters(Hosts(store.voters.clone())));
+        return Some(Blocker::OtherVoters(Hosts(store.voters.clone())));
     }
     // The volume of a single server becomes the listed cluster, unless that exists already. Only most of its members can tell.
     let silent = roll.hosts(|it| it.is_none_or(|it| it.data == Data::Unread));
     let heard = roll.others.len() + 1 - silent.0.len();
-    (!roll.is_majority(heard)).then_some(Hindrance::Unheard(silent))
+    (!roll.is_majority(heard)).then_some(Blocker::Unheard(silent))
 }
 
-fn unheard(roll: &RollCall, waited: Duration) -> Option<Hindrance> {
+fn unheard(roll: &RollCall, waited: Duration) -> Option<Blocker> {
     let awaited = roll.hosts(|answer| match answer {
         None => waited < AWAY_TIMEOUT,
         Some(it) => it.data == Data::Unread && waited < STARTING_TIMEOUT,
     });
     let awaited = awaited.any().filter(|_| roll.is_start_of_all());
-    awaited.map(Hindrance::Unheard)
+    awaited.map(Blocker::Unheard)
 }
 
 /// Raft elects any node whose log is as long as those of a majority, so a majority of older disks could overwrite the newest. Until the store has
 /// a leader, only a bare majority runs, which includes the newest copy. No other node can get all of its votes.
-fn newer_store(roll: &RollCall, store: &StoreCopy) -> Option<Hindrance> {
+fn newer_store(roll: &RollCall, store: &StoreCopy) -> Option<Blocker> {
     let copies = copies(roll, store);
     let (host, newest) = copies.clone().max_by_key(|(_, it)| (it.last, it.is_open))?;
     // A member that has handed its vote back adds nothing to a majority. Voters may also be listed under other names than their hosts'.
@@ -246,40 +247,40 @@ fn newer_store(roll: &RollCall, store: &StoreCopy) -> Option<Hindrance> {
             && (it.is_open || (it.last, *host) > (store.last, roll.host.as_str()))
     };
     let is_needed = newest.is_open && copies.filter(goes_first).count() * 2 <= store.voters.len();
-    (newest.last > store.last && !is_needed).then(|| Hindrance::NewerStore(host.to_owned()))
+    (newest.last > store.last && !is_needed).then(|| Blocker::NewerStore(host.to_owned()))
 }
 
-impl Hindrance {
+impl Blocker {
     /// Whether only an operator can end it.
     #[must_use]
     pub fn is_contradiction(&self) -> bool {
         match self {
-            Hindrance::OriginalGoesOn(_)
-            | Hindrance::ClaimantGoesOn(_)
-            | Hindrance::OtherCluster(_)
-            | Hindrance::OtherVoters(_) => true,
-            Hindrance::Unheard(_) | Hindrance::NewerStore(_) | Hindrance::LeftBehind(_) => false,
+            Blocker::OriginalGoesOn(_)
+            | Blocker::SuccessorGoesOn(_)
+            | Blocker::OtherCluster(_)
+            | Blocker::OtherVoters(_) => true,
+            Blocker::Unheard(_) | Blocker::NewerStore(_) | Blocker::LeftBehind(_) => false,
         }
     }
 }
 
-impl fmt::Display for Hindrance {
+impl fmt::Display for Blocker {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Hindrance::Unheard(hosts) => write!(
+            Blocker::Unheard(hosts) => write!(
                 f,
                 "waiting to hear what these members hold, because it may be newer: {hosts}"
             ),
-            Hindrance::NewerStore(host) => write!(
+            Blocker::NewerStore(host) => write!(
                 f,
                 "waiting for {host}, which has a newer copy of the store, to lead the store"
             ),
-            Hindrance::LeftBehind(host) => write!(
+            Blocker::LeftBehind(host) => write!(
                 f,
                 "the cluster has gone on at {host} without this member's latest state, after a restore of disks or `patronictl continue-alone`; \
                  this member joins it as a new node, and keeps its data if that has commits which the cluster lacks"
             ),
-            Hindrance::OriginalGoesOn(hosts) => write!(
+            Blocker::OriginalGoesOn(hosts) => write!(
                 f,
                 "serving no clients: this volume has continued alone, but the cluster that it was to replace is not lost{}. Each side may have \
                  commits that the other lacks. To keep that cluster, run `patronictl rejoin` on this member, which sets its data aside. To keep \
@@ -290,18 +291,18 @@ impl fmt::Display for Hindrance {
                     .map(|it| format!(" and is held by {it}"))
                     .unwrap_or_default()
             ),
-            Hindrance::ClaimantGoesOn(host) => write!(
+            Blocker::SuccessorGoesOn(host) => write!(
                 f,
                 "serving no clients: `patronictl continue-alone` was run on the volume of {host}, and this cluster has served beside it. Each \
                  side may have commits that the other lacks. To keep the data of {host}, run `patronictl rejoin` on this member, which sets its \
                  own data aside. To keep this cluster instead, stop {host} and move its volume's contents to a safe place"
             ),
-            Hindrance::OtherCluster(hosts) => write!(
+            Blocker::OtherCluster(hosts) => write!(
                 f,
                 "serving no clients: this volume holds a different cluster than {hosts}. Check PATRONI_MEMBERS and the volumes. To join the \
                  cluster of {hosts}, move this volume's contents to a safe place and restart this member; they may be the only copy of that data"
             ),
-            Hindrance::OtherVoters(voters) => write!(
+            Blocker::OtherVoters(voters) => write!(
                 f,
                 "serving no clients: this volume belongs to a different cluster, whose voters are {voters}, and PATRONI_MEMBERS lists other \
                  hosts. Correct the list, or run `patronictl continue-alone` on this member to turn the volume into an independent cluster"

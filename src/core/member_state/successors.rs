@@ -1,20 +1,20 @@
-//! Judges between a store that `continue-alone` has made, the *claimant*, and the store that it claims to replace, the *original*.
+//! Judges between a store that `continue-alone` has made, the *successor*, and the store that it claims to replace, the *original*.
 //!
 //! The claim is an operator's word that the original is lost. It is wrong if the original has gone on, as after a drill on a snapshot. Each member
 //! that sees this notes the claim as *disputed*, and no data is set aside for a disputed claim without another command.
 
-use super::{Holdings, Hosts, RollCall, StoreCopy};
+use super::{Hosts, MemberState, RollCall, StoreCopy};
 use crate::types::WallTime;
 
 /// A member whose store claims to replace this member's.
 #[derive(Clone, Copy)]
-pub(super) struct Claimant<'a> {
+pub(super) struct Successor<'a> {
     pub(super) host: &'a str,
     pub(super) store: &'a StoreCopy,
 }
 
 /// The members that have a copy of this store, which may include this member.
-fn holders<'a>(roll: &'a RollCall, store: &'a StoreCopy) -> impl Iterator<Item = &'a Holdings> {
+fn holders<'a>(roll: &'a RollCall, store: &'a StoreCopy) -> impl Iterator<Item = &'a MemberState> {
     let all = roll.answers().map(|(_, it)| it).chain([&roll.own]);
     all.filter(|it| it.holds(&store.identity))
 }
@@ -24,7 +24,7 @@ pub(super) fn is_held_by_most(roll: &RollCall, store: &StoreCopy) -> bool {
 }
 
 pub(super) fn serves(roll: &RollCall, store: &StoreCopy) -> bool {
-    holders(roll, store).any(Holdings::serves)
+    holders(roll, store).any(MemberState::serves)
 }
 
 fn served_at(roll: &RollCall, store: &StoreCopy) -> Option<WallTime> {
@@ -33,43 +33,43 @@ fn served_at(roll: &RollCall, store: &StoreCopy) -> Option<WallTime> {
         .max()
 }
 
-/// Whether a holder of `by` has noted the claim of `claimant` as disputed.
-pub(super) fn is_disputed(roll: &RollCall, claimant: &StoreCopy, by: &StoreCopy) -> bool {
-    holders(roll, by).any(|it| it.notes.disputed.contains(&claimant.identity))
+/// Whether a holder of `by` has noted the claim of `successor` as disputed.
+pub(super) fn is_disputed(roll: &RollCall, successor: &StoreCopy, by: &StoreCopy) -> bool {
+    holders(roll, by).any(|it| it.notes.disputed.contains(&successor.identity))
 }
 
-/// Whether the claimant knows that its claim is disputed, and so serves nobody.
-pub(super) fn has_withdrawn(roll: &RollCall, claimant: &StoreCopy) -> bool {
-    is_disputed(roll, claimant, claimant) && !is_held_by_most(roll, claimant)
+/// Whether the successor knows that its claim is disputed, and so serves nobody.
+pub(super) fn has_withdrawn(roll: &RollCall, successor: &StoreCopy) -> bool {
+    is_disputed(roll, successor, successor) && !is_held_by_most(roll, successor)
 }
 
 /// Whether the original is not lost. If neither side runs, nothing but the clocks tells a survivor from the volume of an old drill.
-pub(super) fn has_gone_on(roll: &RollCall, original: &StoreCopy, claimant: &StoreCopy) -> bool {
-    let is_current = |it: &Holdings| it.store.as_ref().is_some_and(|it| it.is_current);
+pub(super) fn has_gone_on(roll: &RollCall, original: &StoreCopy, successor: &StoreCopy) -> bool {
+    let is_current = |it: &MemberState| it.store.as_ref().is_some_and(|it| it.is_current);
     serves(roll, original)
-        || (!holders(roll, claimant).any(is_current)
-            && !is_held_by_most(roll, claimant)
-            && served_at(roll, original) > served_at(roll, claimant))
+        || (!holders(roll, successor).any(is_current)
+            && !is_held_by_most(roll, successor)
+            && served_at(roll, original) > served_at(roll, successor))
 }
 
 /// The members that uphold a claim to replace this member's store.
-pub(super) fn claimants(roll: &RollCall) -> impl Iterator<Item = Claimant<'_>> {
+pub(super) fn successors(roll: &RollCall) -> impl Iterator<Item = Successor<'_>> {
     roll.answers().filter_map(|(host, it)| {
         let store = it.store.as_ref()?;
-        let claims = store.replaces.iter().any(|it| roll.own.holds(it));
-        (claims && !has_withdrawn(roll, store)).then_some(Claimant { host, store })
+        let successors = store.replaces.iter().any(|it| roll.own.holds(it));
+        (successors && !has_withdrawn(roll, store)).then_some(Successor { host, store })
     })
 }
 
-/// The members that hold a store which `claimant` claims to replace, and that `fits`.
+/// The members that hold a store which `successor` claims to replace, and that `fits`.
 pub(super) fn originals(
     roll: &RollCall,
-    claimant: &StoreCopy,
+    successor: &StoreCopy,
     fits: impl Fn(&StoreCopy) -> bool,
 ) -> Hosts {
     roll.hosts(|answer| {
         let store = answer.and_then(|it| it.store.as_ref());
-        store.is_some_and(|it| claimant.replaces.contains(&it.identity) && fits(it))
+        store.is_some_and(|it| successor.replaces.contains(&it.identity) && fits(it))
     })
 }
 
@@ -92,7 +92,7 @@ pub fn newly_disputed(roll: &RollCall) -> Vec<String> {
     let Some(mine) = &roll.own.store else {
         return Vec::new();
     };
-    let against_mine = claimants(roll)
+    let against_mine = successors(roll)
         .map(|it| it.store)
         .filter(|_| serves(roll, mine));
     let all = against_mine.chain(opponents(roll).map(|_| mine));
@@ -104,7 +104,7 @@ pub fn newly_disputed(roll: &RollCall) -> Vec<String> {
 /// Whether a running store claims to replace this member's.
 #[must_use]
 pub fn is_contested(roll: &RollCall) -> bool {
-    claimants(roll).any(|it| it.store.is_current)
+    successors(roll).any(|it| it.store.is_current)
 }
 
 /// The node whose store a witness must join in place of its own. A witness has no data, and follows the only store that has a majority.

@@ -2,12 +2,12 @@
 
 use serde_json::{Value, json};
 
-use super::{Data, Database, Holdings, LogHistory, Notes, StoreCopy, WalEnd};
+use super::{Data, Database, LogHistory, MemberState, Notes, StoreCopy, WalEnd};
 use crate::types::{Lsn, SystemId, Timeline, WallTime};
 
 #[must_use]
-pub fn render(holdings: &Holdings) -> Value {
-    let data = match &holdings.data {
+pub fn render(member_state: &MemberState) -> Value {
+    let data = match &member_state.data {
         Data::Unread | Data::Untold => json!("unread"),
         Data::Empty => json!("empty"),
         Data::Present(it) => json!({
@@ -23,10 +23,10 @@ pub fn render(holdings: &Holdings) -> Value {
             "may_lead": it.may_lead,
         }),
     };
-    let store = holdings.store.as_ref().map(|it| {
+    let store = member_state.store.as_ref().map(|it| {
         // A released member gives way as soon as it finds its store in `replaces`.
-        let stands = (it.is_open || holdings.is_unopposed)
-            && !holdings.notes.disputed.contains(&it.identity);
+        let stands = (it.is_open || member_state.is_unopposed)
+            && !member_state.notes.disputed.contains(&it.identity);
         json!({
             "identity": it.identity,
             "replaces": if stands { it.replaces.as_slice() } else { &[] },
@@ -43,21 +43,21 @@ pub fn render(holdings: &Holdings) -> Value {
     json!({
         "data": data,
         "store": store,
-        "has_served": holdings.has_served,
-        "served_at": holdings.notes.served_at.map(|at| at.0),
-        "disputed": holdings.notes.disputed,
+        "has_served": member_state.has_served,
+        "served_at": member_state.notes.served_at.map(|at| at.0),
+        "disputed": member_state.notes.disputed,
     })
 }
 
 /// Returns `None` if the value is not such a field.
 #[must_use]
-pub fn parse(value: &Value) -> Option<Holdings> {
+pub fn parse(value: &Value) -> Option<MemberState> {
     let data = match value.get("data")? {
         Value::String(word) if word == "empty" => Data::Empty,
         data @ Value::Object(_) => Data::Present(parse_database(data)),
         _ => Data::Unread,
     };
-    Some(Holdings {
+    Some(MemberState {
         data,
         store: parse_store(&value["store"]),
         has_served: value["has_served"] == true,

@@ -36,7 +36,7 @@ pub struct Listing {
     /// The timelines that the times of their commits have shown to be foreign ([`super::succession`]).
     pub strangers: BTreeSet<Timeline>,
     /// An earlier timeline has gone on beside the primary's, or that has not been ruled out yet.
-    pub may_have_rival: bool,
+    pub may_have_competitor: bool,
     /// The last whole segment on the primary's timeline.
     pub last: Option<Segment>,
 }
@@ -184,12 +184,12 @@ impl Branch {
         };
         if let Some(last) = last.filter(|it| is_heir && !it.is_continued_by(lineage, listing)) {
             // From where the two histories part, each is what the other calls foreign.
-            let parting = lineage
+            let divergence_point = lineage
                 .timelines()
                 .filter(|it| lineage.shares(&last.lineage, *it))
                 .max();
             (next.foreign)
-                .retain(|it| Some(it.timeline()) < parting || !lineage.has(it.timeline()));
+                .retain(|it| Some(it.timeline()) < divergence_point || !lineage.has(it.timeline()));
             let unrecorded = listing.timelines.range(last.lineage.timeline()..).copied();
             for theirs in
                 (last.lineage.timelines().chain(unrecorded)).filter(|it| !lineage.has(*it))
@@ -203,11 +203,11 @@ impl Branch {
                 true => Some(other) >= recorded,
                 false => Some(other) > recorded && !lineage.has(other),
             };
-            let is_twin = (listing.histories.get(&other))
+            let is_duplicate = (listing.histories.get(&other))
                 .is_some_and(|it| !lineage.shares(it, other))
                 && last.is_none_or(|it| !lineage.shares(&it.lineage, other));
             let is_stranger = listing.strangers.contains(&other) && !lineage.has(other);
-            if other > timeline || is_twin || is_stranger {
+            if other > timeline || is_duplicate || is_stranger {
                 next.add(Foreign::whole(other));
             } else if other < timeline && is_unseen {
                 next.unproven.insert(other);

@@ -253,7 +253,7 @@ pub fn decide(leader: &Leader<'_>, stanzas: &BTreeMap<u32, Stanza>, memory: &mut
             && !memory.holders.contains_key(number)
             && stanzas[number]
                 .listing()
-                .is_some_and(|it| it.may_have_rival)
+                .is_some_and(|it| it.may_have_competitor)
     };
     records.retain(|number, record| {
         stanzas[number].record.as_ref() != Some(record) && !is_doubtful(number)

@@ -12,8 +12,8 @@ use crate::wal::history::{Layout, Lineage};
 
 /// Repositories record times to the second.
 const RESOLUTION_MILLIS: i64 = 1000;
-/// For how long a leader that is cut off may go on writing commits, which it cannot acknowledge.
-const CUT_OFF_MILLIS: i64 = 60_000;
+/// For how long a leader that is partitioned may go on writing commits, which it cannot acknowledge.
+const PARTITIONED_MILLIS: i64 = 60_000;
 /// A writer that has archived nothing for twice the default `archive_timeout`, while another did, has ended.
 const SILENCE_MILLIS: i64 = 600_000;
 /// How many segments of a timeline are searched for its last commit.
@@ -54,7 +54,7 @@ pub fn is_candidate(branch: Option<&Branch>, lineage: &Lineage) -> bool {
 }
 
 /// Whether no owner has said if a timeline outside `own`, which leads to the owner's data, is an earlier part of its history. Such a timeline is
-/// foreign if one of `own` is its [rival](rivals).
+/// foreign if one of `own` is its [competitor](competing_timelines).
 #[must_use]
 pub fn is_unjudged(branch: Option<&Branch>, own: &Lineage, timeline: Timeline) -> bool {
     !own.has(timeline)
@@ -67,7 +67,7 @@ pub fn is_unjudged(branch: Option<&Branch>, own: &Lineage, timeline: Timeline) -
 ///
 /// # Errors
 /// Returns a segment whose last commit is needed and not in the evidence.
-pub fn rivals(
+pub fn competing_timelines(
     branch: Option<&Branch>,
     head: &Layout,
     evidence: Evidence<'_>,
@@ -92,7 +92,7 @@ pub fn rivals(
                 .push((segment, arrival));
         }
     }
-    let mut rivals = Vec::new();
+    let mut competing_timelines = Vec::new();
     for (timeline, segments) in others {
         let later = head.lineage.timelines().filter(|it| *it > timeline);
         let Some(replaced) = later.filter_map(|it| begun.get(&it)).min() else {
@@ -104,7 +104,7 @@ pub fn rivals(
         let limit = WallTime(
             replaced.0
                 + if has_ended {
-                    CUT_OFF_MILLIS
+                    PARTITIONED_MILLIS
                 } else {
                     RESOLUTION_MILLIS
                 },
@@ -114,10 +114,10 @@ pub fn rivals(
             .filter(|(_, at)| *at >= limit)
             .map(|(segment, _)| *segment);
         if may_have_commit(late, limit, evidence.commits)? {
-            rivals.push(timeline);
+            competing_timelines.push(timeline);
         }
     }
-    Ok(rivals)
+    Ok(competing_timelines)
 }
 
 /// Whether these segments, the last one first, may have a commit from `limit` on. Their arrival does not show that, because a former leader
@@ -152,7 +152,7 @@ mod tests {
     }
 
     /// Timeline 2 has left timeline 1 in segment 5 at second 100, and has archived until `until`. Timeline 1's own segment 5 has arrived too.
-    fn has_rival(
+    fn has_competitor(
         branch: Option<&Branch>,
         arrival: i64,
         commit: Option<LastCommit>,
@@ -169,7 +169,7 @@ mod tests {
             .into(),
             commits: &commit.map(|it| (segment(1), it)).into_iter().collect(),
         };
-        Ok(rivals(
+        Ok(competing_timelines(
             branch,
             &Layout::new(lineage(&[(1, 0), (2, 5)]), SIZE),
             evidence,
@@ -189,22 +189,25 @@ mod tests {
     }
 
     #[test]
-    fn what_a_former_leader_has_left_is_no_rival() {
-        assert_eq!(has_rival(None, 99, None, 110), Ok(false));
-        assert!(has_rival(None, 500, None, 110).is_err());
-        assert_eq!(has_rival(None, 500, at(90), 110), Ok(false));
-        assert_eq!(has_rival(None, 500, Some(LastCommit::None), 110), Ok(false));
-        // It was cut off, and its successor has long outlived it.
-        assert_eq!(has_rival(None, 500, at(120), 2000), Ok(false));
+    fn what_a_former_leader_has_left_is_no_competitor() {
+        assert_eq!(has_competitor(None, 99, None, 110), Ok(false));
+        assert!(has_competitor(None, 500, None, 110).is_err());
+        assert_eq!(has_competitor(None, 500, at(90), 110), Ok(false));
+        assert_eq!(
+            has_competitor(None, 500, Some(LastCommit::None), 110),
+            Ok(false)
+        );
+        // It was partitioned, and its successor has long outlived it.
+        assert_eq!(has_competitor(None, 500, at(120), 2000), Ok(false));
     }
 
     #[test]
-    fn a_timeline_with_later_commits_is_a_rival_whichever_has_archived_last() {
+    fn a_timeline_with_later_commits_is_a_competitor_whichever_has_archived_last() {
         for until in [110, 600, 100_000] {
-            assert_eq!(has_rival(None, 500, at(400), until), Ok(true));
+            assert_eq!(has_competitor(None, 500, at(400), until), Ok(true));
         }
         assert_eq!(
-            has_rival(None, 500, Some(LastCommit::Unreadable), 600),
+            has_competitor(None, 500, Some(LastCommit::Unreadable), 600),
             Ok(true)
         );
     }
@@ -217,8 +220,11 @@ mod tests {
             (branch(&[(1, 0)], &[]), true),
         ];
         for (branch, expected) in cases {
-            assert_eq!(has_rival(Some(&branch), 500, at(400), 600), Ok(expected));
-            assert_eq!(has_rival(Some(&branch), 500, at(90), 600), Ok(false));
+            assert_eq!(
+                has_competitor(Some(&branch), 500, at(400), 600),
+                Ok(expected)
+            );
+            assert_eq!(has_competitor(Some(&branch), 500, at(90), 600), Ok(false));
         }
     }
 

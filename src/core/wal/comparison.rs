@@ -28,7 +28,7 @@ pub enum Content {
 
 /// The result of comparing two histories, with its reason.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Verdict {
+pub enum Relation {
     /// This node's history is a prefix of the leader's: it can follow.
     Same {
         /// The explanation that is logged.
@@ -57,21 +57,21 @@ pub fn judge(
     own: &Lineage,
     (leaders, leader_end): (&Lineage, Lsn),
     content: Content,
-) -> Verdict {
+) -> Relation {
     let LocalPosition {
         timeline,
         lsn,
         is_own,
     } = *local;
-    let parting = own.parting(leaders);
-    let beyond_repair = |reason: String| Verdict::Diverged {
+    let divergence_point = own.divergence_point(leaders);
+    let beyond_repair = |reason: String| Relation::Diverged {
         reason,
         is_rewindable: false,
     };
-    match (parting.at, content) {
-        _ if parting.has_twins => beyond_repair(format!(
+    match (divergence_point.at, content) {
+        _ if divergence_point.has_duplicate_timeline => beyond_repair(format!(
             "this member and the leader have different timelines of the same number, from {} on",
-            parting.at.unwrap_or_default()
+            divergence_point.at.unwrap_or_default()
         )),
         (_, Content::Differs(at)) => beyond_repair(format!(
             "the WAL before {at} on timeline {} is not the leader's",
@@ -81,7 +81,7 @@ pub fn judge(
             "the WAL reaches {lsn} on timeline {timeline}, and the leader's only {leader_end}"
         )),
         (Some(fork), _) if lsn > fork || own.timeline_before(fork) != timeline => {
-            Verdict::Diverged {
+            Relation::Diverged {
                 reason: format!(
                     "the WAL reaches {lsn} on timeline {timeline}, and the leader's history forks from it at {fork}"
                 ),
@@ -92,10 +92,10 @@ pub fn judge(
         (fork, Content::Unknown) if is_own && fork != Some(lsn) => beyond_repair(format!(
             "this former primary's WAL ends at {lsn} on timeline {timeline}, and the leader has removed the WAL that would show whether it is the same"
         )),
-        (None, _) => Verdict::Same {
+        (None, _) => Relation::Same {
             reason: format!("both are on timeline {timeline}"),
         },
-        (Some(fork), _) => Verdict::Same {
+        (Some(fork), _) => Relation::Same {
             reason: format!(
                 "the WAL reaches {lsn} on timeline {timeline}, not beyond {fork} where the leader left it"
             ),
@@ -142,13 +142,13 @@ mod tests {
             (&leaders, lsn("0/900")),
             content,
         ) {
-            Verdict::Same { .. } => "same",
-            Verdict::Diverged {
+            Relation::Same { .. } => "same",
+            Relation::Diverged {
                 is_rewindable: true,
                 ..
             } => "rewind",
-            Verdict::Diverged { .. } => "clone",
-            Verdict::Undecided { .. } => "undecided",
+            Relation::Diverged { .. } => "clone",
+            Relation::Undecided { .. } => "undecided",
         }
     }
 

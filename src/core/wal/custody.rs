@@ -45,7 +45,7 @@ const SEARCH_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// What a member's disk holds.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Stock {
+pub struct WalInventory {
     /// The segments in [`Place::Wal`].
     pub files: BTreeSet<Segment>,
     /// Those that wait for PostgreSQL's archiver.
@@ -73,7 +73,7 @@ pub struct Stock {
     pub free_bytes: u64,
 }
 
-impl Stock {
+impl WalInventory {
     /// The segments that the archive is not known to have, without those that are set aside.
     pub fn waiting(&self) -> impl Iterator<Item = &Segment> {
         self.ready.union(&self.inherited).chain(&self.missing)
@@ -141,7 +141,7 @@ pub enum Place {
     Refused,
 }
 
-/// A change to the [`Stock`] that needs only the local disk.
+/// A change to the [`WalInventory`] that needs only the local disk.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Change {
     /// Makes a segment or its spare copy inherited.
@@ -326,9 +326,9 @@ struct Succession {
 }
 
 impl Keeper {
-    /// The timeline whose [`Stock`] this turn needs for [`Keeper::note`], and whether to [`inherit`] first. Without one, the duty is to keep
+    /// The timeline whose [`WalInventory`] this turn needs for [`Keeper::note`], and whether to [`inherit`] first. Without one, the duty is to keep
     /// nothing if the server does not archive.
-    pub fn survey(&mut self, situation: Situation<'_>) -> Option<(Timeline, bool)> {
+    pub fn wanted_inventory(&mut self, situation: Situation<'_>) -> Option<(Timeline, bool)> {
         let is_published = situation.cluster.status.unarchived.is_some();
         match *situation.obs.postgres.position.as_ref()? {
             Position::Primary { timeline, .. } if situation.leads && situation.archives => {
@@ -349,20 +349,25 @@ impl Keeper {
         }
     }
 
-    /// Takes in the stock that [`Keeper::survey`] has asked for.
-    pub fn note(&mut self, situation: Situation<'_>, layout: Layout, stock: &Stock) -> Duty {
+    /// Takes in the inventory that [`Keeper::wanted_inventory`] has asked for.
+    pub fn note(
+        &mut self,
+        situation: Situation<'_>,
+        layout: Layout,
+        inventory: &WalInventory,
+    ) -> Duty {
         match situation.obs.postgres.position {
             Some(Position::Primary { lsn, .. }) => {
-                Duty::Archive(self.lead(situation, layout, stock, lsn))
+                Duty::Archive(self.lead(situation, layout, inventory, lsn))
             }
             Some(Position::Standby { replayed, .. }) => {
-                self.follow(situation, layout, stock, replayed)
+                self.follow(situation, layout, inventory, replayed)
             }
             None => Duty::KeepNothing,
         }
     }
 
-    /// The timeline on which this member has taken stock as the primary.
+    /// The timeline on which this member has taken inventory as the primary.
     #[must_use]
     pub fn timeline(&self) -> Option<Timeline> {
         self.own.as_ref().map(|it| it.timeline)
@@ -398,7 +403,7 @@ impl Keeper {
         &mut self,
         situation: Situation<'_>,
         layout: Layout,
-        stock: &Stock,
+        inventory: &WalInventory,
         flushed: Lsn,
     ) -> Primary {
         let (me, now, cluster) = (&situation.obs.me, situation.obs.now, situation.cluster);
@@ -430,7 +435,7 @@ impl Keeper {
         let can_be_asked =
             |it: &Member| it.state == Some(PgState::Running) && it.timeline == Some(timeline);
         let is_present = |slot: &String| cluster.members.values().any(|it| it.slot_name() == *slot);
-        self.own = Some(stock.unarchived(me, &layout, flushed));
+        self.own = Some(inventory.unarchived(me, &layout, flushed));
         (self.is_final, self.holds_from, self.is_short) = (false, None, false);
         Primary {
             layout,
@@ -448,7 +453,7 @@ impl Keeper {
         &mut self,
         situation: Situation<'_>,
         layout: Layout,
-        stock: &Stock,
+        inventory: &WalInventory,
         replayed: Lsn,
     ) -> Duty {
         let (obs, cluster) = (situation.obs, situation.cluster);
@@ -464,21 +469,22 @@ impl Keeper {
         let wanted = last.map(|last| {
             // A refused segment is held until this member has set it aside too.
             let unsaved = (last.refused.keys())
-                .filter(|it| copies && stock.has(**it) && !stock.refused.contains_key(it));
+                .filter(|it| copies && inventory.has(**it) && !inventory.refused.contains_key(it));
             let first = unsaved
                 .filter_map(|it| layout.locate(*it))
                 .fold(last.lsn, Lsn::min);
             // A slot keeps the whole segment in which it stands.
             Lsn(first.0.saturating_add(layout.segment_bytes() - 1))
         });
-        self.holds_from = wanted.map(|it| affordable(it, self.holds_from, end, stock.free_bytes));
+        self.holds_from =
+            wanted.map(|it| affordable(it, self.holds_from, end, inventory.free_bytes));
         self.is_short = self.holds_from > wanted;
         if !copies {
             return Duty::KeepNothing;
         }
         let leader = cluster.leader.as_ref().map(|it| &it.name);
         let running = (cluster.leader_member())
-            // A new leader has taken stock of its inheritance by the time of its first checkpoint.
+            // A new leader has taken inventory of its inheritance by the time of its first checkpoint.
             .filter(|it| it.role == Some(Role::Primary) && it.checkpoint_after_promote)
             .filter(|it| {
                 it.state == Some(PgState::Running)
@@ -510,9 +516,9 @@ impl Duty {
 
     /// Whether the loop should look again soon, because inherited WAL waits for the predecessor's last word.
     #[must_use]
-    pub fn is_waiting(&self, stock: &Stock) -> bool {
+    pub fn is_waiting(&self, inventory: &WalInventory) -> bool {
         matches!(self, Duty::Archive(it) if it.awaits_predecessor)
-            && !(stock.inherited.is_empty() && stock.histories.is_empty())
+            && !(inventory.inherited.is_empty() && inventory.histories.is_empty())
     }
 }
 
@@ -533,16 +539,16 @@ pub fn inherit(
     me: &MemberName,
     last: Option<&Unarchived>,
     layout: &Layout,
-    stock: &Stock,
+    inventory: &WalInventory,
 ) -> Vec<Change> {
     let timeline = layout.lineage.timeline();
     let last = last.filter(|it| it.timeline < timeline);
     let mut changes = Vec::new();
     for (&segment, &checksum) in last.iter().flat_map(|it| &it.refused) {
-        if !stock.has_refused(segment, checksum) {
+        if !inventory.has_refused(segment, checksum) {
             changes.push(Change::Seek(segment, checksum));
             // The first checkpoint would remove the file before it is copied.
-            if stock.has(segment) && layout.locate(segment).is_some() {
+            if inventory.has(segment) && layout.locate(segment).is_some() {
                 changes.push(Change::Inherit(segment));
             }
         }
@@ -552,28 +558,28 @@ pub fn inherit(
     if let Some(from) = last
         .map(|it| it.lsn)
         .into_iter()
-        .chain(stock.position)
+        .chain(inventory.position)
         .min()
     {
         // This server's own marks are right for the files that it has written.
         let is_own = |it: &Segment| {
-            stock.position.is_none()
+            inventory.position.is_none()
                 && last.is_some_and(|last| last.by == *me && it.timeline <= last.timeline)
         };
-        for &segment in stock
+        for &segment in inventory
             .files
-            .union(&stock.spare)
+            .union(&inventory.spare)
             .filter(|it| it.timeline < timeline)
         {
-            let is_file = stock.files.contains(&segment);
+            let is_file = inventory.files.contains(&segment);
             // An earlier file that PostgreSQL does not count as archived is left to this plan, because another leader has probably archived it.
-            let is_owed = |start| start >= from || (is_file && !stock.done.contains(&segment));
+            let is_owed = |start| start >= from || (is_file && !inventory.done.contains(&segment));
             if layout.locate(segment).is_some_and(is_owed) && !(is_file && is_own(&segment)) {
                 changes.push(Change::Inherit(segment));
             }
         }
         let missing =
-            (layout.segments(from..layout.lineage.last_begin())).filter(|it| !stock.has(*it));
+            (layout.segments(from..layout.lineage.last_begin())).filter(|it| !inventory.has(*it));
         changes.extend(missing.take(MAX_MISSING).map(Change::Miss));
         // A server archives a history file before the first segment of its timeline.
         let begun = (layout.lineage.begins().skip(1))
@@ -633,23 +639,24 @@ impl Planner {
     }
 
     /// What is left to do in this round, in order.
-    pub fn plan(&mut self, duty: &Duty, stock: &Stock, now: Moment) -> Vec<Action> {
-        let is_kept = |it: &Segment| stock.inherited.contains(it) || stock.refused.contains_key(it);
+    pub fn plan(&mut self, duty: &Duty, inventory: &WalInventory, now: Moment) -> Vec<Action> {
+        let is_kept =
+            |it: &Segment| inventory.inherited.contains(it) || inventory.refused.contains_key(it);
         self.archived.retain(is_kept);
         self.refusals.retain(|it, _| is_kept(it));
         let mut actions = match duty {
             Duty::KeepNothing => vec![Action::Change(Change::DropSpares)],
             Duty::Keep(standby) => [
-                self.keep_spares(standby, stock),
-                keep_refused(standby, stock),
+                self.keep_spares(standby, inventory),
+                keep_refused(standby, inventory),
             ]
             .concat(),
             Duty::Archive(primary) => {
-                let settling = self.settle(primary, stock);
+                let settling = self.settle(primary, inventory);
                 match settling.iter().all(|it| self.round.tried.contains(it)) {
                     true => [
-                        self.search(primary, stock, now),
-                        self.offer(primary, stock, now),
+                        self.search(primary, inventory, now),
+                        self.offer(primary, inventory, now),
                     ]
                     .concat(),
                     false => settling,
@@ -727,7 +734,7 @@ impl Planner {
     }
 
     /// Copies the leader's unarchived WAL that no slot holds, and drops the copies that have reached the archive.
-    fn keep_spares(&self, standby: &Standby, stock: &Stock) -> Vec<Action> {
+    fn keep_spares(&self, standby: &Standby, inventory: &WalInventory) -> Vec<Action> {
         let layout = &standby.layout;
         let waiting = match (&standby.published, &standby.leader, self.round.backlog) {
             (Some(published), _, _) => published.clone(),
@@ -739,7 +746,7 @@ impl Planner {
         };
         let mut actions = Vec::new();
         let position = standby.published.is_none().then_some(waiting.start);
-        if position != stock.position {
+        if position != inventory.position {
             actions.push(Action::Change(Change::SetPosition(position)));
         }
         // Slots wait for the archive only at a published position.
@@ -752,7 +759,7 @@ impl Planner {
             (Some(_), None) => return vec![Action::Ask(Question::Limit)],
             (Some(_), Some(limit)) => {
                 let held = end.ahead_of(first_held) / layout.segment_bytes();
-                (stock.room(layout, stock.spare.len(), limit)).saturating_sub(held as usize)
+                (inventory.room(layout, inventory.spare.len(), limit)).saturating_sub(held as usize)
             }
         };
         let wanted: BTreeSet<Segment> = unheld.by_ref().take(room).collect();
@@ -766,25 +773,28 @@ impl Planner {
                 .last
                 .as_ref()
                 .is_some_and(|last| last.refused.contains_key(it));
-            is_later || (is_listed && !stock.refused.contains_key(it))
+            is_later || (is_listed && !inventory.refused.contains_key(it))
         };
-        let useless = stock.spare.difference(&wanted).filter(|it| !is_needed(it));
+        let useless = inventory
+            .spare
+            .difference(&wanted)
+            .filter(|it| !is_needed(it));
         actions.extend(useless.map(|it| Action::Change(Change::Drop(*it, Place::Spare))));
-        for &segment in wanted.difference(&stock.spare) {
-            actions.extend(standby.obtain(segment, Place::Spare, None, stock.has(segment)));
+        for &segment in wanted.difference(&inventory.spare) {
+            actions.extend(standby.obtain(segment, Place::Spare, None, inventory.has(segment)));
         }
         actions
     }
 
     /// Releases what the archive has, and sets aside what it refuses.
-    fn settle(&self, primary: &Primary, stock: &Stock) -> Vec<Action> {
+    fn settle(&self, primary: &Primary, inventory: &WalInventory) -> Vec<Action> {
         let (layout, left) = (&primary.layout, primary.left.as_ref());
         let is_accepted = |it: &Segment| {
             self.archived.contains(it) || left.is_some_and(|left| left.accepted.contains(it))
         };
         let (mut actions, mut refused) = (Vec::new(), BTreeSet::new());
         let mut change = |it| actions.push(Action::Change(it));
-        for &segment in stock.inherited.union(&stock.missing) {
+        for &segment in inventory.inherited.union(&inventory.missing) {
             let is_passed = |left: &Unarchived| {
                 segment.timeline <= left.timeline
                     && layout.locate(segment).is_some_and(|it| it < left.lsn)
@@ -795,34 +805,38 @@ impl Planner {
                 .get(&segment)
                 .is_some_and(|it| it.count >= REFUSALS);
             if is_accepted(&segment)
-                || stock.done.contains(&segment) && !stock.missing.contains(&segment)
+                || inventory.done.contains(&segment) && !inventory.missing.contains(&segment)
             {
                 change(Change::Release(segment));
-            } else if stock.missing.contains(&segment) {
+            } else if inventory.missing.contains(&segment) {
                 if left.is_some_and(is_passed) {
                     listed.inspect(|checksum| change(Change::Seek(segment, **checksum)));
                     change(Change::Release(segment));
                 }
-            } else if !stock.files.contains(&segment) {
+            } else if !inventory.files.contains(&segment) {
                 change(Change::Release(segment));
-            } else if is_refused || listed.is_some() || stock.sought.contains_key(&segment) {
+            } else if is_refused || listed.is_some() || inventory.sought.contains_key(&segment) {
                 refused.insert(segment);
             } else if left.is_some_and(is_passed) {
                 change(Change::Release(segment));
             }
         }
-        let listed = stock.refused.keys().chain(stock.sought.keys());
+        let listed = inventory.refused.keys().chain(inventory.sought.keys());
         listed
             .filter(|it| is_accepted(it))
             .for_each(|it| change(Change::Accept(*it)));
         self.histories
-            .settled(stock, layout, left)
+            .settled(inventory, layout, left)
             .for_each(&mut change);
-        let notes = stock.accepted.iter().rev().skip(MAX_ACCEPTED);
+        let notes = inventory.accepted.iter().rev().skip(MAX_ACCEPTED);
         notes.for_each(|it| change(Change::Drop(*it, Place::Refused)));
 
-        let new = refused.iter().chain(stock.sought.keys()).copied().collect();
-        let surplus = stock.surplus(layout, &new);
+        let new = refused
+            .iter()
+            .chain(inventory.sought.keys())
+            .copied()
+            .collect();
+        let surplus = inventory.surplus(layout, &new);
         for &segment in &surplus {
             actions.push(Action::Report(Report::Discarded(segment)));
             actions.push(Action::Change(Change::Drop(segment, Place::Refused)));
@@ -845,9 +859,9 @@ impl Planner {
     }
 
     /// Fetches the missing and the sought segments, and reports those that no member supplies.
-    fn search(&self, primary: &Primary, stock: &Stock, now: Moment) -> Vec<Action> {
-        let missing = stock.missing.iter().map(|it| (*it, Place::Wal, None));
-        let sought = stock
+    fn search(&self, primary: &Primary, inventory: &WalInventory, now: Moment) -> Vec<Action> {
+        let missing = inventory.missing.iter().map(|it| (*it, Place::Wal, None));
+        let sought = inventory
             .sought
             .iter()
             .map(|(it, sum)| (*it, Place::Refused, *sum));
@@ -871,7 +885,7 @@ impl Planner {
             if is_over && !primary.awaits_predecessor {
                 lost.push(segment);
                 ends.push(Action::Change(end));
-            } else if stock.free_bytes > RESERVE_BYTES || to == Place::Refused {
+            } else if inventory.free_bytes > RESERVE_BYTES || to == Place::Refused {
                 let sources = unasked.filter(|(_, can_be_asked)| *can_be_asked);
                 actions.extend(sources.map(|(name, _)| Action::Fetch {
                     segment,
@@ -886,23 +900,28 @@ impl Planner {
     }
 
     /// Offers the inherited segments, and those that are set aside when their time has come.
-    fn offer(&self, primary: &Primary, stock: &Stock, now: Moment) -> Vec<Action> {
+    fn offer(&self, primary: &Primary, inventory: &WalInventory, now: Moment) -> Vec<Action> {
         let refusal = |it: &Segment| self.refusals.get(it);
-        let set_aside: Vec<Action> = (stock.refused.keys())
-            .filter(|it| !stock.inherited.contains(it) && !stock.sought.contains_key(it))
+        let set_aside: Vec<Action> = (inventory.refused.keys())
+            .filter(|it| !inventory.inherited.contains(it) && !inventory.sought.contains_key(it))
             .filter(|it| refusal(it).is_none_or(|it| now >= it.retry.0))
             .map(|it| Action::Offer(*it, Place::Refused))
             .collect();
         if primary.awaits_predecessor
-            || (stock.inherited.is_empty() && stock.histories.is_empty() && set_aside.is_empty())
+            || (inventory.inherited.is_empty()
+                && inventory.histories.is_empty()
+                && set_aside.is_empty())
         {
             return Vec::new();
         }
         match self.round.archiver {
             None => return vec![Action::Ask(Question::Archiver)],
             Some((false, _)) => {
-                let passed = stock.inherited.iter().map(|it| Change::PassToArchiver(*it));
-                let histories = (stock.histories.iter())
+                let passed = inventory
+                    .inherited
+                    .iter()
+                    .map(|it| Change::PassToArchiver(*it));
+                let histories = (inventory.histories.iter())
                     .map(|it| Change::History(*it, HistoryFile::PassedToArchiver));
                 return histories.chain(passed).map(Action::Change).collect();
             }
@@ -911,18 +930,21 @@ impl Planner {
         // While the archive takes nothing, one segment is enough to find out when it does.
         let accepted = self.accepted();
         let is_stale = |it: &Refusal| it.accepted != accepted;
-        let mut refused = stock.inherited.iter().filter_map(refusal);
+        let mut refused = inventory.inherited.iter().filter_map(refusal);
         let is_down = refused.any(|it| it.archived == Archived::Nothing && !is_stale(it));
-        let first = stock.inherited.first();
-        let mut due: Vec<&Segment> = (stock.inherited.iter())
+        let first = inventory.inherited.first();
+        let mut due: Vec<&Segment> = (inventory.inherited.iter())
             .filter(|it| Some(*it) == first || refusal(it).map_or(!is_down, is_stale))
             .collect();
         due.sort_by_key(|it| refusal(it).map(|it| it.at));
-        let mut actions: Vec<_> = (stock.histories.iter().map(|it| Action::OfferHistory(*it)))
-            .chain(due.into_iter().map(|it| Action::Offer(*it, Place::Wal)))
-            .collect();
-        let mut with_archiver = stock.inherited.intersection(&stock.ready);
-        if stock.has_queue && with_archiver.any(|it| refusal(it).is_some()) {
+        let mut actions: Vec<_> = (inventory
+            .histories
+            .iter()
+            .map(|it| Action::OfferHistory(*it)))
+        .chain(due.into_iter().map(|it| Action::Offer(*it, Place::Wal)))
+        .collect();
+        let mut with_archiver = inventory.inherited.intersection(&inventory.ready);
+        if inventory.has_queue && with_archiver.any(|it| refusal(it).is_some()) {
             actions.push(Action::OfferQueued);
         }
         actions.extend(set_aside);
@@ -953,17 +975,20 @@ impl Standby {
 }
 
 /// Sets the same segments aside as the leader. A copy is dropped only when a leader says that the archive has it, because a list may have been lost.
-fn keep_refused(standby: &Standby, stock: &Stock) -> Vec<Action> {
+fn keep_refused(standby: &Standby, inventory: &WalInventory) -> Vec<Action> {
     let Some(last) = &standby.last else {
         return Vec::new();
     };
     let layout = &standby.layout;
-    let copies = stock.refused.keys().filter(|it| last.accepted.contains(it));
-    let notes = stock
+    let copies = inventory
+        .refused
+        .keys()
+        .filter(|it| last.accepted.contains(it));
+    let notes = inventory
         .sought
         .keys()
-        .chain(&stock.accepted)
-        .filter(|it| !stock.refused.contains_key(it));
+        .chain(&inventory.accepted)
+        .filter(|it| !inventory.refused.contains_key(it));
     let dropped = copies
         .chain(notes)
         .map(|it| Change::Drop(*it, Place::Refused));
@@ -971,11 +996,11 @@ fn keep_refused(standby: &Standby, stock: &Stock) -> Vec<Action> {
     let lacked = last
         .refused
         .iter()
-        .filter(|(it, sum)| !stock.has_refused(**it, **sum));
+        .filter(|(it, sum)| !inventory.has_refused(**it, **sum));
     let lacked: BTreeSet<Segment> = lacked.map(|(it, _)| *it).collect();
-    let surplus = stock.surplus(layout, &lacked);
+    let surplus = inventory.surplus(layout, &lacked);
     for &segment in &surplus {
-        if stock.refused.contains_key(&segment) {
+        if inventory.refused.contains_key(&segment) {
             actions.push(Action::Report(Report::Discarded(segment)));
             actions.push(Action::Change(Change::Drop(segment, Place::Refused)));
         } else {
@@ -985,7 +1010,8 @@ fn keep_refused(standby: &Standby, stock: &Stock) -> Vec<Action> {
     for &segment in lacked.difference(&surplus) {
         let is_whole = (layout.locate(segment))
             .is_some_and(|start| standby.replayed.ahead_of(start) >= layout.segment_bytes());
-        let is_here = is_whole && stock.has(segment) && !stock.refused.contains_key(&segment);
+        let is_here =
+            is_whole && inventory.has(segment) && !inventory.refused.contains_key(&segment);
         actions.extend(standby.obtain(segment, Place::Refused, last.refused[&segment], is_here));
     }
     actions

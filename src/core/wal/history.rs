@@ -14,11 +14,11 @@ pub struct Lineage(Vec<(Timeline, Lsn)>);
 
 /// The place where two histories part, according to their history files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Parting {
+pub struct DivergencePoint {
     /// Where the first of them leaves their last common timeline, or `None` if both are still on it.
     pub at: Option<Lsn>,
     /// Each has a timeline of its own under the same number.
-    pub has_twins: bool,
+    pub has_duplicate_timeline: bool,
 }
 
 impl Lineage {
@@ -81,14 +81,14 @@ impl Lineage {
     }
 
     #[must_use]
-    pub fn parting(&self, other: &Lineage) -> Parting {
+    pub fn divergence_point(&self, other: &Lineage) -> DivergencePoint {
         let pairs = self.0.iter().zip(&other.0);
         let common = pairs.take_while(|(mine, theirs)| mine == theirs).count();
         let (mine, theirs) = (&self.0[common..], &other.0[common..]);
         let firsts = mine.first().into_iter().chain(theirs.first());
-        Parting {
+        DivergencePoint {
             at: firsts.map(|(_, begin)| *begin).min(),
-            has_twins: mine
+            has_duplicate_timeline: mine
                 .iter()
                 .any(|(number, _)| theirs.iter().any(|it| it.0 == *number)),
         }
@@ -209,19 +209,25 @@ mod tests {
 
     #[test]
     fn histories_part_where_the_first_leaves_their_last_common_timeline() {
-        let parting = |mine: &Lineage, theirs: &Lineage| {
-            let parting = mine.parting(theirs);
-            (parting.at.map(|at| at.0), parting.has_twins)
+        let divergence_point = |mine: &Lineage, theirs: &Lineage| {
+            let divergence_point = mine.divergence_point(theirs);
+            (
+                divergence_point.at.map(|at| at.0),
+                divergence_point.has_duplicate_timeline,
+            )
         };
         let second = lineage(&[(1, 100)], 2);
-        assert_eq!(parting(&second, &second), (None, false));
-        assert_eq!(parting(&lineage(&[], 1), &second), (Some(100), false));
+        assert_eq!(divergence_point(&second, &second), (None, false));
         assert_eq!(
-            parting(&second, &lineage(&[(1, 150)], 3)),
+            divergence_point(&lineage(&[], 1), &second),
             (Some(100), false)
         );
         assert_eq!(
-            parting(&second, &lineage(&[(1, 90), (2, 200)], 3)),
+            divergence_point(&second, &lineage(&[(1, 150)], 3)),
+            (Some(100), false)
+        );
+        assert_eq!(
+            divergence_point(&second, &lineage(&[(1, 90), (2, 200)], 3)),
             (Some(90), true)
         );
     }

@@ -12,7 +12,7 @@ use crate::types::{Lsn, Segment};
 /// A server's WAL files. Both methods return `None` for a file that is not there.
 pub trait Files {
     /// A value that changes with each write to the file, such as its time of modification.
-    fn edition(&self, file: Segment) -> Option<(i64, i64)>;
+    fn generation(&self, file: Segment) -> Option<(i64, i64)>;
 
     /// A checksum of what the file holds for this stretch, written yet or not.
     fn checksum(&self, file: Segment, stretch: &Range<Lsn>) -> Option<u32>;
@@ -22,8 +22,8 @@ pub trait Files {
 #[derive(Debug, Clone)]
 pub struct Replayed {
     file: Segment,
-    /// The file's edition when it last matched.
-    edition: (i64, i64),
+    /// The file's generation when it last matched.
+    generation: (i64, i64),
     stretch: Range<Lsn>,
     checksum: u32,
 }
@@ -52,11 +52,11 @@ impl Replayed {
             true => layout.segment_before(end)..end,
             false => layout.window(end),
         };
-        let (file, edition) =
-            (layout.files(stretch.start)).find_map(|it| Some((it, files.edition(it)?)))?;
+        let (file, generation) =
+            (layout.files(stretch.start)).find_map(|it| Some((it, files.generation(it)?)))?;
         Some(Replayed {
             file,
-            edition,
+            generation,
             checksum: files.checksum(file, &stretch)?,
             stretch,
         })
@@ -75,7 +75,9 @@ impl Replayed {
     ) -> Result<Option<Replayed>, Overwritten> {
         // A file that is gone has been recycled.
         if let Some(last) = &mut last
-            && let Some(edition) = files.edition(last.file).filter(|it| *it != last.edition)
+            && let Some(generation) = files
+                .generation(last.file)
+                .filter(|it| *it != last.generation)
         {
             if files
                 .checksum(last.file, &last.stretch)
@@ -83,7 +85,7 @@ impl Replayed {
             {
                 return Err(Overwritten);
             }
-            last.edition = edition;
+            last.generation = generation;
         }
         // A server that has just started is still replaying what was remembered for it.
         let is_enough = |it: &Replayed| {
@@ -103,7 +105,7 @@ mod tests {
 
     /// The content of the files of timelines 1 and 2.
     impl Files for [u32; 2] {
-        fn edition(&self, file: Segment) -> Option<(i64, i64)> {
+        fn generation(&self, file: Segment) -> Option<(i64, i64)> {
             Some((self[file.timeline.0 as usize - 1].into(), 0))
         }
 

@@ -11,12 +11,12 @@ use crate::postgres::process::Postmaster;
 use crate::postgres::ready::{self, Readiness};
 use crate::postgres::{
     Settings,
-    directory::{cut, former_primary, left_behind, promotion},
+    directory::{former_primary, left_behind, promotion, receive_stop},
     upgrade::marks,
 };
 use crate::types::{MemberName, PgVersion, Revision, SystemId, Timeline};
 
-use super::server::Server;
+use super::postmaster::Server;
 
 /// The data directory at one moment.
 #[derive(Debug, Clone)]
@@ -47,8 +47,8 @@ pub(in crate::host) struct Files {
     pub(in crate::host) standby: bool,
     /// The standby was told to leave recovery, by this agent or an earlier one.
     pub(in crate::host) promoting: bool,
-    /// The revision of `sync` under which the standby was cut off.
-    pub(in crate::host) cut: Option<Revision>,
+    /// The revision of `sync` under which the standby stopped receiving.
+    pub(in crate::host) receive_stop: Option<Revision>,
     /// The postmaster that runs in this directory.
     pub(in crate::host) postmaster: Option<Postmaster>,
     /// The readiness of the postmaster, or `None` if it is still starting or there is none.
@@ -74,7 +74,7 @@ impl Files {
             opener: None,
             standby: false,
             promoting: false,
-            cut: None,
+            receive_stop: None,
             postmaster: None,
             readiness: None,
         }
@@ -115,7 +115,7 @@ impl Files {
             opener: former_primary::read_opener(data_dir),
             standby: directory::is_standby(data_dir),
             promoting: promotion::is_pending(data_dir),
-            cut: cut::read(data_dir),
+            receive_stop: receive_stop::read(data_dir),
             readiness: look.and_then(|look| runtime.block_on(look)),
             postmaster,
         }

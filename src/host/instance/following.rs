@@ -86,7 +86,7 @@ impl Host {
             && since(restored).is_none_or(|past| past >= MIN_RESET_INTERVAL)
             && self.instance.version().at_least(12)
             && !agent.settings.pause
-            && self.instance.cut().is_none();
+            && self.instance.receive_stop().is_none();
         let differed = is_due && std::mem::take(&mut self.replication.settings_differed);
         if !is_due || self.instance.is_unsettled() || !self.instance.may_have_wrong_upstream() {
             return;

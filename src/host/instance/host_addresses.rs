@@ -1,7 +1,7 @@
 //! Resolves the members' names ahead of time, so that no step of a failover waits for a name server.
 //!
 //! A standby that loses its upstream starts a new WAL receiver at once. No signal ends that process while it resolves the dead member's name, and
-//! both a cut-off and a promotion wait for it. So `primary_conninfo` also has the address (`hostaddr`), which the agent keeps up to date. Before
+//! both a receive stop and a promotion wait for it. So `primary_conninfo` also has the address (`hostaddr`), which the agent keeps up to date. Before
 //! PostgreSQL 13 a change would need a restart, so those versions get only the name.
 
 use std::collections::{BTreeMap, BTreeSet};

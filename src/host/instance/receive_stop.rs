@@ -1,11 +1,11 @@
-//! Cuts the local standby off from its leader, and ends that cut-off (`ha::election::takeover`).
+//! Makes the local standby stop receiving WAL from its leader, and resume (`ha::election::takeover`).
 
 use std::time::Duration;
 
 use crate::clock;
-use crate::ha::observation::{Cut, Outcome, Upstream};
+use crate::ha::observation::{Outcome, ReceiveStop, Upstream};
 use crate::postgres::files::write::FileError;
-use crate::postgres::{directory::cut, promote};
+use crate::postgres::{directory::receive_stop, promote};
 use crate::types::Revision;
 
 use super::Instance;
@@ -13,19 +13,19 @@ use crate::host::{Agent, Host};
 
 /// How often to check for the WAL receiver. PostgreSQL ends it within milliseconds unless the machine is overloaded.
 const RECEIVER_POLL_INTERVAL: Duration = Duration::from_millis(3);
-const CUT_OFF_TIMEOUT: Duration = Duration::from_secs(2);
+const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Instance {
-    /// Returns the standby's cut-off from its leader and whether it has taken effect, or `None` if there is none.
-    pub(in crate::host) fn cut(&self) -> Option<Cut> {
-        let from = self.files.cut?;
+    /// Returns the standby's receive stop from its leader and whether it has taken effect, or `None` if there is none.
+    pub(in crate::host) fn receive_stop(&self) -> Option<ReceiveStop> {
+        let from = self.files.receive_stop?;
         let has_no_upstream = self.follows == Some(Upstream::Nobody);
         let standby = self
             .sample
             .as_ref()
             .is_some_and(|sample| sample.in_recovery);
         let done = has_no_upstream && standby && self.receives_nothing();
-        Some(Cut { from, done })
+        Some(ReceiveStop { from, done })
     }
 
     /// Whether no WAL receiver runs. This uses the process list, because PostgreSQL's own view omits a receiver that is still connecting.
@@ -36,7 +36,11 @@ impl Instance {
 }
 
 impl Host {
-    pub(in crate::host) async fn cut_off(&mut self, agent: &Agent, from: Revision) -> Outcome {
+    pub(in crate::host) async fn stop_receiving(
+        &mut self,
+        agent: &Agent,
+        from: Revision,
+    ) -> Outcome {
         let outcome = self.disconnect_from_leader(agent, from).await;
         if outcome != Outcome::Done {
             tracing::warn!("PostgreSQL may still receive WAL; trying again");
@@ -46,11 +50,11 @@ impl Host {
 
     async fn disconnect_from_leader(&mut self, agent: &Agent, from: Revision) -> Outcome {
         let data_dir = self.instance.plan().effective.settings.data_dir.clone();
-        let limit = agent.budget(CUT_OFF_TIMEOUT);
+        let limit = agent.budget(STOP_TIMEOUT);
         let writing = self
             .instance
             .blocking_worker
-            .run(limit, move || cut::write(&data_dir, from));
+            .run(limit, move || receive_stop::write(&data_dir, from));
         if let Err(error) = flatten(writing.await) {
             tracing::error!("{error}");
             return Outcome::Refused;
@@ -58,7 +62,7 @@ impl Host {
         self.follow(agent, &Upstream::Nobody).await;
         let began = clock::now();
         let mut quiet = 0;
-        while clock::now().since(began) < agent.budget(CUT_OFF_TIMEOUT) {
+        while clock::now().since(began) < agent.budget(STOP_TIMEOUT) {
             tokio::time::sleep(RECEIVER_POLL_INTERVAL).await;
             // Require two checks in a row: a receiver that was already being started with the old settings appears between them.
             quiet = if self.instance.receives_nothing() {
@@ -73,19 +77,19 @@ impl Host {
         Outcome::Unknown
     }
 
-    pub(in crate::host) async fn end_cut(&mut self, agent: &Agent) {
+    pub(in crate::host) async fn resume_receiving(&mut self, agent: &Agent) {
         let data_dir = self.instance.plan().effective.settings.data_dir.clone();
-        let limit = agent.budget(CUT_OFF_TIMEOUT);
+        let limit = agent.budget(STOP_TIMEOUT);
         let removing = self
             .instance
             .blocking_worker
-            .run(limit, move || cut::remove(&data_dir));
+            .run(limit, move || receive_stop::remove(&data_dir));
         if let Err(error) = flatten(removing.await) {
             tracing::error!("{error}");
         }
     }
 
-    /// Publishes at once, for other members, whether this member has lost contact with its leader or is cut off from it, and whose WAL it has.
+    /// Publishes at once, for other members, whether this member has lost contact with its leader or has stopped receiving, and whose WAL it has.
     pub(in crate::host) fn publish_wal_link(&self, agent: &Agent) {
         let (wal_link, suspects) = (agent.memory.wal_link(), agent.memory.suspects().cloned());
         let received = agent.memory.received().cloned();

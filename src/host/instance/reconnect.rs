@@ -95,7 +95,7 @@ impl Host {
 
     fn receiving_standby(&self) -> Option<Standby> {
         let instance = &self.instance;
-        let is_standby = instance.sample.as_ref()?.in_recovery && instance.cut().is_none();
+        let is_standby = instance.sample.as_ref()?.in_recovery && instance.receive_stop().is_none();
         let upstream = address_of(instance.follows.as_ref()?).filter(|_| is_standby)?;
         let plan = instance.plan();
         let replication = &plan.effective.settings.replication;

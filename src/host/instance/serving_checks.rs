@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_that_is_not_there_yet_is_no_ailment() {
+    fn a_directory_that_is_not_there_yet_is_no_failure() {
         let here = tempfile::tempdir().unwrap();
         let missing = here.path().join("data");
         assert_eq!(storage_problem(&checks(&missing, u64::MAX)), None);

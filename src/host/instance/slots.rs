@@ -1,10 +1,10 @@
 //! Reconciles the wanted and the present replication slots at the end of a turn. The statements run in tasks beside the loop, each with a deadline,
 //! so no turn waits for a slot (spec/ha.md §16).
 
+mod consumers;
 mod lost;
 mod unarchived;
 mod users;
-mod waiting;
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,28 +1,28 @@
-//! Tells a leader that is stuck from one that is busy, for [`crate::verdict`].
+//! Tells a leader that is stuck from one that is busy, for [`crate::leader_failure`].
 //!
 //! The time of a commit would be no test, because healthy disks take seconds beside a backup. A server counts as stuck only if nothing that it waits
 //! for does any work. In every doubt it counts as busy, and the longer limits apply. No look writes WAL.
 
 mod database;
 mod device;
-mod pulse;
 mod volumes;
+mod wal_progress;
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use howdah_member::agent::leadership::service::{Finding, Probe};
+use howdah_member::agent::leadership::stall_monitor::{Finding, Probe};
 
 use super::plan::Plan;
 use crate::host::blocking_worker::BlockingWorker;
+use crate::leader_failure::LeaderFailure;
 use crate::postgres::process::{self, Postmaster};
 use crate::types::Moment;
-use crate::verdict::Ailment;
 use database::DatabaseCheck;
-use pulse::{Beat, Pulse};
 use volumes::Volumes;
+use wal_progress::{Beat, WalProgress};
 
 /// What the loop has last seen of the server.
 pub(in crate::host) struct Subject {
@@ -37,7 +37,7 @@ pub(in crate::host) struct Subject {
 pub(in crate::host) struct LocalProbe {
     subject: RefCell<Option<Rc<Subject>>>,
     /// What one look leaves for the next.
-    kept: Cell<(Pulse, Volumes, DatabaseCheck)>,
+    kept: Cell<(WalProgress, Volumes, DatabaseCheck)>,
     /// Makes the trials of a standby. A disk that hangs for good holds up only one thread.
     trials: BlockingWorker,
     disk_hangs_since: Cell<Option<Moment>>,
@@ -70,16 +70,16 @@ impl Probe for LocalProbe {
         let Some(subject) = self.subject() else {
             return Finding::Idle;
         };
-        let (mut pulse, mut volumes, mut database) = self.kept.take();
-        let beat = pulse.take(&subject).await;
+        let (mut wal_progress, mut volumes, mut database) = self.kept.take();
+        let beat = wal_progress.take(&subject).await;
         let refusal = volumes
             .refusal(&subject)
             .await
-            .or(database.ailment(&subject));
-        let stall = stall(beat, &subject, &mut pulse, &mut volumes);
+            .or(database.failure(&subject));
+        let stall = stall(beat, &subject, &mut wal_progress, &mut volumes);
         self.disk_hangs_since.set(volumes.trial_since());
         self.disks_wrote_at.set(volumes.wrote_at());
-        self.kept.set((pulse, volumes, database));
+        self.kept.set((wal_progress, volumes, database));
         refusal.map_or(stall, Finding::Ails)
     }
 
@@ -88,19 +88,25 @@ impl Probe for LocalProbe {
         self.disk_hangs_since.take();
     }
 
-    async fn is_spared(&self, ailment: Ailment) -> bool {
+    async fn is_spared(&self, failure: LeaderFailure) -> bool {
         let Some(subject) = self.subject().filter(|it| it.postmaster.is_some()) else {
             return false;
         };
-        let has_database = ailment != Ailment::DatabaseBroken
+        let has_database = failure != LeaderFailure::DatabaseBroken
             || database::is_broken(subject.plan.clone(), false).await == Some(false);
         has_database
-            && volumes::take_writes(&self.trials, &subject, ailment == Ailment::VolumeFull).await
+            && volumes::take_writes(&self.trials, &subject, failure == LeaderFailure::VolumeFull)
+                .await
     }
 }
 
 /// Judges whether commits stand still.
-fn stall(beat: Beat, subject: &Subject, pulse: &mut Pulse, volumes: &mut Volumes) -> Finding {
+fn stall(
+    beat: Beat,
+    subject: &Subject,
+    wal_progress: &mut WalProgress,
+    volumes: &mut Volumes,
+) -> Finding {
     volumes.read_counters();
     let (suspects, is_wal_awaited, is_silent) = match beat {
         Beat::Unknown => return Finding::Idle,
@@ -129,15 +135,15 @@ fn stall(beat: Beat, subject: &Subject, pulse: &mut Pulse, volumes: &mut Volumes
     }
     if states.contains('D') {
         return match volumes.is_any_hung() {
-            true => Finding::Ails(Ailment::DiskHangs),
+            true => Finding::Ails(LeaderFailure::DiskHangs),
             false => Finding::Busy,
         };
     }
     if is_silent {
-        pulse.ask_on_another_session(subject);
+        wal_progress.ask_on_another_session(subject);
     }
     match is_silent || (is_wal_awaited && states.contains('T') && !states.contains('R')) {
-        true => Finding::Ails(Ailment::ServerHangs),
+        true => Finding::Ails(LeaderFailure::ServerHangs),
         false => Finding::Idle,
     }
 }

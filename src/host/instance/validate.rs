@@ -9,7 +9,7 @@ use crate::config::Dynamic;
 use crate::ha::observation::Upstream;
 use crate::postgres::files::params::Parameters;
 use crate::postgres::files::validate;
-use crate::postgres::files::version_rules::{self, Verdict};
+use crate::postgres::files::version_rules::{self, Validity};
 use crate::postgres::files::write::Recovery;
 use crate::postgres::process::binaries::ToolError;
 use crate::types::{PgVersion, Role};
@@ -101,7 +101,10 @@ impl Host {
                 let mut settings = plan.settings_to_validate(version);
                 // These never reach the files, and the user must hear of them too.
                 for (name, value) in plan.effective.parameters.iter() {
-                    if matches!(version_rules::check(name, value, version), Verdict::Drop(_)) {
+                    if matches!(
+                        version_rules::check(name, value, version),
+                        Validity::Drop(_)
+                    ) {
                         settings.set(name, value);
                     }
                 }

@@ -35,8 +35,8 @@ impl JobContext {
         let control =
             control.filter(|it| it.state == ControlState::ShutDown && it.timeline == timeline)?;
         let wal = LocalWal::of(self.settings(), self.version, &control, timeline);
-        let stock = Spool::at(wal.directory()).stock().ok()?;
-        Some(stock.unarchived(&self.plan.me, &wal, control.redo))
+        let inventory = Spool::at(wal.directory()).inventory().ok()?;
+        Some(inventory.unarchived(&self.plan.me, &wal, control.redo))
     }
 
     /// Archives the WAL up to the shutdown checkpoint when the cluster becomes a standby cluster. The cluster that continues from the archive needs

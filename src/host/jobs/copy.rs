@@ -202,7 +202,7 @@ impl JobContext {
                 &postmaster,
                 Mode::Immediate,
                 limit,
-                SessionShutdown::CutOff,
+                SessionShutdown::Immediate,
                 &mut (),
             )
             .await?;

@@ -60,8 +60,8 @@ impl JobContext {
                 false => self.stop_wal_receiver(&postmaster).await,
             }
         };
-        let (cut, ()) = tokio::join!(cutting, self.notify_citus(Phase::BeforePromote));
-        cut?;
+        let (receive_stop, ()) = tokio::join!(cutting, self.notify_citus(Phase::BeforePromote));
+        receive_stop?;
         // Allow all history files, because the new timeline needs a number that the archive does not have yet.
         write::limit_histories(settings, None)?;
         if let Some((current, reserved)) = self.reserved {

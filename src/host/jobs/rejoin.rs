@@ -8,7 +8,7 @@ use crate::ha::observation::{Divergence, JobEnd, Source, Upstream};
 use crate::host::instance::callbacks::CallbackState;
 use crate::host::instance::plan::{StartAs, address_of};
 use crate::host::job::{Ended, Reporter};
-use crate::postgres::comparison::{self, Server, Verdict};
+use crate::postgres::comparison::{self, Relation, Server};
 use crate::postgres::files::conninfo::Conninfo;
 use crate::postgres::files::write;
 use crate::postgres::rewind::{self, Obstacle, RewindError, RewindRequest};
@@ -48,12 +48,12 @@ impl JobContext {
             },
         };
         let compared = comparison::check(self.settings(), self.version, &address, server).await;
-        let divergence = match compared.verdict {
-            Verdict::Same { reason } => {
+        let divergence = match compared.relation {
+            Relation::Same { reason } => {
                 tracing::info!(leader = %name, "histories agree: {reason}");
                 Divergence::Prefix { of: name }
             }
-            Verdict::Diverged {
+            Relation::Diverged {
                 reason,
                 is_rewindable,
             } => {
@@ -64,7 +64,7 @@ impl JobContext {
                     is_rewindable,
                 }
             }
-            Verdict::Undecided { reason } => {
+            Relation::Undecided { reason } => {
                 bail!("cannot compare histories with {name} yet: {reason}")
             }
         };
@@ -166,7 +166,7 @@ impl JobContext {
                 &postmaster,
                 Mode::Fast,
                 None,
-                SessionShutdown::CutOff,
+                SessionShutdown::Immediate,
                 &mut (),
             )
             .await?;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::backup::options::Address;
 use crate::backup::pgbackrest;
-use crate::backup::repository::scan::Reader;
+use crate::backup::repository::scan::ClusterFacts;
 use crate::backup::restore::choice::{self, Leader};
 use crate::backup::restore::source;
 use crate::backup::task::{REPLICA_METHOD, role};
@@ -92,7 +92,7 @@ impl JobContext {
             );
         }
         let address = Address::of_source(restore, data_dir);
-        let found = source::find(restore, &address, &Reader::default()).await?;
+        let found = source::find(restore, &address, &ClusterFacts::default()).await?;
         // The recovery must know the source's timeline before it passes the place where that begins.
         let timeline = found
             .restore

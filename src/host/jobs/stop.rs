@@ -55,7 +55,7 @@ impl JobContext {
             StopPurpose::LostLease
             | StopPurpose::StoreSilent
             | StopPurpose::CannotLead
-            | StopPurpose::Maintenance => SessionShutdown::CutOff,
+            | StopPurpose::Maintenance => SessionShutdown::Immediate,
         };
         let mut hooks = CheckpointReporter {
             work: self,
@@ -112,7 +112,7 @@ impl JobContext {
                     .map_or(self.drain_timeout, |bound| {
                         self.drain_timeout.min(bound / 4)
                     }),
-                SessionShutdown::CutOff => Duration::ZERO,
+                SessionShutdown::Immediate => Duration::ZERO,
             },
             consumers: time_for_consumers(sessions, bound),
             settles_slots: sessions == SessionShutdown::DrainedForUpgrade
@@ -150,10 +150,10 @@ impl JobContext {
 fn time_for_consumers(sessions: SessionShutdown, bound: Option<Duration>) -> Option<Duration> {
     match (sessions, bound) {
         (SessionShutdown::DrainedForUpgrade, _) => Some(consumers::UPGRADE_CATCH_UP_TIMEOUT),
-        (SessionShutdown::Drained, _) | (SessionShutdown::CutOff, None) => {
+        (SessionShutdown::Drained, _) | (SessionShutdown::Immediate, None) => {
             Some(consumers::STOP_GRACE)
         }
-        (SessionShutdown::CutOff, Some(_)) => None,
+        (SessionShutdown::Immediate, Some(_)) => None,
     }
 }
 
@@ -249,11 +249,11 @@ mod tests {
     #[test]
     fn a_stop_before_the_end_of_the_lease_asks_nobody_first() {
         let left = Some(Duration::from_secs(2));
-        assert_eq!(time_for_consumers(SessionShutdown::CutOff, left), None);
+        assert_eq!(time_for_consumers(SessionShutdown::Immediate, left), None);
         for sessions in [SessionShutdown::Drained, SessionShutdown::DrainedForUpgrade] {
             assert!(time_for_consumers(sessions, left).is_some());
         }
         // A stop without a limit would otherwise wait for a consumer for ever.
-        assert!(time_for_consumers(SessionShutdown::CutOff, None).is_some());
+        assert!(time_for_consumers(SessionShutdown::Immediate, None).is_some());
     }
 }

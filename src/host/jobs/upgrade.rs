@@ -143,15 +143,15 @@ impl JobContext {
     }
 
     /// A copy of this `JobContext` that works on the directory which is to replace the data directory.
-    fn beside(&self) -> JobContext {
-        let mut beside = self.clone();
-        let place = &mut Arc::make_mut(&mut beside.plan).effective.settings;
+    fn in_new_directory(&self) -> JobContext {
+        let mut in_new_directory = self.clone();
+        let place = &mut Arc::make_mut(&mut in_new_directory.plan).effective.settings;
         let staging = Replacement::Upgrade.staging_path(&place.data_dir);
         if place.config_dir == place.data_dir {
             place.config_dir.clone_from(&staging);
         }
         place.data_dir = staging;
-        beside
+        in_new_directory
     }
 
     pub(super) async fn clone_beside(
@@ -160,10 +160,12 @@ impl JobContext {
         because: ReplaceReason,
         reporter: &Reporter,
     ) -> anyhow::Result<Ended> {
-        let beside = self.beside();
-        let copied = beside.copy_from(from, Some(because), reporter).await?;
+        let in_new_directory = self.in_new_directory();
+        let copied = in_new_directory
+            .copy_from(from, Some(because), reporter)
+            .await?;
         // The copy may include the old data that the leader kept from its own upgrade.
-        Replacement::Upgrade.clear_copy(&beside.settings().data_dir)?;
+        Replacement::Upgrade.clear_copy(&in_new_directory.settings().data_dir)?;
         Ok(copied)
     }
 
@@ -174,7 +176,7 @@ impl JobContext {
             .with_binaries_of(from)
             .await?
             .context("the leader did not report its version")?
-            .beside();
+            .in_new_directory();
         let address = address_of(from).ok_or_else(|| anyhow!("the leader has no address"))?;
         let target = Target::remote(
             &address,

@@ -8,13 +8,13 @@ use howdah_member::peers::Address;
 use hyper::Method;
 use tokio::net::{TcpStream, lookup_host};
 
-use crate::ha::observation::{Knock, Observation, Outcome, Position};
+use crate::ha::observation::{Observation, Outcome, Position, PrimaryProbe};
 use crate::host::{Agent, Host};
 use crate::peers::Client;
 use crate::postgres::files::conninfo::Upstream;
 use crate::postgres::wal::records::{self, Kind};
 
-const KNOCK_TIMEOUT: Duration = Duration::from_secs(1);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The addresses of a server, if every one of them refuses a connection.
 async fn refusing(conn_url: &str) -> Option<Vec<SocketAddr>> {
@@ -32,15 +32,15 @@ async fn refusing(conn_url: &str) -> Option<Vec<SocketAddr>> {
 }
 
 impl Host {
-    pub(in crate::host) async fn knock(
+    pub(in crate::host) async fn probe_primary(
         &self,
         agent: &Agent,
         conn_url: &str,
         obs: &Observation,
-    ) -> Knock {
-        let knocking = tokio::time::timeout(agent.budget(KNOCK_TIMEOUT), refusing(conn_url));
-        let Ok(Some(addresses)) = knocking.await else {
-            return Knock::default();
+    ) -> PrimaryProbe {
+        let probing = tokio::time::timeout(agent.budget(PROBE_TIMEOUT), refusing(conn_url));
+        let Ok(Some(addresses)) = probing.await else {
+            return PrimaryProbe::default();
         };
         let last = match obs.postgres.position {
             Some(Position::Standby {
@@ -58,7 +58,7 @@ impl Host {
             }
             Some(Position::Standby { .. } | Position::Primary { .. }) | None => None,
         };
-        Knock {
+        PrimaryProbe {
             is_refused: true,
             is_on_this_host: addresses.iter().all(|it| it.ip().is_loopback()),
             has_shut_down: last.is_some_and(|end| end.last.kind == Kind::ShutdownCheckpoint),

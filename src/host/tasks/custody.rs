@@ -1,4 +1,4 @@
-//! Carries out the plan for unarchived WAL ([`crate::wal::custody`]) on the [spool](crate::postgres::wal::spool). The loop takes stock at the end of
+//! Carries out the plan for unarchived WAL ([`crate::wal::custody`]) on the [spool](crate::postgres::wal::spool). The loop takes inventory at the end of
 //! each turn and hands a duty to the task, which copies, fetches and offers the segments.
 
 use std::collections::BTreeMap;
@@ -21,13 +21,14 @@ use crate::postgres::process::output::in_message;
 use crate::postgres::sql::Target;
 use crate::postgres::wal::content::LocalWal;
 use crate::postgres::wal::spool::{Remote, Spool};
-use crate::postgres::wal::{archive, archiver, beside};
+use crate::postgres::wal::{archive, archiver};
 use crate::support::causes;
+use crate::support::threads::spawn_blocking_with;
 use crate::types::{MemberName, PgState, PgVersion, Segment};
 use crate::view::node::NodeView;
 use crate::wal::custody::{
     self, Action, Archived, Change, Duty, Keeper, Outcome, Place, Planner, Question, Report,
-    Situation, Stock,
+    Situation, WalInventory,
 };
 
 /// How long a command may take for one segment.
@@ -64,7 +65,7 @@ pub(in crate::host) fn start(context: Context) -> Custody {
 }
 
 impl Host {
-    /// Takes stock at the end of a turn. A new primary first inherits its predecessors' WAL, before a checkpoint can remove it.
+    /// Takes inventory at the end of a turn. A new primary first inherits its predecessors' WAL, before a checkpoint can remove it.
     pub(in crate::host) async fn look_after_archive(
         &mut self,
         agent: &mut Agent,
@@ -89,7 +90,7 @@ impl Host {
             version,
             restore_command: None,
         };
-        let Some((timeline, inherits)) = self.custody.keeper.survey(situation) else {
+        let Some((timeline, inherits)) = self.custody.keeper.wanted_inventory(situation) else {
             if !situation.archives {
                 self.custody.orders.send_replace(Some(order));
             }
@@ -99,11 +100,16 @@ impl Host {
         let looking = move |wal: LocalWal| {
             let spool = Spool::at(wal.directory());
             if let Some((me, last)) = heir {
-                spool.apply(&custody::inherit(&me, last.as_ref(), &wal, &spool.stock()?))?;
+                spool.apply(&custody::inherit(
+                    &me,
+                    last.as_ref(),
+                    &wal,
+                    &spool.inventory()?,
+                ))?;
             }
-            std::io::Result::Ok((spool.stock()?, (*wal).clone()))
+            std::io::Result::Ok((spool.inventory()?, (*wal).clone()))
         };
-        let (stock, layout) = match self.with_wal(agent, timeline, looking).await {
+        let (inventory, layout) = match self.with_wal(agent, timeline, looking).await {
             Some(Ok(found)) => found,
             Some(Err(error)) => {
                 return tracing::warn!(
@@ -114,14 +120,14 @@ impl Host {
         };
         let (keeper, leads) = (&mut self.custody.keeper, situation.leads);
         let was_short = keeper.is_short;
-        order.duty = keeper.note(situation, layout, &stock);
+        order.duty = keeper.note(situation, layout, &inventory);
         if let Some(last) = last.filter(|_| keeper.is_short && !was_short) {
             tracing::warn!(
                 "the leader's WAL from {} on is not archived, and this standby has no room to keep all of it: a failover would leave a gap in the archive",
                 last.lsn
             );
         }
-        if order.duty.is_waiting(&stock) {
+        if order.duty.is_waiting(&inventory) {
             agent.wake_by(clock::now() + PREDECESSOR_POLL_INTERVAL);
         }
         if leads {
@@ -213,17 +219,19 @@ impl Round<'_> {
         let duty = &self.order.duty;
         planner.begin_round(duty);
         loop {
-            let stock = match duty {
-                Duty::KeepNothing => Stock::default(),
-                Duty::Keep(_) | Duty::Archive(_) => beside(&self.spool, Spool::measure).await?,
+            let inventory = match duty {
+                Duty::KeepNothing => WalInventory::default(),
+                Duty::Keep(_) | Duty::Archive(_) => {
+                    spawn_blocking_with(&self.spool, Spool::measure).await?
+                }
             };
-            let plan = planner.plan(duty, &stock, clock::now());
+            let plan = planner.plan(duty, &inventory, clock::now());
             if plan.is_empty() {
                 return Ok(());
             }
             for action in plan {
                 let outcome = self
-                    .carry_out(&action, &stock)
+                    .carry_out(&action, &inventory)
                     .await
                     .unwrap_or_else(|error| {
                         self.trouble.get_or_insert(error);
@@ -248,13 +256,17 @@ impl Round<'_> {
         }
     }
 
-    async fn carry_out(&mut self, action: &Action, stock: &Stock) -> anyhow::Result<Outcome> {
+    async fn carry_out(
+        &mut self,
+        action: &Action,
+        inventory: &WalInventory,
+    ) -> anyhow::Result<Outcome> {
         match action {
             Action::Change(change) => {
                 let changes = [change.clone()];
-                beside(&self.spool, move |it| it.apply(&changes)).await?;
+                spawn_blocking_with(&self.spool, move |it| it.apply(&changes)).await?;
                 // The archiver may have given up on a segment that is out of its way since.
-                if matches!(change, Change::Release(it) | Change::SetAside(it) if stock.ready.contains(it))
+                if matches!(change, Change::Release(it) | Change::SetAside(it) if inventory.ready.contains(it))
                 {
                     let settings = self.settings.clone();
                     tokio::task::spawn_blocking(move || archiver::wake(&settings)).await?;
@@ -281,13 +293,14 @@ impl Round<'_> {
                 return self.offer(timeline.history_name(), Place::Wal).await;
             }
             Action::OfferQueued => {
-                let Some(name) = beside(&self.spool, Spool::first_queued).await? else {
+                let Some(name) = spawn_blocking_with(&self.spool, Spool::first_queued).await?
+                else {
                     return Ok(Outcome::Failed);
                 };
                 if let Some(refusal) = self.run_command(&name, Place::Wal).await? {
                     return Err(refusal);
                 }
-                beside(&self.spool, move |it| it.release(&name)).await?;
+                spawn_blocking_with(&self.spool, move |it| it.release(&name)).await?;
             }
             Action::Ask(question) => return self.ask(question).await,
             Action::Report(report) => self.trouble = self.trouble.take().or(log(report).err()),
@@ -322,9 +335,9 @@ impl Round<'_> {
                 ))
             }
             (Question::Backlog(leader), Duty::Keep(standby)) => {
-                let stock = &self.remote(leader).await?.stock;
+                let inventory = &self.remote(leader).await?.inventory;
                 Ok(Outcome::Backlog(
-                    stock.first_unarchived(&standby.layout, standby.replayed),
+                    inventory.first_unarchived(&standby.layout, standby.replayed),
                 ))
             }
             (Question::Backlog(_), _) => Ok(Outcome::Failed),
@@ -423,7 +436,7 @@ impl Round<'_> {
             let is_same = std::fs::read(fetched)? == std::fs::read(own)?;
             std::fs::remove_file(fetched).map(|()| is_same)
         };
-        Ok(match beside(&fetched, comparing).await? {
+        Ok(match spawn_blocking_with(&fetched, comparing).await? {
             // pgBackRest accepts a second copy. It refuses one that it can supply only if another of its repositories fails.
             true if self.command.contains(PROGRAM) => Outcome::Refused(Archived::Unknown),
             true => Outcome::Duplicate,

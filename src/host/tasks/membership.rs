@@ -15,8 +15,8 @@ use crate::ha::is_store_in_use;
 use crate::ha::observation::{FormerStore, Observation};
 use crate::host::log_dedup::LogDedup;
 use crate::postgres::directory::membership;
-use crate::postgres::wal::beside;
 use crate::stores::StoreDisk;
+use crate::support::threads::spawn_blocking_with;
 use crate::tunables::Tunables;
 use crate::types::{MemberName, Moment};
 
@@ -117,7 +117,7 @@ pub(in crate::host) async fn start(
     config: &Config,
     context: Context,
 ) -> (Membership, Option<FormerStore>, StoreCheck) {
-    let found = beside(config, |config| Ok(Record::read(config)))
+    let found = spawn_blocking_with(config, |config| Ok(Record::read(config)))
         .await
         .ok()
         .flatten();
@@ -235,7 +235,7 @@ async fn keep(mut in_force: watch::Receiver<Option<Record>>, context: Context) {
             continue;
         }
         let data_dir = context.settings().data_dir;
-        match beside(&record, move |it| it.write(&data_dir)).await {
+        match spawn_blocking_with(&record, move |it| it.write(&data_dir)).await {
             Ok(()) => written = wanted,
             Err(error)
                 if error.kind() != std::io::ErrorKind::NotFound

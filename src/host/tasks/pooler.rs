@@ -11,10 +11,10 @@ use crate::config::{Config, Secret};
 use crate::host::defaults::raise_mark;
 use crate::postgres::pooler::{ROLE, has_password, provide_role, standbys};
 use crate::postgres::sql::SqlError;
-use crate::postgres::wal::beside;
 use crate::view::node::NodeView;
 
 use super::Context;
+use crate::support::threads::spawn_blocking_with;
 
 /// The delay before a retry after a failure.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
@@ -91,7 +91,8 @@ pub(in crate::host) async fn provide(
             let current = context.settings();
             let provided = match members_left_behind(&context, &password).await {
                 Ok(members) if members.is_empty() => {
-                    let marking = beside(&current.data_dir, move |it| raise_mark(it, adopted));
+                    let marking =
+                        spawn_blocking_with(&current.data_dir, move |it| raise_mark(it, adopted));
                     async {
                         marking.await?;
                         provide_role(&current, &password).await

@@ -185,7 +185,7 @@ impl UpgradeWorker {
 
     async fn abandon(&self, settings: &Settings) {
         let data_dir = settings.data_dir.clone();
-        let abandoning = beside(async move || upgrade::abandon(&data_dir).await);
+        let abandoning = block_on_thread(async move || upgrade::abandon(&data_dir).await);
         if let Err(error) = abandoning.await.and_then(|done| Ok(done?)) {
             tracing::warn!("cannot remove the leftovers of an upgrade: {error}");
         }
@@ -215,7 +215,7 @@ impl UpgradeWorker {
 
     async fn tidy(&self) {
         let data_dir = self.context.settings().data_dir;
-        let tidying = beside(async move || upgrade::tidy(&data_dir));
+        let tidying = block_on_thread(async move || upgrade::tidy(&data_dir));
         if let Err(error) = tidying.await.and_then(|done| Ok(done?)) {
             tracing::warn!("cannot remove the data that an upgrade replaced: {error}");
         }
@@ -223,7 +223,7 @@ impl UpgradeWorker {
 }
 
 /// Runs `work` on a separate thread. A directory may have very many files, and the current thread also runs the loop.
-async fn beside<T: Send + 'static>(
+async fn block_on_thread<T: Send + 'static>(
     work: impl AsyncFnOnce() -> T + Send + 'static,
 ) -> anyhow::Result<T> {
     let runtime = Handle::current();

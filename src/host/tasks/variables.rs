@@ -18,12 +18,12 @@ use crate::host::log_dedup::LogDedup;
 use crate::postgres::files::conninfo::Upstream;
 use crate::postgres::files::validate;
 use crate::postgres::sql::Target;
-use crate::postgres::wal::beside;
 use crate::postgres::{Settings, application};
 use crate::stores::{Document, Expect, Freshness, Refusal, Store, Write};
 use crate::types::PgState;
 use crate::view::node::NodeView;
 
+use crate::support::threads::spawn_blocking_with;
 use record::Record;
 
 const START_TIMEOUT: Duration = Duration::from_secs(5);
@@ -67,7 +67,7 @@ impl Variables {
         server: &Settings,
         store: Store,
     ) -> Variables {
-        let reading = beside(config, |config| {
+        let reading = spawn_blocking_with(config, |config| {
             let follows = config.production.is_some()
                 && Release::of_data(&config.postgresql.data_dir).is_some();
             Ok(Record::read(config).filter(|_| follows))
@@ -213,7 +213,9 @@ impl Variables {
             return;
         }
         let record = self.done.clone();
-        match beside(&self.config.postgresql.data_dir, move |it| record.write(it)).await {
+        match spawn_blocking_with(&self.config.postgresql.data_dir, move |it| record.write(it))
+            .await
+        {
             // Data that is being replaced gets the record when its server has started.
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
                 tracing::warn!(

@@ -63,8 +63,8 @@ impl Agent {
                 );
                 obs.tried.step_down = Some(self.peers.ask_to_step_down(&member, limit).await);
             }
-            Step::Knock { conn_url } => {
-                obs.tried.knock = Some(server.knock(self, &conn_url, obs).await)
+            Step::ProbePrimary { conn_url } => {
+                obs.tried.primary_probe = Some(server.probe_primary(self, &conn_url, obs).await)
             }
             Step::RereadStore => {
                 obs.store = self.load(server, Freshness::Latest).await;
@@ -78,18 +78,18 @@ impl Agent {
                 tracing::warn!("{why}");
                 self.acquire(server, obs, Grant::TakeOver, why).await;
             }
-            Step::CutOff { from } => {
+            Step::StopReceiving { from } => {
                 tracing::warn!("{why}");
-                obs.tried.cut_off = Some(server.cut_off(self, from).await);
-                // The other members' answers predate the cut-off, so they are out of date.
+                obs.tried.stop_receiving = Some(server.stop_receiving(self, from).await);
+                // The other members' answers predate the receive stop, so they are out of date.
                 obs.peers = None;
                 obs.postgres = self.observe_postgres(server).await;
             }
-            Step::EndCut => {
-                server.end_cut(self).await;
+            Step::ResumeReceiving => {
+                server.resume_receiving(self).await;
                 obs.postgres = self.observe_postgres(server).await;
-                if obs.postgres.cut.is_some() {
-                    obs.tried.cut_off = Some(Outcome::Refused);
+                if obs.postgres.receive_stop.is_some() {
+                    obs.tried.stop_receiving = Some(Outcome::Refused);
                 }
             }
             Step::Release { publish } => self.release(server, publish, why, obs).await,
@@ -445,13 +445,13 @@ impl Agent {
             return;
         };
         let reply = match write {
-            Write::ClaimInitialize => {
-                let claim = self.store.put(Document::Initialize, "", Expect::Absent);
-                let reply = self.bounded(claim).await;
+            Write::LockInitialize => {
+                let lock = self.store.put(Document::Initialize, "", Expect::Absent);
+                let reply = self.bounded(lock).await;
                 self.note("claim the initialize key", &reply);
                 let outcome = outcome(&reply);
                 if let dcs::Write::Done(revision) = reply {
-                    obs.tried.claimed = Some(revision);
+                    obs.tried.initialize_lock = Some(revision);
                 }
                 outcome
             }
@@ -459,7 +459,7 @@ impl Agent {
                 let expect = Expect::unchanged(cluster.initialize_revision);
                 self.put(Document::Initialize, id.as_str(), expect).await
             }
-            Write::WithdrawClaim(revision) => {
+            Write::UnlockInitialize(revision) => {
                 let expect = Expect::At(revision);
                 let reply = self
                     .bounded(self.store.delete(Document::Initialize, expect))

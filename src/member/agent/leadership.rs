@@ -11,7 +11,7 @@ pub mod leftover;
 pub mod lifeline;
 pub mod members_lease;
 pub mod peer_heartbeat;
-pub mod service;
+pub mod stall_monitor;
 mod watchdog;
 
 use tokio::sync::watch;

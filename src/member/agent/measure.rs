@@ -24,8 +24,12 @@ impl Agent {
             }
             Some(Position::Standby { .. }) if !leads && self.memory.suspects().is_some() => {
                 let silence = self.monitors.leader.silence();
-                let ails = self.monitors.leader.verdict().map(|(_, it)| it.since);
-                self.outage.leaderless_since = silence.map(|silence| silence.since).or(ails);
+                let fails_since = self
+                    .monitors
+                    .leader
+                    .failure_report()
+                    .map(|(_, it)| it.since);
+                self.outage.leaderless_since = silence.map(|silence| silence.since).or(fails_since);
             }
             Some(Position::Standby { .. }) if leads || unlocked => {
                 // A standby leader is not promoted while its cluster is a standby cluster, so there is nothing to measure.

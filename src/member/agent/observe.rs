@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::agent::server::{Notice, Readiness, Server, Sighting};
+use crate::agent::server::{DirectoryProbe, Notice, Readiness, Server};
 use crate::clock;
 use crate::ha::Why;
 use crate::ha::decision::{Job, StopPurpose};
@@ -26,24 +26,28 @@ impl Agent {
     /// Observes the current state of the local PostgreSQL.
     pub(crate) async fn observe_postgres(&mut self, server: &mut impl Server) -> Local {
         server.lifecycle().bootstrapping = matches!(self.job.running(), Some(Job::Bootstrap));
-        let sighting = server.look(self).await;
-        let process = self.observe_process(server, sighting).await;
+        let probe_directory = server.look(self).await;
+        let process = self.observe_process(server, probe_directory).await;
         let local = server.describe(self, process).await;
-        self.is_cut_off = local.cut.is_some();
+        self.has_stopped_receiving = local.receive_stop.is_some();
         let seen = state_of(process, server.lifecycle().start_failed);
         Local {
-            role: self.observe_role(&local, sighting),
+            role: self.observe_role(&local, probe_directory),
             state: state_during(self.job.running(), seen),
             divergence: self.divergence.clone(),
             ..local
         }
     }
 
-    async fn observe_process(&mut self, server: &mut impl Server, sighting: Sighting) -> Process {
-        if !sighting.has_postmaster {
+    async fn observe_process(
+        &mut self,
+        server: &mut impl Server,
+        probe_directory: DirectoryProbe,
+    ) -> Process {
+        if !probe_directory.has_postmaster {
             if self.job.running().is_none() {
                 server.notify(self, Notice::NotRunning);
-                return self.down(server, sighting).await;
+                return self.down(server, probe_directory).await;
             }
             return Process::Down {
                 crashed: server.lifecycle().crashed,
@@ -59,11 +63,11 @@ impl Agent {
             )
         );
         let members_lease = &self.monitors.members_lease;
-        match sighting.readiness {
+        match probe_directory.readiness {
             None => server.lifecycle().starting(),
             Some(Readiness::Exited) => {
                 server.forget_postmaster();
-                self.down(server, sighting).await
+                self.down(server, probe_directory).await
             }
             Some(Readiness::Stopping | Readiness::Standby) => {
                 server.disconnect();
@@ -105,8 +109,8 @@ impl Agent {
 
     /// Returns the process state when there is no postmaster. Its leftover processes may still write, so the server counts as up until they have
     /// exited or have been killed. A killed process cannot exit while it waits for the disk.
-    async fn down(&mut self, server: &mut impl Server, sighting: Sighting) -> Process {
-        if !sighting.seen {
+    async fn down(&mut self, server: &mut impl Server, probe_directory: DirectoryProbe) -> Process {
+        if !probe_directory.seen {
             // The disk has not answered yet, so a server left by an earlier agent may be running.
             return Process::Up;
         }
@@ -119,12 +123,12 @@ impl Agent {
         }
     }
 
-    fn observe_role(&mut self, local: &Local, sighting: Sighting) -> Role {
+    fn observe_role(&mut self, local: &Local, probe_directory: DirectoryProbe) -> Role {
         let role = match (&local.directory, local.process, &local.position) {
             (Directory::Empty | Directory::Inaccessible(_), _, _) => Role::Uninitialized,
             (_, Process::Up, Some(Position::Primary { .. })) => Role::Primary,
             (_, Process::Up, Some(Position::Standby { .. }) | None)
-                if self.job.is_promoting() || sighting.promoting =>
+                if self.job.is_promoting() || probe_directory.promoting =>
             {
                 Role::Promoted
             }

@@ -179,7 +179,7 @@ impl Agent {
             }
             *obs = self.observation(server, store).await;
             if !is_made {
-                // The store has failed the first step of a claim.
+                // The store has failed the first step of the check.
                 obs.tried.acquire = Some(Outcome::Unknown);
                 return;
             }

@@ -13,8 +13,8 @@ use crate::cluster::{Cluster, Initialize, Member};
 use crate::dcs::{Freshness, wakeup};
 use crate::ha::observation::{Heard, Listed, Observation, Process, StoreView, Tried};
 use crate::ha::{self, Step};
+use crate::leader_failure::{FailureReports, LEASE_RESERVE};
 use crate::types::Moment;
-use crate::verdict::{LEASE_RESERVE, Verdicts};
 
 use super::act::Next;
 use super::announce::Attempt;
@@ -48,7 +48,7 @@ enum Wake<C> {
     Command(C),
     /// None of the other members answers any more.
     Silence,
-    /// The leader has fallen silent or answers again, or a verdict, its container's state or the members' lease has changed.
+    /// The leader has fallen silent or answers again, or a failure report, its container's state or the members' lease has changed.
     Monitor,
 }
 
@@ -106,7 +106,7 @@ impl Agent {
             () = self.job.changed() => Wake::Job,
             () = self.monitors.peers.fell_silent() => Wake::Silence,
             () = self.monitors.leader.changed() => Wake::Monitor,
-            () = self.monitors.service.changed() => Wake::Monitor,
+            () = self.monitors.stall.changed() => Wake::Monitor,
             () = self.monitors.lifeline.changed() => Wake::Monitor,
             () = self.monitors.members_lease.changed() => Wake::Monitor,
             Some(command) = commands.recv() => Wake::Command(command),
@@ -214,7 +214,7 @@ impl Agent {
     ) -> Result<F::Output, Duration> {
         let began = clock::now();
         let makes_way = async {
-            self.monitors.service.makes_way().await;
+            self.monitors.stall.makes_way().await;
             self.serve_until()
                 .is_some_and(|end| end > clock::now() + LEASE_RESERVE)
         };
@@ -324,15 +324,15 @@ impl Agent {
             .last_cluster
             .as_ref()
             .is_some_and(|cluster| !cluster.is_unlocked());
-        // A take-over is refused if it rests on an outdated read, but a cut-off would end on one that is older than the cut. A copy that never
+        // A take-over is refused if it rests on an outdated read, but a receive stop would end on one that is older than the stop. A copy that never
         // goes back is therefore enough, and saves each of these turns its round trips.
         let is_taking_over = self.monitors.leader.silence().is_some()
-            || self.monitors.leader.verdict().is_some()
-            || self.is_cut_off
+            || self.monitors.leader.failure_report().is_some()
+            || self.has_stopped_receiving
             || self.has_leader_container_ended();
         let alarmed = (is_taking_over && !self.store.has_ordered_copy())
             || self.monitors.members_lease.is_frozen()
-            || self.memory.closed_edition().is_none();
+            || self.memory.closed_generation().is_none();
         let is_watched = !self.monitors.peers.is_silent() && !self.store_health.refuses;
         let freshness = if (leading || led) && is_watched && !alarmed {
             Freshness::Recent
@@ -369,9 +369,9 @@ impl Agent {
             obs.failsafe = self.failsafe_view(obs.now);
             obs.heard = self.heard(server);
             obs.silence = self.monitors.leader.silence();
-            obs.verdicts = Verdicts {
-                own: self.monitors.service.verdict(),
-                leader: self.monitors.leader.verdict(),
+            obs.failure_reports = FailureReports {
+                own: self.monitors.stall.failure_report(),
+                leader: self.monitors.leader.failure_report(),
             };
             obs.death = self.monitors.lifeline.death();
             self.monitors.members_lease.observe(&mut obs);
@@ -383,7 +383,7 @@ impl Agent {
             server.notify(self, Notice::Decided);
             self.monitors
                 .members_lease
-                .close(self.memory.closed_edition());
+                .close(self.memory.closed_generation());
             why = decision.why;
             // Only the last decision's wake-up time counts, because a renewal that was due has been made by then.
             wake_at = decision.wake_at;
@@ -463,7 +463,7 @@ impl Agent {
             })
         });
         self.monitors.leader.listen_to(leader);
-        self.monitors.service.set_limit(ha::stall_limit(obs));
+        self.monitors.stall.set_limit(ha::stall_limit(obs));
         if let Some(cluster) = obs.cluster() {
             // Patroni closes each connection, so a measurement would show the time of a handshake.
             let others = cluster
@@ -507,7 +507,7 @@ impl Agent {
             .fast_failover_timeout
             .filter(|_| self.store.guarantees_full_ttl());
         let (now, job) = (clock::now(), self.job.view());
-        let vitals = server.vitals(self);
+        let check_results = server.check_results(self);
         Observation {
             me: self.me.clone(),
             now,
@@ -519,7 +519,7 @@ impl Agent {
             tried: Tried::default(),
             postgres,
             job,
-            job_stalled_since: vitals.job_stalled_since,
+            job_stalled_since: check_results.job_stalled_since,
             peers: None,
             listed: match self.roll {
                 Some(_) => Listed::NotAsked,
@@ -541,10 +541,10 @@ impl Agent {
             failsafe: self.failsafe_view(clock::now()),
             heard: self.heard(server),
             agent_since: self.started,
-            serving_problem: vitals.serving_problem,
-            disk_hangs_since: vitals.disk_hangs_since,
+            serving_problem: check_results.serving_problem,
+            disk_hangs_since: check_results.disk_hangs_since,
             silence: self.monitors.leader.silence(),
-            verdicts: Verdicts::default(),
+            failure_reports: FailureReports::default(),
             death: self.monitors.lifeline.death(),
             holder: ha::ledger::HolderView::default(),
             grant: None,

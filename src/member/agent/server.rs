@@ -11,7 +11,9 @@ use crate::agent::job::Assignment;
 use crate::cluster::{Cluster, History, Member, Status};
 use crate::ha::Why;
 use crate::ha::decision::Job;
-use crate::ha::observation::{Knock, Local, Observation, Outcome, Process, StandbyNames, Upstream};
+use crate::ha::observation::{
+    Local, Observation, Outcome, PrimaryProbe, Process, StandbyNames, Upstream,
+};
 use crate::types::{Lsn, MemberName, Moment, PgState, Revision, Role, Timeline};
 
 #[expect(async_fn_in_trait, reason = "the loop stays on one thread")]
@@ -34,7 +36,7 @@ pub trait Server {
 
     fn lifecycle(&mut self) -> &mut Lifecycle;
     /// Reads the data directory and finds the postmaster, and tells [`Server::lifecycle`] if that has changed.
-    async fn look(&mut self, agent: &mut Agent) -> Sighting;
+    async fn look(&mut self, agent: &mut Agent) -> DirectoryProbe;
     /// Forgets the postmaster, which is gone, and everything that it had reported.
     fn forget_postmaster(&mut self);
     /// Whether the postmaster is suspended by SIGSTOP.
@@ -45,7 +47,7 @@ pub trait Server {
     fn disconnect(&mut self);
     /// Reports what the last look and the last sample have found. The loop replaces `role`, `state` and `divergence`.
     async fn describe(&mut self, agent: &mut Agent, process: Process) -> Local;
-    fn vitals(&mut self, agent: &mut Agent) -> Vitals;
+    fn check_results(&mut self, agent: &mut Agent) -> CheckResults;
     /// When this server was last seen to receive a message from a standby's WAL receiver.
     fn standbys_heard(&self) -> Option<Moment>;
 
@@ -64,11 +66,11 @@ pub trait Server {
     async fn record_membership(&mut self, agent: &Agent);
     /// Lets clients write, if the last decision allows it.
     async fn open_to_clients(&mut self, agent: &Agent);
-    /// Writes the marker file, rewrites the configuration, and waits for the WAL receiver to exit. Members that learn of the cut-off rely on all
+    /// Writes the marker file, rewrites the configuration, and waits for the WAL receiver to exit. Members that learn of the receive stop rely on all
     /// three.
-    async fn cut_off(&mut self, agent: &mut Agent, from: Revision) -> Outcome;
-    /// Removes the cut-off's marker file. The core then chooses the upstream again.
-    async fn end_cut(&mut self, agent: &Agent);
+    async fn stop_receiving(&mut self, agent: &mut Agent, from: Revision) -> Outcome;
+    /// Removes the receive stop's marker file. The core then chooses the upstream again.
+    async fn resume_receiving(&mut self, agent: &Agent);
     /// Ends the leftover processes of a dead postmaster. Returns `false` if that takes too long.
     async fn kill_leftovers(&mut self, agent: &Agent) -> bool;
     /// Kills all remaining processes of PostgreSQL. Returns `true` if none of them can run its own code any more.
@@ -76,7 +78,12 @@ pub trait Server {
     /// Puts the data from before an upgrade back in place. Returns whether it did.
     async fn undo_upgrade(&mut self, agent: &Agent) -> bool;
     /// Looks for signs that the primary at this address has stopped.
-    async fn knock(&mut self, agent: &Agent, conn_url: &str, obs: &Observation) -> Knock;
+    async fn probe_primary(
+        &mut self,
+        agent: &Agent,
+        conn_url: &str,
+        obs: &Observation,
+    ) -> PrimaryProbe;
 
     /// The dynamic configuration in force, as the store holds it.
     fn config_text(&self) -> String;
@@ -161,7 +168,7 @@ pub enum Notice<'a> {
 
 /// What a look at the data directory has found.
 #[derive(Debug, Clone, Copy)]
-pub struct Sighting {
+pub struct DirectoryProbe {
     /// The disk has answered at least once.
     pub seen: bool,
     pub has_postmaster: bool,
@@ -195,7 +202,7 @@ pub struct SampleError {
 
 /// The fields of [`Observation`] that checks beside the loop supply.
 #[derive(Debug, Clone, Default)]
-pub struct Vitals {
+pub struct CheckResults {
     pub job_stalled_since: Option<Moment>,
     pub serving_problem: Option<String>,
     pub disk_hangs_since: Option<Moment>,

@@ -1,11 +1,11 @@
 //! What the two routes need beyond a copy.
 
-use super::{Database, Here, LIVE, LOGICAL, PHYSICAL, Survey, Way, listed};
+use super::{Database, Here, LIVE, LOGICAL, PHYSICAL, SourceInventory, Way, listed};
 use crate::postgres::process::binaries::{self, ChildKind};
 use crate::relations::{self, IS_USERS};
 use crate::{CONTROL_DATABASE, Source, fence};
 
-impl Survey {
+impl SourceInventory {
     pub(super) async fn check_routes(
         &mut self,
         here: &Here<'_>,

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{ALL_WAYS, IMPORT, LOGICAL, PHYSICAL, Survey, Way, listed};
+use super::{ALL_WAYS, IMPORT, LOGICAL, PHYSICAL, SourceInventory, Way, listed};
 use crate::config::limits;
 use crate::server_settings::{self, Kind, Setting};
 
@@ -14,7 +14,7 @@ const CARRIED: [&str; 4] = [
     "default_text_search_config",
 ];
 
-impl Survey {
+impl SourceInventory {
     /// The source's settings that the new cluster takes over in this way.
     #[must_use]
     pub fn parameters(&self, way: Way) -> BTreeMap<String, String> {

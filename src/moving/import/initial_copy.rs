@@ -8,7 +8,7 @@ use howdah_member::task::MemberView;
 
 use super::NewCluster;
 use super::configuration::Findings;
-use crate::check::{self, Here, Survey};
+use crate::check::{self, Here, SourceInventory};
 use crate::config::import::Import;
 use crate::moving::{Move, Route};
 use crate::postgres::files::conninfo::Upstream;
@@ -122,17 +122,17 @@ impl NewCluster<'_> {
                 is_production: true,
                 name: Some(&record.name),
             };
-            let survey = Survey::take(
+            let inventory = SourceInventory::take(
                 Tools::connect(&import.from, settings).await?,
                 &import.databases,
                 &here,
                 &[way],
             )
             .await?;
-            survey.approve(way)?;
-            anyhow::Ok(survey)
+            inventory.approve(way)?;
+            anyhow::Ok(inventory)
         };
-        let survey = checked
+        let inventory = checked
             .await
             .with_context(|| format!("move from {} by the physical route", import.from))?;
         let source = Source::new(&import.from)?;
@@ -167,7 +167,7 @@ impl NewCluster<'_> {
         };
         let ended = self.guarding(&source, import, name, copy).await?;
         let findings = Findings {
-            parameters: survey.parameters(way),
+            parameters: inventory.parameters(way),
             record: Some(record),
         };
         Ok((ended, findings))

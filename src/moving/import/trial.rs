@@ -8,7 +8,7 @@ use anyhow::{Context as _, bail};
 use serde_json::Value;
 
 use super::{DEFAULT_DATABASE, Importer};
-use crate::check::{DUMPS, Extension, Survey};
+use crate::check::{DUMPS, Extension, SourceInventory};
 use crate::config::extensions;
 use crate::postgres::files::validate;
 use crate::postgres::process::binaries;
@@ -22,10 +22,14 @@ const SUPERUSER: &str = "howdah_trial";
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 const START_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Adds what the trial finds to the survey, or that it could not be made.
-pub async fn load_schemas(survey: &mut Survey, settings: &Settings, version: PgVersion) {
-    if let Err(error) = Box::pin(on_scratch_server(survey, settings, version)).await {
-        survey.note(
+/// Adds what the trial finds to the inventory, or that it could not be made.
+pub async fn load_schemas(
+    inventory: &mut SourceInventory,
+    settings: &Settings,
+    version: PgVersion,
+) {
+    if let Err(error) = Box::pin(on_scratch_server(inventory, settings, version)).await {
+        inventory.note(
             DUMPS,
             format!(
                 "the schema was not loaded on trial: {}",
@@ -36,7 +40,7 @@ pub async fn load_schemas(survey: &mut Survey, settings: &Settings, version: PgV
 }
 
 async fn on_scratch_server(
-    survey: &mut Survey,
+    inventory: &mut SourceInventory,
     settings: &Settings,
     version: PgVersion,
 ) -> anyhow::Result<()> {
@@ -70,10 +74,10 @@ async fn on_scratch_server(
     scratch::confine(server.arg("-F"), &scratch);
     server
         .args(copies::quiet(version))
-        .args(options(survey, &scratch).await);
+        .args(options(inventory, &scratch).await);
     let mut server = ScratchServer::new(&scratch, binaries::run(server));
     let loaded = match server
-        .during(load(survey, &scratch, version, directory.path()))
+        .during(load(inventory, &scratch, version, directory.path()))
         .await
     {
         Ok(loaded) => loaded,
@@ -84,14 +88,14 @@ async fn on_scratch_server(
 }
 
 /// The settings that the check asks the user to give the members.
-async fn options(survey: &Survey, scratch: &Settings) -> Vec<String> {
-    let names = Value::from_iter(survey.extensions.iter().map(|it| it.name.as_str()));
+async fn options(inventory: &SourceInventory, scratch: &Settings) -> Vec<String> {
+    let names = Value::from_iter(inventory.extensions.iter().map(|it| it.name.as_str()));
     let needed = extensions::read(&names)
         .0
         .into_iter()
         .filter_map(|it| it.library);
     let mut libraries = Vec::new();
-    for library in survey
+    for library in inventory
         .preloaded()
         .split(',')
         .map(str::trim)
@@ -105,14 +109,14 @@ async fn options(survey: &Survey, scratch: &Settings) -> Vec<String> {
             libraries.push(library);
         }
     }
-    let cron = survey.extensions.iter().find(|it| it.name == "pg_cron");
+    let cron = inventory.extensions.iter().find(|it| it.name == "pg_cron");
     let mut options = vec![format!(
         "--shared_preload_libraries={}",
         libraries.join(",")
     )];
     options.extend(cron.map(|it| format!("--cron.database_name={}", it.database)));
     options.extend(
-        survey
+        inventory
             .parameters(None)
             .get("max_locks_per_transaction")
             .map(|it| format!("--max_locks_per_transaction={it}")),
@@ -121,7 +125,7 @@ async fn options(survey: &Survey, scratch: &Settings) -> Vec<String> {
 }
 
 async fn load(
-    survey: &mut Survey,
+    inventory: &mut SourceInventory,
     inside: &Settings,
     version: PgVersion,
     dumps: &Path,
@@ -136,9 +140,9 @@ async fn load(
     tokio::time::timeout(START_TIMEOUT, started)
         .await
         .context("the scratch server does not start")?;
-    note_versions(survey, inside).await?;
+    note_versions(inventory, inside).await?;
     let importer = Importer {
-        survey,
+        inventory,
         inside,
         version,
         jobs: 1,
@@ -146,7 +150,7 @@ async fn load(
     };
     importer.roles().await.context("copy the roles")?;
     let mut failures = Vec::new();
-    for (number, database) in survey.databases(None).into_iter().enumerate() {
+    for (number, database) in inventory.databases(None).into_iter().enumerate() {
         if let Err(error) = importer
             .database(&database, &dumps.join(number.to_string()), None)
             .await
@@ -156,26 +160,26 @@ async fn load(
     }
     for (name, why) in failures {
         match why.contains("timeout") {
-            true => survey.note(DUMPS, format!("the database {name} was not loaded on trial, because a client holds a lock: {why}")),
-            false => survey.block(DUMPS, format!("the schema of the database {name} does not load here, so change it at the source first: {why}")),
+            true => inventory.note(DUMPS, format!("the database {name} was not loaded on trial, because a client holds a lock: {why}")),
+            false => inventory.block(DUMPS, format!("the schema of the database {name} does not load here, so change it at the source first: {why}")),
         }
     }
     Ok(())
 }
 
 /// A dump creates each extension in this member's version, whose tables may not take the source's rows.
-async fn note_versions(survey: &mut Survey, inside: &Settings) -> anyhow::Result<()> {
+async fn note_versions(inventory: &mut SourceInventory, inside: &Settings) -> anyhow::Result<()> {
     let session = provision::session(inside, DEFAULT_DATABASE).await?;
     let other = "SELECT default_version FROM pg_available_extensions WHERE name = $1::text AND default_version <> $2";
     for Extension {
         database,
         name,
         version,
-    } in survey.extensions.clone()
+    } in inventory.extensions.clone()
     {
         for row in session.query(other, &[&name, &version]).await? {
             let ours: &str = row.get(0);
-            survey.note(DUMPS, format!("the extension {name} has the version {version} in the database {database}, and gets {ours} here; if the two are not compatible, update it at the source first"));
+            inventory.note(DUMPS, format!("the extension {name} has the version {version} in the database {database}, and gets {ours} here; if the two are not compatible, update it at the source first"));
         }
     }
     Ok(())

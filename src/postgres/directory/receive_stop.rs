@@ -1,6 +1,6 @@
-//! The marker file of a standby that is cut off from its leader until the synchronous state has a new revision (`ha::election::takeover`).
+//! The marker file of a standby that has stopped receiving from its leader until the synchronous state has a new revision (`ha::election::takeover`).
 //!
-//! Other members rely on the cut, so the marker must outlive the agent, the server and the container. It is written both in the data directory, which
+//! Other members rely on that, so the marker must outlive the agent, the server and the container. It is written both in the data directory, which
 //! may be a volume, and beside it, because the directory may be replaced.
 
 use std::fs;
@@ -22,7 +22,7 @@ fn places(data_dir: &Path) -> [PathBuf; 2] {
     ]
 }
 
-/// Durably records the revision of `sync` at which the standby was cut off.
+/// Durably records the revision of `sync` at which the standby stopped receiving.
 ///
 /// # Errors
 /// Fails if the data directory cannot be written to. A failure beside it is ignored, because the agent may lack permission there.
@@ -44,7 +44,7 @@ fn leave(mark: &Path, from: Revision) -> Result<(), FileError> {
         .map_err(FileError::wrap("write", mark))
 }
 
-/// The revision in the marker, if any. An unreadable marker is ignored: it was never completed, so the cut was never announced.
+/// The revision in the marker, if any. An unreadable marker is ignored: it was never completed, so the stop was never announced.
 #[must_use]
 pub fn read(data_dir: &Path) -> Option<Revision> {
     let revision = |mark: &PathBuf| fs::read_to_string(mark).ok()?.parse().ok();

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::config::limits::SLOTS;
 use crate::control::Limits;
 use crate::files::quantity;
-use crate::files::version_rules::{self, Problem, Verdict};
+use crate::files::version_rules::{self, Problem, Validity};
 use crate::slots::SYNCHRONIZED_STANDBY_SLOTS;
 use crate::types::PgVersion;
 pub use recovery::{
@@ -390,16 +390,16 @@ fn add_ordinary(
             false => name,
         };
         match version_rules::check(name, value, inputs.version) {
-            Verdict::Keep => parameters.set(name, value),
-            Verdict::Clamp { value, problem } => {
+            Validity::Keep => parameters.set(name, value),
+            Validity::Clamp { value, problem } => {
                 parameters.set(name, value);
                 problems.push(problem);
             }
-            Verdict::Drop(problem) => problems.push(problem),
-            Verdict::NoRule if name.contains('.') || is_known(inputs.known_names, name) => {
+            Validity::Drop(problem) => problems.push(problem),
+            Validity::NoRule if name.contains('.') || is_known(inputs.known_names, name) => {
                 parameters.set(name, value)
             }
-            Verdict::NoRule => problems.push(Problem::Unexpected {
+            Validity::NoRule => problems.push(Problem::Unexpected {
                 name: name.to_owned(),
                 value: value.to_owned(),
             }),

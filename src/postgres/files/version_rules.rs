@@ -45,7 +45,7 @@ type Rules = HashMap<String, Vec<Rule>>;
 
 /// The result of checking a value.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Verdict {
+pub enum Validity {
     /// Write it as it is.
     Keep,
     /// Write this bare number (in the rule's unit) instead.
@@ -99,13 +99,13 @@ pub enum Problem {
 
 /// Checks the value of one ordinary setting.
 #[must_use]
-pub fn check(name: &str, value: &str, version: PgVersion) -> Verdict {
+pub fn check(name: &str, value: &str, version: PgVersion) -> Validity {
     judge(&tables().0, name, value, version)
 }
 
 /// Checks the value of one recovery setting. `version` is the data directory's major.
 #[must_use]
-pub fn check_recovery(name: &str, value: &str, version: PgVersion) -> Verdict {
+pub fn check_recovery(name: &str, value: &str, version: PgVersion) -> Validity {
     judge(&tables().1, name, value, version)
 }
 
@@ -120,17 +120,17 @@ pub fn recovery_names() -> impl Iterator<Item = &'static str> {
     tables().1.keys().map(String::as_str)
 }
 
-fn judge(rules: &Rules, name: &str, value: &str, version: PgVersion) -> Verdict {
+fn judge(rules: &Rules, name: &str, value: &str, version: PgVersion) -> Validity {
     let applicable = rules.get(&name.to_ascii_lowercase()).and_then(|rules| {
         rules
             .iter()
             .find(|rule| rule.from <= version && rule.till.is_none_or(|till| version < till))
     });
     let Some(rule) = applicable else {
-        return Verdict::NoRule;
+        return Validity::NoRule;
     };
     let invalid = |kind| {
-        Verdict::Drop(Problem::Invalid {
+        Validity::Drop(Problem::Invalid {
             name: name.to_owned(),
             value: value.to_owned(),
             kind,
@@ -138,12 +138,12 @@ fn judge(rules: &Rules, name: &str, value: &str, version: PgVersion) -> Verdict 
     };
     let is_word = |words: &[&str]| words.iter().any(|word| word.eq_ignore_ascii_case(value));
     match &rule.kind {
-        Kind::Text => Verdict::Keep,
-        Kind::Bool if quantity::parse_bool(value).is_some() => Verdict::Keep,
+        Kind::Text => Validity::Keep,
+        Kind::Bool if quantity::parse_bool(value).is_some() => Validity::Keep,
         Kind::Bool => invalid("bool"),
-        Kind::Enum(words) if is_word(words) => Verdict::Keep,
+        Kind::Enum(words) if is_word(words) => Validity::Keep,
         Kind::EnumBool(words) if is_word(words) || quantity::parse_bool(value).is_some() => {
-            Verdict::Keep
+            Validity::Keep
         }
         Kind::Enum(_) | Kind::EnumBool(_) => invalid("enum"),
         Kind::Integer(range) => match quantity::parse_integer(value, range.unit) {
@@ -161,13 +161,13 @@ fn judge(rules: &Rules, name: &str, value: &str, version: PgVersion) -> Verdict 
     }
 }
 
-fn within(name: &str, value: &str, number: f64, range: Range) -> Verdict {
+fn within(name: &str, value: &str, number: f64, range: Range) -> Validity {
     let too_low = number < range.min;
     if !too_low && number <= range.max {
-        return Verdict::Keep;
+        return Validity::Keep;
     }
     let bound = if too_low { range.min } else { range.max };
-    Verdict::Clamp {
+    Validity::Clamp {
         value: bound.to_string(),
         problem: Problem::OutOfRange {
             name: name.to_owned(),
@@ -306,39 +306,39 @@ mod tests {
     fn a_rule_is_chosen_by_version() {
         assert_eq!(
             check("password_encryption", "on", PgVersion(90_624)),
-            Verdict::Keep
+            Validity::Keep
         );
         assert!(matches!(
             check("password_encryption", "on", PG15),
-            Verdict::Drop(_)
+            Validity::Drop(_)
         ));
         assert_eq!(
             check("Password_Encryption", "SCRAM-sha-256", PG15),
-            Verdict::Keep
+            Validity::Keep
         );
         assert_eq!(
             check("checkpoint_segments", "8", PgVersion(90_400)),
-            Verdict::Keep
+            Validity::Keep
         );
-        assert_eq!(check("checkpoint_segments", "8", PG15), Verdict::NoRule);
+        assert_eq!(check("checkpoint_segments", "8", PG15), Validity::NoRule);
         assert_eq!(
             check("allow_in_place_tablespaces", "on", PgVersion(140_004)),
-            Verdict::NoRule
+            Validity::NoRule
         );
         assert_eq!(
             check("allow_in_place_tablespaces", "on", PgVersion(140_005)),
-            Verdict::Keep
+            Validity::Keep
         );
-        assert_eq!(check("ssl_max_protocol_version", "", PG15), Verdict::Keep);
+        assert_eq!(check("ssl_max_protocol_version", "", PG15), Validity::Keep);
         assert_eq!(
             check("default_transaction_isolation", "repeatable read", PG15),
-            Verdict::Keep
+            Validity::Keep
         );
     }
 
     #[test]
     fn numbers_are_clamped_to_the_bound_in_the_rules_unit() {
-        let Verdict::Clamp { value, problem } = check("shared_buffers", "1kB", PG15) else {
+        let Validity::Clamp { value, problem } = check("shared_buffers", "1kB", PG15) else {
             panic!("not clamped")
         };
         assert_eq!(value, "16");
@@ -346,14 +346,14 @@ mod tests {
             problem.to_string(),
             "Value=1kB of parameter=shared_buffers is too low, increasing to 168kB"
         );
-        assert!(matches!(check("work_mem", "many", PG15), Verdict::Drop(_)));
+        assert!(matches!(check("work_mem", "many", PG15), Validity::Drop(_)));
         assert!(
-            matches!(check("checkpoint_completion_target", "1.2", PG15), Verdict::Clamp { value, .. } if value == "1")
+            matches!(check("checkpoint_completion_target", "1.2", PG15), Validity::Clamp { value, .. } if value == "1")
         );
-        assert_eq!(check("random_page_cost", "1.1", PG15), Verdict::Keep);
+        assert_eq!(check("random_page_cost", "1.1", PG15), Validity::Keep);
         assert_eq!(
             check("fsync", "maybe", PG15),
-            Verdict::Drop(Problem::Invalid {
+            Validity::Drop(Problem::Invalid {
                 name: "fsync".into(),
                 value: "maybe".into(),
                 kind: "bool"
@@ -367,15 +367,15 @@ mod tests {
         assert!(!is_recovery("work_mem"));
         assert_eq!(
             check_recovery("trigger_file", "/x", PgVersion(110_000)),
-            Verdict::Keep
+            Validity::Keep
         );
         assert_eq!(
             check_recovery("trigger_file", "/x", PgVersion(120_000)),
-            Verdict::NoRule
+            Validity::NoRule
         );
         assert_eq!(
             check_recovery("recovery_min_apply_delay", "5min", PG15),
-            Verdict::Keep
+            Validity::Keep
         );
     }
 }

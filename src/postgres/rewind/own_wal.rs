@@ -87,7 +87,7 @@ impl OwnWal {
 
     /// Returns the number of segments that were put back.
     fn put_back_from(&self, redo: Lsn, after: &LocalWal) -> Result<usize, FileError> {
-        let Some(fork) = self.before.lineage().parting(after.lineage()).at else {
+        let Some(fork) = self.before.lineage().divergence_point(after.lineage()).at else {
             return Ok(0);
         };
         let size = after.segment_bytes();

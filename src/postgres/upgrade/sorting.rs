@@ -57,7 +57,7 @@ pub(super) async fn predict(
             Err(error) => return Err(error),
         }
     }
-    let found = collations::survey(inside).await?;
+    let found = collations::find_stale(inside).await?;
     let work = found
         .iter()
         .map(|stale| reindex_collations(stale, rules, version));

@@ -132,7 +132,7 @@ async fn archive_one(
     cancelled: impl Future<Output = ()>,
 ) -> Result<bool, ArchiveError> {
     let mut command = offering(settings, wal, archive_command, name);
-    // Howdah's own command would wait for the agent's verdict on a running server.
+    // Howdah's own command would wait for the agent's decision on a running server.
     command.env("HOWDAH_SERVER_STOPPED", "1");
     let output = binaries::run_until(command, cancelled).await?;
     let taken = output.status.success();

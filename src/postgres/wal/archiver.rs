@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use super::archive::is_segment;
-use super::beside;
 use super::spool::Spool;
 use crate::Settings;
 use crate::clock;
 use crate::process::pidfile::{self, Found};
 use crate::sql::{Session, SqlError};
+use crate::support::threads::spawn_blocking_with;
 
 /// The interval between checks of the archiver.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -60,7 +60,7 @@ pub async fn catch_up(
     let (last, archives): (String, bool) = (row.get(0), row.get(1));
     let (mut before, mut since) = (usize::MAX, clock::now());
     loop {
-        let names = beside(spool, Spool::waiting).await?;
+        let names = spawn_blocking_with(spool, Spool::waiting).await?;
         let waiting = names
             .iter()
             .filter(|it| is_segment(it) && **it <= last)

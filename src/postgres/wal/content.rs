@@ -11,7 +11,7 @@ use crate::Settings;
 use crate::control::ControlData;
 use crate::types::{Lsn, PgVersion, Segment, Timeline};
 use howdah_core::wal::history::Layout;
-pub use howdah_core::wal::history::{Lineage, Parting};
+pub use howdah_core::wal::history::{DivergencePoint, Lineage};
 use howdah_core::wal::replayed::Files;
 
 /// The WAL files of a data directory, as one history sees them.
@@ -117,7 +117,7 @@ impl LocalWal {
 }
 
 impl Files for LocalWal {
-    fn edition(&self, file: Segment) -> Option<(i64, i64)> {
+    fn generation(&self, file: Segment) -> Option<(i64, i64)> {
         let found = self.path(file).metadata().ok()?;
         Some((found.mtime(), found.mtime_nsec()))
     }

@@ -21,9 +21,9 @@ const PAGE_HEADER_BYTES: u64 = 24;
 /// The header of a segment's first page. It ends with the size of a page.
 const LONG_PAGE_HEADER_BYTES: u64 = 40;
 /// Page flag: the page begins with the rest of a record.
-const CONTINUES: u16 = 0x0001;
+const XLP_FIRST_IS_CONTRECORD: u16 = 0x0001;
 /// Page flag: the record that this page should continue was given up after a crash.
-const ABANDONS: u16 = 0x0008;
+const XLP_FIRST_IS_OVERWRITE_CONTRECORD: u16 = 0x0008;
 const ALIGNMENT: u64 = 8;
 /// How much of a file is read at once. Every page size divides it, and it divides every segment size.
 const CHUNK_BYTES: u64 = 128 * 1024;
@@ -220,7 +220,7 @@ impl<'a> Reader<'a> {
     fn first_record_from(&mut self, mut at: u64) -> Option<u64> {
         loop {
             let page = self.page(at)?;
-            let rest = match page.flags & CONTINUES {
+            let rest = match page.flags & XLP_FIRST_IS_CONTRECORD {
                 0 => 0,
                 _ => page.remaining.next_multiple_of(ALIGNMENT),
             };
@@ -265,7 +265,7 @@ impl<'a> Reader<'a> {
             if start.is_multiple_of(self.page_bytes) {
                 start = self
                     .page(start)
-                    .filter(|page| page.flags & CONTINUES == 0)?
+                    .filter(|page| page.flags & XLP_FIRST_IS_CONTRECORD == 0)?
                     .body;
             }
             let length = u64::from(u32::from_ne_bytes(field(self.bytes(start, 4)?, 0)?));
@@ -274,21 +274,23 @@ impl<'a> Reader<'a> {
             }
             let file_timeline = self.segment.as_ref()?.2;
             let (mut header, mut filled, mut checksum) = ([0; RECORD_HEADER_BYTES], 0, 0);
-            let (mut at, mut left) = (start, length);
+            let (mut at, mut remaining) = (start, length);
             let (managers, mut kept) = (self.managers, Vec::new());
-            while left > 0 {
+            while remaining > 0 {
                 if at.is_multiple_of(self.page_bytes) {
                     self.reach = at;
                     let page = self.page(at)?;
-                    if page.flags & ABANDONS != 0 {
+                    if page.flags & XLP_FIRST_IS_OVERWRITE_CONTRECORD != 0 {
                         start = at;
                         continue 'record;
                     }
                     at = Some(page)
-                        .filter(|it| it.flags & CONTINUES != 0 && it.remaining == left)?
+                        .filter(|it| {
+                            it.flags & XLP_FIRST_IS_CONTRECORD != 0 && it.remaining == remaining
+                        })?
                         .body;
                 }
-                let taken = left.min(self.page_bytes - at % self.page_bytes);
+                let taken = remaining.min(self.page_bytes - at % self.page_bytes);
                 let bytes = self.bytes(at, taken)?;
                 let (of_header, data) =
                     bytes.split_at(bytes.len().min(RECORD_HEADER_BYTES - filled));
@@ -298,7 +300,7 @@ impl<'a> Reader<'a> {
                 if managers.contains(&header[17]) {
                     kept.extend_from_slice(data);
                 }
-                (at, left) = (at + taken, left - taken);
+                (at, remaining) = (at + taken, remaining - taken);
             }
             if crc32c_append(checksum, &header[..CHECKSUM_AT]).to_ne_bytes()
                 != header[CHECKSUM_AT..]

@@ -6,9 +6,9 @@
 //! | `archive_status/NAME.ready`, `.done` | PostgreSQL's own marks |
 //! | `archive_status/NAME.inherited` | Without a mark of its own, PostgreSQL keeps the segment, and its archiver leaves it alone until a checkpoint wants it gone. |
 //! | `archive_status/NAME.missing` | an inherited segment that this server lacks |
-//! | `howdah-unarchived/NAME`, `position` | [`Place::Spare`], and [`Stock::position`] |
+//! | `howdah-unarchived/NAME`, `position` | [`Place::Spare`], and [`WalInventory::position`] |
 //! | `howdah-refused/NAME`, `NAME.checksum` | [`Place::Refused`], and the file's time of modification with its checksum |
-//! | `howdah-refused/NAME.sought`, `.accepted` | [`Stock::sought`], and [`Stock::accepted`] |
+//! | `howdah-refused/NAME.sought`, `.accepted` | [`WalInventory::sought`], and [`WalInventory::accepted`] |
 //!
 //! Copies are not hard links, because PostgreSQL reuses a segment's file for later WAL.
 
@@ -19,14 +19,15 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use super::{beside, if_present, names, remote_files};
+use super::{if_present, names, remote_files};
 use crate::directory::{self, Removal, disk, free_space};
 use crate::files::atomic_write::sync_directory;
 use crate::files::write::FileError;
 use crate::sql::{Session, SqlError};
 use crate::support::durable;
+use crate::support::threads::spawn_blocking_with;
 use crate::types::{PgVersion, Segment, Timeline};
-use howdah_core::wal::custody::{Change, HistoryFile, Place, Stock};
+use howdah_core::wal::custody::{Change, HistoryFile, Place, WalInventory};
 use howdah_core::wal::history::Layout;
 
 const STATUSES: &str = "archive_status";
@@ -67,12 +68,12 @@ fn segments<T: AsRef<str>>(names: impl IntoIterator<Item = T>) -> BTreeSet<Segme
 }
 
 /// Reads the listings of [`Spool::directories`].
-fn stock_of([statuses, wal, spare, refused]: [Vec<String>; 4]) -> Stock {
+fn inventory_of([statuses, wal, spare, refused]: [Vec<String>; 4]) -> WalInventory {
     let marked = |mark| segments(stems(&statuses, &[mark]));
     let unmeasured = |all: BTreeSet<Segment>| all.into_iter().map(|it| (it, None)).collect();
     let inherited = marked(INHERITED);
     let is_own = |name: &str| !name.parse().is_ok_and(|it| inherited.contains(&it));
-    Stock {
+    WalInventory {
         files: segments(wal),
         ready: marked(READY),
         done: marked(DONE),
@@ -232,28 +233,28 @@ impl Spool {
         (self.marked(&[DONE])?.iter()).try_for_each(|it| remove(&self.mark(it, DONE)))
     }
 
-    /// Takes stock. It reads no segment, so it knows only the checksums that [`Self::measure`] has found.
-    pub fn stock(&self) -> io::Result<Stock> {
+    /// Takes inventory. It reads no segment, so it knows only the checksums that [`Self::measure`] has found.
+    pub fn inventory(&self) -> io::Result<WalInventory> {
         let [statuses, wal, spare, refused] = self.directories();
-        let mut stock = stock_of([
+        let mut inventory = inventory_of([
             names(&statuses)?,
             list(&wal)?,
             list(&spare)?,
             list(&refused)?,
         ]);
-        for (segment, checksum) in &mut stock.refused {
+        for (segment, checksum) in &mut inventory.refused {
             *checksum = self.checksum(*segment)?;
         }
-        for (segment, checksum) in &mut stock.sought {
+        for (segment, checksum) in &mut inventory.sought {
             *checksum = read(&self.note(*segment, SOUGHT))?.parse().ok();
         }
-        stock.position = read(&spare.join(POSITION))?.parse().ok();
-        stock.free_bytes = free_space(&self.wal)?;
-        Ok(stock)
+        inventory.position = read(&spare.join(POSITION))?.parse().ok();
+        inventory.free_bytes = free_space(&self.wal)?;
+        Ok(inventory)
     }
 
     /// What a note of a refused copy's checksum begins with. Other versions and pg_rewind replace a copy without its note.
-    fn edition(&self, segment: Segment) -> io::Result<String> {
+    fn generation(&self, segment: Segment) -> io::Result<String> {
         let found = if_present(self.file(segment, Place::Refused).metadata())?;
         Ok(found.map_or_else(String::new, |it| {
             format!("{}.{} ", it.mtime(), it.mtime_nsec())
@@ -262,22 +263,22 @@ impl Spool {
 
     fn checksum(&self, segment: Segment) -> io::Result<Option<u32>> {
         let note = read(&self.note(segment, CHECKSUM))?;
-        Ok((note.strip_prefix(&self.edition(segment)?)).and_then(|it| it.parse().ok()))
+        Ok((note.strip_prefix(&self.generation(segment)?)).and_then(|it| it.parse().ok()))
     }
 
-    /// Takes stock, with the checksums of all refused copies.
-    pub fn measure(&self) -> io::Result<Stock> {
-        let mut stock = self.stock()?;
-        for (segment, known) in stock.refused.iter_mut().filter(|(_, it)| it.is_none()) {
+    /// Takes inventory, with the checksums of all refused copies.
+    pub fn measure(&self) -> io::Result<WalInventory> {
+        let mut inventory = self.inventory()?;
+        for (segment, known) in inventory.refused.iter_mut().filter(|(_, it)| it.is_none()) {
             let checksum = checksum_of(&self.file(*segment, Place::Refused))?;
             // A full disk must not end the work, and a note that is lost is made again.
             let _ = fs::write(
                 self.note(*segment, CHECKSUM),
-                format!("{}{checksum}", self.edition(*segment)?),
+                format!("{}{checksum}", self.generation(*segment)?),
             );
             *known = Some(checksum);
         }
-        Ok(stock)
+        Ok(inventory)
     }
 
     /// Makes the changes, and then makes them survive a power failure. A mark of PostgreSQL's that comes back would let a segment go.
@@ -415,7 +416,7 @@ pub struct Remote {
     session: Session,
     /// Its paths are relative to the data directory.
     spool: Spool,
-    pub stock: Stock,
+    pub inventory: WalInventory,
 }
 
 impl Remote {
@@ -432,7 +433,7 @@ impl Remote {
         Ok(Remote {
             session,
             spool,
-            stock: stock_of(listings),
+            inventory: inventory_of(listings),
         })
     }
 
@@ -447,19 +448,22 @@ impl Remote {
         (data_dir, to): (&Path, Place),
     ) -> anyhow::Result<bool> {
         let places = [
-            (Place::Spare, self.stock.spare.contains(&segment)),
+            (Place::Spare, self.inventory.spare.contains(&segment)),
             // A file of another history may be incomplete, or a recycled one.
             (
                 Place::Wal,
-                self.stock.files.contains(&segment) && layout.locate(segment).is_some(),
+                self.inventory.files.contains(&segment) && layout.locate(segment).is_some(),
             ),
-            (Place::Refused, self.stock.refused.contains_key(&segment)),
+            (
+                Place::Refused,
+                self.inventory.refused.contains_key(&segment),
+            ),
         ];
         let (local, size) = (Spool::of(data_dir), layout.segment_bytes().try_into()?);
         for (place, _) in places.into_iter().filter(|(_, has_it)| *has_it) {
             let (file, draft) = (
                 self.spool.file(segment, place),
-                beside(&local, move |it| it.draft(to)).await?,
+                spawn_blocking_with(&local, move |it| it.draft(to)).await?,
             );
             if !remote_files::download::<anyhow::Error>(
                 &self.session,
@@ -476,7 +480,7 @@ impl Remote {
                 Some(wanted) if checksum_of(&draft)? != wanted => remove(&draft).map(|()| false),
                 Some(_) | None => local.finish(segment, to).map(|()| true),
             };
-            if beside(&local, finishing).await? {
+            if spawn_blocking_with(&local, finishing).await? {
                 return Ok(true);
             }
         }
@@ -520,8 +524,8 @@ mod tests {
             ("howdah-unarchived/draft", ""),
             ("howdah-refused/#5", "123456789"),
         ]);
-        let stock = spool.measure().unwrap();
-        let expected = Stock {
+        let inventory = spool.measure().unwrap();
+        let expected = WalInventory {
             files: [segment(2)].into(),
             ready: [segment(2)].into(),
             done: [segment(3)].into(),
@@ -530,11 +534,11 @@ mod tests {
             spare: [segment(4)].into(),
             refused: [(segment(5), Some(0xE306_9283))].into(),
             position: Some(Lsn(0x400_0000)),
-            free_bytes: stock.free_bytes,
-            ..Stock::default()
+            free_bytes: inventory.free_bytes,
+            ..WalInventory::default()
         };
-        assert_eq!(stock, expected);
-        assert_eq!(spool.stock().unwrap().refused, expected.refused);
+        assert_eq!(inventory, expected);
+        assert_eq!(spool.inventory().unwrap().refused, expected.refused);
         assert_eq!(
             spool.waiting().unwrap(),
             [1, 2].map(|it| segment(it).to_string())
@@ -555,16 +559,18 @@ mod tests {
             Change::DropSpares,
         ];
         spool.apply(&changes).unwrap();
-        let stock = spool.stock().unwrap();
+        let inventory = spool.inventory().unwrap();
         assert!(
-            stock.inherited.contains(&one)
-                && stock.done.is_empty()
-                && stock.sought[&one] == Some(7)
+            inventory.inherited.contains(&one)
+                && inventory.done.is_empty()
+                && inventory.sought[&one] == Some(7)
         );
 
         spool.apply(&[Change::SetAside(one)]).unwrap();
         assert_eq!(read(&spool.file(one, Place::Refused)).unwrap(), "ours");
-        assert!(spool.waiting().unwrap().is_empty() && spool.stock().unwrap().sought.is_empty());
+        assert!(
+            spool.waiting().unwrap().is_empty() && spool.inventory().unwrap().sought.is_empty()
+        );
     }
 
     #[test]

@@ -80,7 +80,7 @@ impl Kubernetes {
     /// Changes the leader object by compare-and-swap. After a conflict, the change is applied again to the current object, but only if `same` holds
     /// between its record and the original one.
     ///
-    /// A member that claims the key requires the same record, including the last renewal. The key's owner requires only the same tenure, because the
+    /// A member that acquires the key requires the same record, including the last renewal. The key's owner requires only the same tenure, because the
     /// conflict may be with its own delayed renewal.
     async fn change_leader(
         &self,
@@ -137,7 +137,7 @@ impl Kubernetes {
     }
 
     /// Takes the key if it is free.
-    pub(super) async fn claim(&self) -> Write<Lease> {
+    pub(super) async fn write_leader(&self) -> Write<Lease> {
         let Some(me) = self.name.as_ref().map(MemberName::as_str) else {
             return nameless();
         };
@@ -156,7 +156,7 @@ impl Kubernetes {
         }
         let Some(current) = current else {
             let record = Record::default()
-                .claimed(me, self.ttl_seconds(), clock::wall())
+                .held_by(me, self.ttl_seconds(), clock::wall())
                 .signed(&self.process);
             let annotations = record.annotations();
             let routes = self.routes(None);
@@ -176,17 +176,17 @@ impl Kubernetes {
                 Err(failure) => failed(failure),
             };
         };
-        self.claim_from(deadline, current, me).await
+        self.write_leader_from(deadline, current, me).await
     }
 
     /// Writes `me` into the key, unless its record has changed since `current`. A renewal is such a change.
-    async fn claim_from(&self, deadline: Moment, current: Object, me: &str) -> Write<Lease> {
+    async fn write_leader_from(&self, deadline: Moment, current: Object, me: &str) -> Write<Lease> {
         let (ttl, now) = (self.ttl_seconds(), clock::wall());
-        let claim = |object: &Object| {
-            let record = Record::of(object).claimed(me, ttl, now);
+        let write_leader = |object: &Object| {
+            let record = Record::of(object).held_by(me, ttl, now);
             (record.signed(&self.process), self.routes(Some(object)))
         };
-        let changed = self.change_leader(deadline, current, Record::eq, &claim);
+        let changed = self.change_leader(deadline, current, Record::eq, &write_leader);
         changed.await.map(|object| lease(&object))
     }
 
@@ -251,7 +251,7 @@ impl Kubernetes {
             object.version == from.revision.0 && holder.as_deref() == Some(from.name.as_str())
         };
         match self.leader_object_if(deadline, unchanged).await {
-            Write::Done(current) => self.claim_from(deadline, current, me).await,
+            Write::Done(current) => self.write_leader_from(deadline, current, me).await,
             other => other.map(|object| lease(&object)),
         }
     }
@@ -296,7 +296,7 @@ impl Kubernetes {
     pub(super) async fn hand_over_key(&self, lease: &Lease, candidate: &MemberName) -> Write {
         let (ttl, now) = (self.ttl_seconds(), clock::wall());
         let given = self.update_if_held(self.api.timings.deadline(), lease, |object| {
-            let record = Record::of(object).claimed(candidate.as_str(), ttl, now);
+            let record = Record::of(object).held_by(candidate.as_str(), ttl, now);
             (record, self.routes_nowhere(object))
         });
         given.await.map(|_| ())

@@ -150,7 +150,7 @@ impl Record {
     }
 
     /// The record with which the member `me` takes the key after this record.
-    pub(super) fn claimed(&self, me: &str, ttl: u64, now: WallTime) -> Record {
+    pub(super) fn held_by(&self, me: &str, ttl: u64, now: WallTime) -> Record {
         let now = time_text(now);
         let again = self.leader.as_deref() == Some(me);
         let before = self.transitions.as_deref().and_then(|it| it.parse().ok());

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::state::{Change, REPLACED_PREFIX, Record, State};
 use crate::cluster::{Cluster, ForkKind, Initialize, Intent, wire};
-use crate::holdings::StoreCopy;
+use crate::member_state::StoreCopy;
 use crate::types::Revision;
 use crate::{AloneRequest, Document};
 

@@ -38,7 +38,7 @@ use super::messages::{Numbered, Reply, Request};
 use super::peer::{Peer, PeerSettings, ProblemLog};
 use super::state::{Action, Command, Expirations, Outcome, RequestId};
 use super::transport::{Connection, Credentials, Introduction};
-use crate::holdings::StoreCopy;
+use crate::member_state::StoreCopy;
 use crate::mutex::lock;
 use crate::support::obstacle;
 use crate::types::Moment;

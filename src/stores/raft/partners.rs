@@ -9,7 +9,7 @@ use super::client::Client;
 use super::disk::NodeId;
 use super::transport::{Credentials, Introduction};
 use super::{Settings, fork, peer, stored};
-use crate::holdings::StoreCopy;
+use crate::member_state::StoreCopy;
 
 /// A store that takes longer for a read counts as having no majority.
 const READ_TIMEOUT: Duration = Duration::from_secs(2);

@@ -211,7 +211,7 @@ pub(crate) struct State {
     /// The records, by full key.
     pub records: BTreeMap<String, Record>,
     answered: VecDeque<(RequestId, Outcome)>,
-    /// See [`crate::holdings::LogHistory::marks`]. A term's blank entry has the value zero. Its first command has the random number of the process
+    /// See [`crate::member_state::LogHistory::marks`]. A term's blank entry has the value zero. Its first command has the random number of the process
     /// that sent it, because two histories can elect the same leader at the same index.
     #[serde(default)]
     pub marks: Vec<(u64, u64)>,

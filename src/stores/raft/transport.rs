@@ -36,7 +36,7 @@ use self::noise::KeyAgreement;
 use self::proofs::{ProofInput, hex, unhex};
 use super::disk::NodeId;
 use crate::config::Secret;
-use crate::holdings::LogHistory;
+use crate::member_state::LogHistory;
 
 /// The protocol name that opens a connection. It is the same in both protocols.
 const PROTOCOL: &str = "howdah-raft/1";

@@ -6,7 +6,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 use super::{RaftNode, Settings, partners, stored};
-use crate::holdings::{StoreCopy, claims};
+use crate::member_state::{StoreCopy, successors};
 use crate::support::obstacle::retry_while_transient;
 
 /// How often a witness without a majority asks the other nodes what they hold.
@@ -54,7 +54,7 @@ async fn start(settings: &Settings) -> anyhow::Result<RaftNode> {
 }
 
 async fn successor(settings: &Settings, own: &StoreCopy) -> Option<String> {
-    claims::successor_for_witness(own, &partners::copies(settings).await).map(str::to_owned)
+    successors::successor_for_witness(own, &partners::copies(settings).await).map(str::to_owned)
 }
 
 /// Resolves to the address of a node whose store has taken the place of this node's.

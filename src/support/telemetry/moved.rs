@@ -5,6 +5,18 @@
 /// Modules that log, and their released paths. A row holds for the modules below it too, unless they have their own.
 const MOVED: &[(&str, &str)] = &[
     (
+        "howdah::host::instance::receive_stop",
+        "howdah::host::instance::cut",
+    ),
+    (
+        "howdah::host::instance::serving_checks",
+        "howdah::host::instance::serving",
+    ),
+    (
+        "howdah::host::instance::slots::consumers",
+        "howdah::host::instance::slots::waiting",
+    ),
+    (
         "howdah_backup::pgbackrest",
         "howdah::host::tasks::backups::program",
     ),
@@ -45,7 +57,15 @@ const MOVED: &[(&str, &str)] = &[
         "howdah_backup::task::wal_backlog",
         "howdah::host::tasks::backups::waiting",
     ),
+    (
+        "howdah_clients::router::forward::partition",
+        "howdah::clients::router::forward::cut_off",
+    ),
     ("howdah_config::tls", "howdah::tls"),
+    (
+        "howdah_member::agent::leadership::stall_monitor",
+        "howdah_member::agent::leadership::service",
+    ),
     ("howdah_moving", "howdah::postgres::moving"),
     ("howdah_moving::import", "howdah::host::jobs::import"),
     (
@@ -55,6 +75,10 @@ const MOVED: &[(&str, &str)] = &[
     ("howdah_moving::loader", "howdah::postgres::loader"),
     ("howdah_moving::source", "howdah::postgres::moving"),
     ("howdah_moving::task", "howdah::host::tasks::moving"),
+    (
+        "howdah_postgres::directory::receive_stop",
+        "howdah::postgres::directory::cut",
+    ),
 ];
 
 pub(super) fn released_path(module_path: &str) -> String {

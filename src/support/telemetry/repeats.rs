@@ -87,7 +87,7 @@ struct CallSite {
 
 /// What to do with a message.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub(super) enum Action {
     /// Write the message. The value is how many like it were suppressed since the last one.
     Write(u64),
     /// The line is counted instead of written.
@@ -109,7 +109,7 @@ impl Repeats {
         level: LogLevel,
         text: &str,
         now: Moment,
-    ) -> Verdict {
+    ) -> Action {
         let place = self.0.entry(place.to_owned()).or_insert_with(|| CallSite {
             left: TokenBucket::of(CALL_SITE_LIMIT, now),
             held: 0,
@@ -126,10 +126,10 @@ impl Repeats {
             if topic.left.take(allowance, now)
                 && (!is_trouble || place.left.take(CALL_SITE_LIMIT, now))
             {
-                return Verdict::Write(std::mem::take(&mut topic.held));
+                return Action::Write(std::mem::take(&mut topic.held));
             }
             topic.held += 1;
-            return Verdict::Hold;
+            return Action::Hold;
         }
         if is_trouble && !place.left.take(CALL_SITE_LIMIT, now) {
             if place.held == 0 {
@@ -137,7 +137,7 @@ impl Repeats {
             }
             place.held += 1;
             text.clone_into(&mut place.text);
-            return Verdict::Hold;
+            return Action::Hold;
         }
         if place.topics.len() >= MAX_TOPICS_PER_CALL_SITE {
             place.topics.clear();
@@ -151,7 +151,7 @@ impl Repeats {
             text: text.to_owned(),
         };
         place.topics.insert(shape, topic);
-        Verdict::Write(0)
+        Action::Write(0)
     }
 
     /// Forgets the topics that have ended, and returns the summary lines that are due.
@@ -228,7 +228,7 @@ mod tests {
         let mut lines = Vec::new();
         for now in (0..hours * 3600).step_by(usize::try_from(every).unwrap()) {
             for text in say(now) {
-                if let Verdict::Write(held) = repeats.decide("a", level, &text, at(now)) {
+                if let Action::Write(held) = repeats.decide("a", level, &text, at(now)) {
                     lines.push(format!("{text}+{held}"));
                 }
             }
@@ -286,23 +286,23 @@ mod tests {
     fn what_is_new_is_said_at_once_and_what_ends_too() {
         let mut repeats = Repeats::default();
         let mut log = |text: &str, now: u64| {
-            let verdict = repeats.decide("a", LogLevel::Error, text, at(now));
-            (verdict, repeats.settle(at(now)))
+            let action = repeats.decide("a", LogLevel::Error, text, at(now));
+            (action, repeats.settle(at(now)))
         };
         for now in 0..5 {
-            assert_eq!(log("n1 refuses", now).0, Verdict::Write(0));
+            assert_eq!(log("n1 refuses", now).0, Action::Write(0));
         }
         for now in 5..100 {
-            assert_eq!(log("n1 refuses", now).0, Verdict::Hold);
+            assert_eq!(log("n1 refuses", now).0, Action::Hold);
         }
-        assert_eq!(log("n2 refuses", 100).0, Verdict::Write(0));
-        assert_eq!(log("10.0.0.2:5432 refuses", 101).0, Verdict::Write(0));
-        assert_eq!(log("10.0.0.3:5432 refuses", 102).0, Verdict::Write(0));
-        let (verdict, ended) = log("n2 refuses", 399);
-        assert_eq!(verdict, Verdict::Write(0));
+        assert_eq!(log("n2 refuses", 100).0, Action::Write(0));
+        assert_eq!(log("10.0.0.2:5432 refuses", 101).0, Action::Write(0));
+        assert_eq!(log("10.0.0.3:5432 refuses", 102).0, Action::Write(0));
+        let (action, ended) = log("n2 refuses", 399);
+        assert_eq!(action, Action::Write(0));
         let end = "no longer repeating, after 95 suppressed occurrences: n1 refuses";
         assert_eq!(ended, [(LogLevel::Info, end.to_owned())]);
-        assert_eq!(log("n1 refuses", 400), (Verdict::Write(0), vec![]));
+        assert_eq!(log("n1 refuses", 400), (Action::Write(0), vec![]));
     }
 
     #[test]

@@ -432,7 +432,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::postgres::hba::exposure::Exposure;
+    use crate::postgres::exposure::Exposure;
 
     fn checks(found: Vec<Finding>) -> String {
         let checks: Vec<&str> = found.iter().map(|it| it.check).collect();

@@ -60,8 +60,8 @@ impl Model {
             | Step::Release { .. }
             | Step::HandOver { .. }
             | Step::TakeOver
-            | Step::CutOff { .. }
-            | Step::EndCut
+            | Step::StopReceiving { .. }
+            | Step::ResumeReceiving
             | Step::Write(_) => true,
             Step::SetSynchronousNames(_) => self.nodes[node].pg.accepts_writes(),
             _ => false,
@@ -114,14 +114,15 @@ impl Model {
                 });
                 obs.tried.renew = obs.tried.acquire;
             }
-            Step::CutOff { from } => {
+            Step::StopReceiving { from } => {
                 let n = &mut self.nodes[node];
-                (n.cut, n.pg.follows, n.pg.streaming) = (Some(from), Some(Upstream::Nobody), false);
-                (obs.tried.cut_off, obs.peers) = (Some(Outcome::Done), None);
+                (n.receive_stop, n.pg.follows, n.pg.streaming) =
+                    (Some(from), Some(Upstream::Nobody), false);
+                (obs.tried.stop_receiving, obs.peers) = (Some(Outcome::Done), None);
                 self.look_at_server(node, obs);
             }
-            Step::EndCut => {
-                self.nodes[node].cut = None;
+            Step::ResumeReceiving => {
+                self.nodes[node].receive_stop = None;
                 self.look_at_server(node, obs);
             }
             Step::Release { .. } | Step::HandOver { .. } => {
@@ -157,7 +158,7 @@ impl Model {
             | Step::AskFailsafe { .. }
             | Step::ReleasePromises
             | Step::AskToStepDown { .. }
-            | Step::Knock { .. }
+            | Step::ProbePrimary { .. }
             | Step::CallRoll
             | Step::CancelJob
             | Step::Kill
@@ -231,10 +232,10 @@ impl Model {
                 self.cluster.sync = SyncState::default();
                 Outcome::Done
             }
-            Write::ClaimInitialize
+            Write::LockInitialize
             | Write::Initialize(_)
             | Write::RecordUpgrade(_)
-            | Write::WithdrawClaim(_)
+            | Write::UnlockInitialize(_)
             | Write::Config
             | Write::ClearFailover
             | Write::FailoverWithoutLeader

@@ -73,7 +73,7 @@ pub(super) fn may_have_been_asked(world: &World, node: usize, other: usize) -> b
         && now.since(peer.frozen_until) > SETTLED
         && now.since(peer.halted_until) > SETTLED
         && peer.pg.recovery
-        && peer.pg.edition == world.nodes[node].pg.edition
+        && peer.pg.data_version == world.nodes[node].pg.data_version
         && !peer.tags.never_leads()
         // A member outside the failsafe topology does not take part in the race.
         && failsafe.is_none_or(|topology| topology.contains_key(&peer.name))

@@ -136,7 +136,7 @@ pub(crate) fn expect_quick_successor(world: &mut World, node: usize, fault: Last
         && world
             .production
             .as_ref()
-            .is_some_and(|it| !it.hides_ailments);
+            .is_some_and(|it| !it.hides_failures);
     if is_due {
         world.soon(14_000, move |world| {
             let has_failed = world

@@ -114,7 +114,7 @@ fn everybody_follows(world: &mut World, leader: usize) {
         let diverged = pg.present && !pg.is_prefix_of(&world.nodes[leader].pg);
         // A failed rewind is retried, but no rewind can distinguish two timelines with the same number.
         let twins = pg.has_twin_timeline(&world.nodes[leader].pg);
-        let is_older = pg.edition != world.nodes[leader].pg.edition;
+        let is_older = pg.data_version != world.nodes[leader].pg.data_version;
         let replaces = world.allowed.replace || world.allowed.production;
         let may = replaces || (world.allowed.rewind && !twins) || is_older;
         if (diverged && !may) || (pg.damage.is_some() && !replaces) {

@@ -26,16 +26,16 @@ pub(super) fn watch_the_key(world: &mut World) {
 pub(super) fn won(world: &mut World, node: usize) {
     let (now, winner) = (world.now, &world.nodes[node]);
     let known = 3 * LOOP_WAIT;
-    let ails = winner.ails.is_some_and(|(since, until)| {
+    let fails_since = winner.fails_since.is_some_and(|(since, until)| {
         now < until && now.since(since.max(winner.stable_since)) > known
     });
-    if !ails || world.key_was_free > TTL - SETTLED {
+    if !fails_since || world.key_was_free > TTL - SETTLED {
         return;
     }
     let healthy = |other: usize| {
         let peer = &world.nodes[other];
         let over = peer
-            .ails
+            .fails_since
             .is_none_or(|(_, until)| now.since(until) > TTL + SETTLED);
         over && !peer.cannot_serve() && peer.pg.timeline() >= winner.pg.timeline()
     };

@@ -34,8 +34,8 @@ pub(super) fn confirmed_late(
 
 /// Checks that a standby that receives WAL has not cut itself off under the current revision of `sync`.
 pub(crate) fn received(world: &mut World, node: usize) {
-    let cut = world.nodes[node].turned_away;
-    if cut.is_some() && cut == world.store.cluster.sync.revision {
+    let receive_stop = world.nodes[node].turned_away;
+    if receive_stop.is_some() && receive_stop == world.store.cluster.sync.revision {
         let detail = format!("n{node} receives WAL although it has said that it does not");
         world.fail("S2 cut off", detail);
     }

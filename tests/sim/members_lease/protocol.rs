@@ -29,9 +29,9 @@ const LEADER: usize = 2;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Planted {
-    RestartForgetsClosedEditions,
+    RestartForgetsClosedGenerations,
     RestartClaimsLongSilence,
-    ClosedEditionsAreExtended,
+    ClosedGenerationsAreExtended,
     OneMemberIsEnough,
     AnswerCountsFromArrival,
     RevokesWithoutRevision,
@@ -44,12 +44,12 @@ enum Planted {
 enum Message {
     Request {
         to: usize,
-        edition: u64,
+        generation: u64,
         sent: Moment,
     },
     Answer {
         by: usize,
-        edition: u64,
+        generation: u64,
         sent: Moment,
         grant: Grant,
     },
@@ -168,11 +168,15 @@ impl Model {
 
     fn deliver(&mut self, message: Message) {
         match message {
-            Message::Request { to, edition, sent } => {
-                if let Some(grant) = self.members[to].0.answer(edition, self.now) {
+            Message::Request {
+                to,
+                generation,
+                sent,
+            } => {
+                if let Some(grant) = self.members[to].0.answer(generation, self.now) {
                     self.send(Message::Answer {
                         by: to,
-                        edition,
+                        generation,
                         sent,
                         grant,
                     });
@@ -180,16 +184,16 @@ impl Model {
             }
             Message::Answer {
                 by,
-                edition,
+                generation,
                 mut sent,
                 mut grant,
             } if sent >= self.started => {
                 match self.planted {
                     Some(Planted::AnswerCountsFromArrival) => sent = self.now,
-                    Some(Planted::ClosedEditionsAreExtended) => grant.closed = 0,
+                    Some(Planted::ClosedGenerationsAreExtended) => grant.closed = 0,
                     _ => {}
                 }
-                self.holder.answered(&name(by), edition, sent, grant);
+                self.holder.answered(&name(by), generation, sent, grant);
             }
             Message::Write { tenure, on, sent } => {
                 let revokes = tenure.revoked.is_some();
@@ -219,11 +223,15 @@ impl Model {
         if self.rng.per_mille(40) && !self.is_revoked() {
             self.publish();
         }
-        if let Some(edition) = self.holder.confirmed().map(|it| it.edition) {
+        if let Some(generation) = self.holder.confirmed().map(|it| it.generation) {
             for to in MEMBERS {
                 self.is_cut[to] ^= self.rng.per_mille(25);
                 if !self.is_cut[to] && self.rng.per_mille(400) {
-                    self.send(Message::Request { to, edition, sent });
+                    self.send(Message::Request {
+                        to,
+                        generation,
+                        sent,
+                    });
                 }
             }
         }
@@ -237,7 +245,7 @@ impl Model {
         }
     }
 
-    /// Writes any list and any timeout. As in the core, an agent's first edition lists nobody.
+    /// Writes any list and any timeout. As in the core, an agent's first generation lists nobody.
     fn publish(&mut self) {
         let (sent, on) = (self.now, self.cluster.tenure_revision);
         let is_first = self.holder.confirmed().is_none();
@@ -249,7 +257,11 @@ impl Model {
             session: None,
             instance: None,
             heard_by: listed.map(name).collect(),
-            edition: self.cluster.tenure.as_ref().map_or(1, |it| it.edition + 1),
+            generation: self
+                .cluster
+                .tenure
+                .as_ref()
+                .map_or(1, |it| it.generation + 1),
             timeout: MIN_SILENCE_FAILOVER_TIMEOUT * if self.rng.per_mille(200) { 2 } else { 1 },
             revoked: None,
         };
@@ -295,12 +307,12 @@ impl Model {
             peers: Some(vec![peer(other, self.report(speaker))]),
             ..self.standby.clone()
         };
-        let forgets = self.has(Planted::RestartForgetsClosedEditions);
+        let forgets = self.has(Planted::RestartForgetsClosedGenerations);
         let (grantor, memory) = &mut self.members[member];
-        let before = memory.closed_edition();
+        let before = memory.closed_generation();
         let decision = decide(&obs, memory);
         *memory = decision.memory;
-        let closed = memory.closed_edition();
+        let closed = memory.closed_generation();
         let is_from_start = before.is_none() || before == closed;
         grantor.close(if forgets && is_from_start {
             Some(0)
@@ -351,9 +363,9 @@ fn a_revoked_leader_is_frozen_and_stays_so() {
 #[test]
 fn each_planted_fault_is_found() {
     for fault in [
-        Planted::RestartForgetsClosedEditions,
+        Planted::RestartForgetsClosedGenerations,
         Planted::RestartClaimsLongSilence,
-        Planted::ClosedEditionsAreExtended,
+        Planted::ClosedGenerationsAreExtended,
         Planted::OneMemberIsEnough,
         Planted::AnswerCountsFromArrival,
         Planted::RevokesWithoutRevision,

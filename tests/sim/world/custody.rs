@@ -7,7 +7,7 @@ use howdah::ha::Observation;
 use howdah::types::{Lsn, Segment};
 use howdah::wal::custody::{
     Action, Archived, Change, Duty, HistoryFile, Keeper, Outcome, Place, Planner, Question, Report,
-    Situation, Stock, inherit,
+    Situation, WalInventory, inherit,
 };
 use howdah::wal::history::Layout;
 use member::agent::Agent;
@@ -50,7 +50,7 @@ pub(crate) struct Archive {
 /// What a data directory has below `pg_wal`.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Spool {
-    stock: Stock,
+    inventory: WalInventory,
     /// The segments before this position are complete, and have been given their marks.
     closed: Option<Lsn>,
     /// The position of the slot that holds WAL for the archive.
@@ -77,19 +77,19 @@ impl Archive {
 
 impl Spool {
     fn has(&self, segment: Segment) -> bool {
-        let stock = &self.stock;
-        stock.files.contains(&segment)
-            || stock.spare.contains(&segment)
-            || stock.refused.contains_key(&segment)
+        let inventory = &self.inventory;
+        inventory.files.contains(&segment)
+            || inventory.spare.contains(&segment)
+            || inventory.refused.contains_key(&segment)
     }
 
     fn unmark(&mut self, segment: Segment) {
-        let stock = &mut self.stock;
+        let inventory = &mut self.inventory;
         for marks in [
-            &mut stock.done,
-            &mut stock.ready,
-            &mut stock.inherited,
-            &mut stock.missing,
+            &mut inventory.done,
+            &mut inventory.ready,
+            &mut inventory.inherited,
+            &mut inventory.missing,
         ] {
             marks.remove(&segment);
         }
@@ -99,31 +99,33 @@ impl Spool {
         match place {
             Place::Wal => {
                 self.unmark(segment);
-                self.stock.files.insert(segment);
-                self.stock.inherited.insert(segment);
+                self.inventory.files.insert(segment);
+                self.inventory.inherited.insert(segment);
             }
-            Place::Spare => self.stock.spare.extend([segment]),
+            Place::Spare => self.inventory.spare.extend([segment]),
             Place::Refused => {
-                self.stock.refused.insert(segment, None);
-                self.stock.sought.remove(&segment);
-                self.stock.accepted.remove(&segment);
+                self.inventory.refused.insert(segment, None);
+                self.inventory.sought.remove(&segment);
+                self.inventory.accepted.remove(&segment);
             }
         }
     }
 
     fn apply(&mut self, change: &Change) -> Outcome {
-        let stock = &mut self.stock;
+        let inventory = &mut self.inventory;
         match *change {
             Change::Inherit(it) | Change::Copy(it, _) | Change::SetAside(it)
-                if !stock.files.contains(&it) && !stock.spare.contains(&it) =>
+                if !inventory.files.contains(&it) && !inventory.spare.contains(&it) =>
             {
                 return Outcome::Failed;
             }
             Change::Inherit(segment) => self.put(segment, Place::Wal),
-            Change::History(timeline, HistoryFile::Inherited) => stock.histories.extend([timeline]),
-            Change::History(timeline, _) => stock.histories.retain(|it| *it != timeline),
-            Change::Miss(segment) => stock.missing.extend([segment]),
-            Change::Seek(segment, checksum) => stock.sought.extend([(segment, checksum)]),
+            Change::History(timeline, HistoryFile::Inherited) => {
+                inventory.histories.extend([timeline])
+            }
+            Change::History(timeline, _) => inventory.histories.retain(|it| *it != timeline),
+            Change::Miss(segment) => inventory.missing.extend([segment]),
+            Change::Seek(segment, checksum) => inventory.sought.extend([(segment, checksum)]),
             Change::Copy(segment, to) => self.put(segment, to),
             Change::SetAside(segment) => {
                 self.put(segment, Place::Refused);
@@ -131,44 +133,50 @@ impl Spool {
             }
             Change::Release(segment) => {
                 self.unmark(segment);
-                self.stock.done.extend(self.stock.files.get(&segment));
+                self.inventory
+                    .done
+                    .extend(self.inventory.files.get(&segment));
             }
             Change::PassToArchiver(_) => unreachable!("the archive has a command"),
             Change::Accept(segment) => {
                 self.apply(&Change::Drop(segment, Place::Refused));
-                self.stock.accepted.insert(segment);
+                self.inventory.accepted.insert(segment);
             }
             Change::Drop(segment, Place::Refused) => {
-                stock.refused.remove(&segment);
-                stock.sought.remove(&segment);
-                stock.accepted.remove(&segment);
+                inventory.refused.remove(&segment);
+                inventory.sought.remove(&segment);
+                inventory.accepted.remove(&segment);
             }
-            Change::Drop(segment, _) => stock.spare.retain(|it| *it != segment),
-            Change::DropSpares => (stock.spare, stock.position) = (BTreeSet::new(), None),
-            Change::SetPosition(position) => stock.position = position,
+            Change::Drop(segment, _) => inventory.spare.retain(|it| *it != segment),
+            Change::DropSpares => (inventory.spare, inventory.position) = (BTreeSet::new(), None),
+            Change::SetPosition(position) => inventory.position = position,
         }
         Outcome::Done
     }
 
     /// A checkpoint, which removes the files before `keeps` unless the server is a primary that has yet to archive them.
     fn recycle(&mut self, keeps: Lsn, is_primary: bool) {
-        let (keeps, stock) = (
+        let (keeps, inventory) = (
             self.slot.map_or(keeps, |slot| slot.min(keeps)),
-            &mut self.stock,
+            &mut self.inventory,
         );
         let size = u64::from(SEGMENT_BYTES);
-        for segment in stock.files.clone() {
+        for segment in inventory.files.clone() {
             if segment
                 .start(size)
                 .is_some_and(|start| start.0 + size > keeps.0)
             {
                 continue;
             }
-            if is_primary && !stock.done.contains(&segment) {
-                stock.ready.insert(segment);
+            if is_primary && !inventory.done.contains(&segment) {
+                inventory.ready.insert(segment);
                 continue;
             }
-            for names in [&mut stock.files, &mut stock.done, &mut stock.ready] {
+            for names in [
+                &mut inventory.files,
+                &mut inventory.done,
+                &mut inventory.ready,
+            ] {
                 names.remove(&segment);
             }
         }
@@ -206,13 +214,13 @@ impl World {
         let end = layout.floor(Lsn(pg.end));
         // A clone has no earlier WAL.
         let from = pg.spool.closed.replace(end).unwrap_or(end);
-        let stock = &mut pg.spool.stock;
-        stock.free_bytes = 1 << 40;
+        let inventory = &mut pg.spool.inventory;
+        inventory.free_bytes = 1 << 40;
         for segment in layout.segments(from..end) {
-            stock.files.insert(segment);
+            inventory.files.insert(segment);
             match own == Some(segment.timeline.0) {
-                true => stock.ready.insert(segment),
-                false => stock.done.insert(segment),
+                true => inventory.ready.insert(segment),
+                false => inventory.done.insert(segment),
             };
         }
     }
@@ -235,23 +243,27 @@ impl World {
                 );
             }
             spool.copying.take_if(|(pid, _)| *pid != pg.pid);
-            match (spool.copying, spool.stock.ready.first(), archive.condition) {
+            match (
+                spool.copying,
+                spool.inventory.ready.first(),
+                archive.condition,
+            ) {
                 _ if pg.recovery => {}
                 (Some((_, segment)), _, Condition::Takes(chance))
                     if archive.rng.per_mille(chance) =>
                 {
                     archive.files.insert(segment, true);
                     (spool.copying, spool.archived) = (None, spool.archived + 1);
-                    spool.stock.ready.remove(&segment);
-                    spool.stock.done.insert(segment);
+                    spool.inventory.ready.remove(&segment);
+                    spool.inventory.done.insert(segment);
                 }
                 (None, Some(&first), Condition::Takes(_) | Condition::Refuses) => {
                     spool.copying = archive.accepts(first, false).then_some((pg.pid, first));
                 }
                 _ => {}
             }
-            let stock = &mut spool.stock;
-            stock.has_queue = !stock.ready.is_subset(&stock.inherited);
+            let inventory = &mut spool.inventory;
+            inventory.has_queue = !inventory.ready.is_subset(&inventory.inherited);
         }
     }
 
@@ -285,7 +297,12 @@ impl World {
             }
             (Action::OfferHistory(_), ..) => Outcome::Done,
             (Action::OfferQueued, ..) => {
-                match spool.stock.ready.difference(&spool.stock.inherited).next() {
+                match spool
+                    .inventory
+                    .ready
+                    .difference(&spool.inventory.inherited)
+                    .next()
+                {
                     Some(&first) if archive.accepts(first, true) => {
                         spool.apply(&Change::Release(first))
                     }
@@ -299,7 +316,7 @@ impl World {
             (Action::Ask(Question::Limit), ..) => Outcome::Limit(u64::MAX),
             (Action::Ask(_), Some(theirs), Duty::Keep(standby)) => Outcome::Backlog(
                 theirs
-                    .stock
+                    .inventory
                     .first_unarchived(&standby.layout, standby.replayed),
             ),
             (Action::Report(report), ..) => {
@@ -336,7 +353,7 @@ impl Custodian {
     }
 
     /// The end of a turn. Returns whether the status must be published at once.
-    pub(super) fn take_stock(&mut self, agent: &mut Agent, obs: &Observation) -> bool {
+    pub(super) fn take_inventory(&mut self, agent: &mut Agent, obs: &Observation) -> bool {
         let Some(cluster) = obs.cluster() else {
             return false;
         };
@@ -348,7 +365,7 @@ impl Custodian {
             archives: true,
             held_from: self.host.node(|n| n.pg.spool.slot),
         };
-        let Some((timeline, inherits)) = self.keeper.survey(situation) else {
+        let Some((timeline, inherits)) = self.keeper.wanted_inventory(situation) else {
             return false;
         };
         let (leads, mut last) = (situation.leads, cluster.status.unarchived.clone());
@@ -366,11 +383,11 @@ impl Custodian {
                 return true;
             }
             if inherits {
-                for change in inherit(&obs.me, last.as_ref(), &layout, &pg.spool.stock) {
+                for change in inherit(&obs.me, last.as_ref(), &layout, &pg.spool.inventory) {
                     pg.spool.apply(&change);
                 }
             }
-            let duty = self.keeper.note(situation, layout, &pg.spool.stock);
+            let duty = self.keeper.note(situation, layout, &pg.spool.inventory);
             // A new slot begins where the server is, and no slot moves back.
             let wanted = self
                 .keeper
@@ -378,7 +395,7 @@ impl Custodian {
                 .map_or(Lsn(pg.end), |it| it.min(Lsn(pg.end)));
             pg.spool.slot = (has_slots && !leads)
                 .then(|| pg.spool.slot.map_or(Lsn(pg.end), |it| it.max(wanted)));
-            let is_waiting = duty.is_waiting(&pg.spool.stock);
+            let is_waiting = duty.is_waiting(&pg.spool.inventory);
             self.duties.send_replace(duty);
             is_waiting
         });
@@ -397,7 +414,7 @@ impl Custodian {
             let copying = spool.copying.take().filter(|(pid, _)| *pid == n.pg.pid);
             copying.inspect(|(_, it)| archive.files.retain(|other, _| other != it));
             while let Some(first) = spool
-                .stock
+                .inventory
                 .ready
                 .first()
                 .copied()
@@ -406,7 +423,7 @@ impl Custodian {
                 spool.apply(&Change::Release(first));
             }
             self.keeper
-                .note_stop(spool.stock.unarchived(&n.name, &layout, end));
+                .note_stop(spool.inventory.unarchived(&n.name, &layout, end));
             Some(())
         });
     }
@@ -428,7 +445,7 @@ async fn work(host: Host, mut duties: watch::Receiver<Duty>) {
         };
         planner.begin_round(&duty);
         'round: loop {
-            let plan = host.node(|n| planner.plan(&duty, &n.pg.spool.stock, clock::now()));
+            let plan = host.node(|n| planner.plan(&duty, &n.pg.spool.inventory, clock::now()));
             if plan.is_empty() {
                 break;
             }

@@ -334,7 +334,7 @@ impl World {
             self.settings.push(wanted);
         }
         let latest = self.settings.len() - 1;
-        if edition(&self.store.cluster).is_some_and(|it| it != latest) {
+        if settings_version(&self.store.cluster).is_some_and(|it| it != latest) {
             self.store.write(
                 Document::Config,
                 Some(&config_text(latest)),
@@ -372,12 +372,12 @@ impl World {
     }
 }
 
-pub(super) fn config_text(edition: usize) -> String {
-    serde_json::json!({ "edition": edition }).to_string()
+pub(super) fn config_text(settings_version: usize) -> String {
+    serde_json::json!({ "edition": settings_version }).to_string()
 }
 
 /// The index of the cluster's settings in `World::settings`.
-pub(super) fn edition(cluster: &Cluster) -> Option<usize> {
+pub(super) fn settings_version(cluster: &Cluster) -> Option<usize> {
     cluster.config.as_ref()?.data["edition"]
         .as_u64()?
         .try_into()

@@ -1,7 +1,7 @@
 //! The loss of most hosts, and `continue-alone`. A world has one store with a leader, so a drill on a network of its own is a second world.
 
 use howdah::cluster::Intent;
-use howdah::holdings::StoreCopy;
+use howdah::member_state::StoreCopy;
 
 use super::World;
 use crate::best_copy::NEVER;

@@ -6,8 +6,8 @@ use std::time::Duration;
 use howdah::cluster::{Cluster, History, Member, Status};
 use howdah::ha::decision::{Data, Job, Why};
 use howdah::ha::observation::{
-    ControlState, Cut, Damage, Directory, JobEnd, Knock, Local, Observation, Outcome, Position,
-    Process, Replication, StandbyNames, Synchronous, Upstream,
+    ControlState, Damage, Directory, JobEnd, Local, Observation, Outcome, Position, PrimaryProbe,
+    Process, ReceiveStop, Replication, StandbyNames, Synchronous, Upstream,
 };
 use howdah::slots::Retention;
 use howdah::types::{Lsn, MemberName, Moment, PgVersion, ReplicationState, Revision, Timeline};
@@ -16,7 +16,7 @@ use member::agent::instance::Lifecycle;
 use member::agent::job::Assignment;
 use member::agent::{Agent, published_state};
 use member::clock;
-use member::server::{Event, Notice, Readiness, SampleError, Server, Sighting, Vitals};
+use member::server::{CheckResults, DirectoryProbe, Event, Notice, Readiness, SampleError, Server};
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
@@ -76,12 +76,12 @@ pub(super) type LastReplayed = std::rc::Rc<std::cell::RefCell<Option<Replayed>>>
 pub(super) struct Instance {
     host: Host,
     /// The index of the settings in force in `World::settings`.
-    edition: usize,
+    settings_version: usize,
     lifecycle: Lifecycle,
     postmaster: Option<u64>,
     /// What the files showed when the disk last answered.
     files: Local,
-    sighting: Sighting,
+    probe_directory: DirectoryProbe,
     /// Since when a file operation has been waiting for the disk.
     blocked_since: Option<Moment>,
     sample: Option<Sample>,
@@ -108,17 +108,17 @@ fn inaccessible(why: &str) -> Local {
 
 impl Instance {
     /// Waits for access to the data directory.
-    pub(super) async fn open(host: Host, edition: usize) -> Instance {
+    pub(super) async fn open(host: Host, settings_version: usize) -> Instance {
         while host.node(|n| n.unreadable == Some(Unreadable::Directory)) {
             sleep(Duration::from_secs(1)).await;
         }
         Instance {
             host,
-            edition,
+            settings_version,
             lifecycle: Lifecycle::default(),
             postmaster: None,
             files: inaccessible("its disk does not answer"),
-            sighting: Sighting {
+            probe_directory: DirectoryProbe {
                 seen: false,
                 has_postmaster: false,
                 readiness: None,
@@ -178,7 +178,7 @@ impl Instance {
             self.files = match n.unreadable {
                 Some(Unreadable::Directory) => inaccessible("permission denied"),
                 Some(Unreadable::ControlFile) | None => Local {
-                    cut: n.cut.map(|from| Cut { from, done: false }),
+                    receive_stop: n.receive_stop.map(|from| ReceiveStop { from, done: false }),
                     ..observation::server(&n.pg)
                 },
             };
@@ -188,9 +188,9 @@ impl Instance {
                     control: None,
                 };
             }
-            self.sighting.seen = true;
-            self.sighting.promoting = n.pg.promoting && n.has_files();
-            self.sighting.readiness = match n.pg.server {
+            self.probe_directory.seen = true;
+            self.probe_directory.promoting = n.pg.promoting && n.has_files();
+            self.probe_directory.readiness = match n.pg.server {
                 _ if !n.has_files() => None,
                 _ if n.pg.stopping => Some(Readiness::Stopping),
                 postgres::Server::Up => Some(Readiness::Accepting),
@@ -337,15 +337,15 @@ impl Server for Instance {
     fn take_dynamic_configuration(&mut self, agent: &mut Agent, cluster: &Cluster) {
         // A test changes a node's tags without sending SIGHUP.
         self.reload(agent);
-        let edition = dcs::edition(cluster).unwrap_or(self.edition);
-        let (dynamic, allowed) = with(|world| world.settings[edition]);
+        let settings_version = dcs::settings_version(cluster).unwrap_or(self.settings_version);
+        let (dynamic, allowed) = with(|world| world.settings[settings_version]);
         with(|world| {
             let n = &mut world.nodes[self.host.0];
             if std::mem::replace(&mut n.settings, dynamic) != dynamic {
                 n.configured_at = world.now;
             }
         });
-        if std::mem::replace(&mut self.edition, edition) != edition {
+        if std::mem::replace(&mut self.settings_version, settings_version) != settings_version {
             agent.configure(
                 self.host.settings(dynamic, allowed),
                 watchdog::rules(dynamic, allowed),
@@ -361,16 +361,16 @@ impl Server for Instance {
         &mut self.lifecycle
     }
 
-    async fn look(&mut self, agent: &mut Agent) -> Sighting {
+    async fn look(&mut self, agent: &mut Agent) -> DirectoryProbe {
         let is_cached = self.blocked_since.is_none() && self.host.node(|n| n.reads_are_cached);
         let has_answered = is_cached || self.disk_answers(agent).await;
         let found = self
             .host
             .node(|n| n.pg.postmaster())
-            .filter(|_| has_answered || self.sighting.seen);
+            .filter(|_| has_answered || self.probe_directory.seen);
         if found != self.postmaster {
             self.forget_postmaster();
-            (self.postmaster, self.sighting.readiness) = (found, None);
+            (self.postmaster, self.probe_directory.readiness) = (found, None);
             if found.is_some() {
                 self.lifecycle.found();
             }
@@ -378,9 +378,9 @@ impl Server for Instance {
         if has_answered {
             self.read_files();
         }
-        Sighting {
+        DirectoryProbe {
             has_postmaster: found.is_some(),
-            ..self.sighting
+            ..self.probe_directory
         }
     }
 
@@ -488,7 +488,10 @@ impl Server for Instance {
                 missing_slots: self.missing_slots.clone(),
                 missing_wal: world.missing_wal(self.host.0),
                 waits_for_standbys: self.configuration.waits_for_standbys,
-                cut: self.files.cut.map(|cut| Cut { done, ..cut }),
+                receive_stop: self.files.receive_stop.map(|receive_stop| ReceiveStop {
+                    done,
+                    ..receive_stop
+                }),
                 received_at: self.received_at,
                 position,
                 ..self.files.clone()
@@ -496,14 +499,14 @@ impl Server for Instance {
         })
     }
 
-    fn vitals(&mut self, agent: &mut Agent) -> Vitals {
+    fn check_results(&mut self, agent: &mut Agent) -> CheckResults {
         with(|world| {
             let n = &world.nodes[self.host.0];
-            Vitals {
+            CheckResults {
                 job_stalled_since: (agent.job.is_promoting() && n.pg.cannot_replay())
                     .then_some(self.job_since),
                 serving_problem: n
-                    .ails
+                    .fails_since
                     .filter(|(_, until)| world.now < *until)
                     .map(|_| "no space".to_owned()),
                 disk_hangs_since: n
@@ -589,11 +592,11 @@ impl Server for Instance {
     /// `upkeep` writes the configuration in the same turn.
     async fn open_to_clients(&mut self, _: &Agent) {}
 
-    async fn cut_off(&mut self, agent: &mut Agent, from: Revision) -> Outcome {
+    async fn stop_receiving(&mut self, agent: &mut Agent, from: Revision) -> Outcome {
         if !self.can_write(agent).await {
             return Outcome::Refused;
         }
-        self.host.node(|n| n.cut = Some(from));
+        self.host.node(|n| n.receive_stop = Some(from));
         pause(3, 10).await;
         // The server occasionally does not stop receiving in time.
         if with(|world| world.mishap(30)) {
@@ -605,9 +608,9 @@ impl Server for Instance {
         Outcome::Done
     }
 
-    async fn end_cut(&mut self, agent: &Agent) {
+    async fn resume_receiving(&mut self, agent: &Agent) {
         if self.disk_answers(agent).await {
-            self.host.node(|n| n.cut = None);
+            self.host.node(|n| n.receive_stop = None);
         }
     }
 
@@ -628,7 +631,12 @@ impl Server for Instance {
                 .node(|n| n.pg.before.take().map(|old| n.pg = *old).is_some())
     }
 
-    async fn knock(&mut self, agent: &Agent, conn_url: &str, _: &Observation) -> Knock {
+    async fn probe_primary(
+        &mut self,
+        agent: &Agent,
+        conn_url: &str,
+        _: &Observation,
+    ) -> PrimaryProbe {
         let answer = member::peers::Peers::server_answers(&self.host, conn_url);
         let is_refused = timeout(agent.budget(Duration::from_secs(1)), answer).await == Ok(false);
         with(|world| {
@@ -638,7 +646,7 @@ impl Server for Instance {
             );
             let has_shut_down =
                 is_refused && theirs.control == ControlState::ShutDown && theirs.is_prefix_of(mine);
-            Knock {
+            PrimaryProbe {
                 is_refused,
                 is_on_this_host: false,
                 has_shut_down,
@@ -647,7 +655,7 @@ impl Server for Instance {
     }
 
     fn config_text(&self) -> String {
-        dcs::config_text(self.edition)
+        dcs::config_text(self.settings_version)
     }
 
     async fn history(&mut self, agent: &Agent, obs: &Observation) -> Option<History> {
@@ -749,7 +757,7 @@ impl Server for Instance {
                 Directory::Present { system_id, .. } => system_id.clone(),
                 Directory::Empty | Directory::Inaccessible(_) => None,
             };
-            view.holdings = howdah::ha::holdings(obs, &agent.memory, &view.holdings);
+            view.member_state = howdah::ha::member_state(obs, &agent.memory, &view.member_state);
             view.tags = agent.member_tags();
             if !agent.is_preparing_stop(obs) {
                 view.published = published;
@@ -765,7 +773,7 @@ impl Server for Instance {
             if !self.host.disk_hangs() && self.host.node(|n| n.has_files()) {
                 self.note_opener();
                 self.host
-                    .node(|n| n.pg.cached_settings = Some(self.edition));
+                    .node(|n| n.pg.cached_settings = Some(self.settings_version));
                 self.watch_replayed_wal(agent, obs);
             }
         }
@@ -775,7 +783,7 @@ impl Server for Instance {
                 agent.wake_by(clock::now());
             }
             self.missing_slots = missing;
-            if (self.custodian.as_mut()).is_some_and(|it| it.take_stock(agent, obs)) {
+            if (self.custodian.as_mut()).is_some_and(|it| it.take_inventory(agent, obs)) {
                 agent.publish_status(self, obs, None).await;
             }
         }

@@ -6,7 +6,7 @@ use howdah::ha::Memory;
 use howdah::ha::decision::{Data, Job, ReplaceReason, StopMode, StopPurpose};
 use howdah::ha::observation::{ControlState, Damage, Divergence, JobEnd, ShutdownEnd, Upstream};
 use howdah::types::{Lsn, Timeline};
-use howdah::wal::comparison::{Verdict, has_what_it_sent};
+use howdah::wal::comparison::{Relation, has_what_it_sent};
 use howdah::wal::replayed::Replayed;
 use member::agent::job::{Assignment, Clearance, Ended, Reporter};
 use tokio::time::timeout;
@@ -371,8 +371,8 @@ impl Work {
         self.on_disk(500, 4000).await?;
         may_fail(100, "pg_upgrade failed")?;
         self.clearance.check_start(false)?;
-        let edition = with(World::unique);
-        self.pg(|pg| pg.upgraded(edition));
+        let data_version = with(World::unique);
+        self.pg(|pg| pg.upgraded(data_version));
         done(None)
     }
 
@@ -404,7 +404,7 @@ impl Work {
         );
         let by_numbers = with(|world| world.planted == Some(super::Planted::ComparesNumbers));
         done(Some(self.pg(|mine| match mine.judge(&theirs) {
-            Verdict::Diverged {
+            Relation::Diverged {
                 reason,
                 is_rewindable,
             } if !(by_numbers && mine.may_stream_from(&theirs)) => Divergence::Diverged {

@@ -8,8 +8,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use howdah::holdings::opening::Hindrance;
-use howdah::holdings::{Data, Database, Holdings, Notes, StoreCopy, WalEnd};
+use howdah::member_state::opening::Blocker;
+use howdah::member_state::{Data, Database, MemberState, Notes, StoreCopy, WalEnd};
 use howdah::types::{Lsn, Timeline, WallTime};
 use member::roll_call::{ListedMembers, Roll};
 use tokio::time::timeout;
@@ -59,7 +59,7 @@ impl Disk {
     pub(crate) fn foreign() -> Disk {
         let mut pg = Pg::empty();
         pg.initdb(u64::from(u32::MAX));
-        (pg.edition, pg.end) = (u64::from(u32::MAX), 1 << 40);
+        (pg.data_version, pg.end) = (u64::from(u32::MAX), 1 << 40);
         pg.shut_down();
         let store = Some(StoreOnDisk {
             index: 1 << 40,
@@ -137,7 +137,7 @@ impl World {
         disk.pg.kill(false);
         disk.pg.is_reverted = disk.pg.present;
         let n = &mut self.nodes[node];
-        (n.pg, n.cut, n.turned_away, n.leads_until) = (disk.pg, None, None, None);
+        (n.pg, n.receive_stop, n.turned_away, n.leads_until) = (disk.pg, None, None, None);
         self.embedded().copies[node] = disk.store;
         self.embedded().open.remove(&node);
     }
@@ -243,23 +243,23 @@ impl World {
         self.nodes.iter().map(|it| it.name.to_string()).collect()
     }
 
-    /// The answer to `GET /patroni?holdings`.
-    fn holdings(&self, node: usize) -> Option<Holdings> {
+    /// The answer to `GET /patroni?member_state`.
+    fn member_state(&self, node: usize) -> Option<MemberState> {
         let n = &self.nodes[node];
         let view = &n.agent.as_ref()?.view;
-        let mut holdings = view.holdings.clone();
-        holdings.store = self.store_copy(node);
-        holdings.notes = self
+        let mut member_state = view.member_state.clone();
+        member_state.store = self.store_copy(node);
+        member_state.notes = self
             .on_disk(node)
             .map(|it| it.notes.clone())
             .unwrap_or_default();
         if self.planted == Some(Planted::BelievesEveryClaim) {
-            (holdings.has_served, holdings.notes) = (false, Notes::default());
+            (member_state.has_served, member_state.notes) = (false, Notes::default());
         }
         if view.answers && n.pg.answers() {
-            holdings.note_running(Timeline(n.pg.timeline()), Lsn(n.pg.end), false);
+            member_state.note_running(Timeline(n.pg.timeline()), Lsn(n.pg.end), false);
         }
-        Some(holdings)
+        Some(member_state)
     }
 }
 
@@ -271,14 +271,14 @@ impl Host {
         let data = self.node(|n| match n.pg.present {
             false => Data::Empty,
             true => Data::Present(Database {
-                system_id: Some(system_id(n.pg.edition)),
+                system_id: Some(system_id(n.pg.data_version)),
                 succeeds: n.pg.succeeds.map(system_id),
                 end: WalEnd::At(Timeline(n.pg.timeline()), Lsn(n.pg.end)),
                 may_lead: !n.tags.never_leads() && !n.pg.is_left_behind,
                 ..Database::default()
             }),
         });
-        self.process(|it| it.view.holdings.data = data);
+        self.process(|it| it.view.member_state.data = data);
         with(|world| world.embedded.as_mut().map(|it| it.open.remove(&self.0)));
         let roll = Rc::new(Roll::new(Box::new(self), host, others));
         if with(|world| world.embedded.is_some() && world.planted != Some(Planted::OpensAtOnce)) {
@@ -303,14 +303,14 @@ impl Host {
 
 #[async_trait(?Send)]
 impl ListedMembers for Host {
-    async fn own(&self) -> Holdings {
-        with(|world| world.holdings(self.0)).expect("the caller runs")
+    async fn own(&self) -> MemberState {
+        with(|world| world.member_state(self.0)).expect("the caller runs")
     }
 
-    async fn ask(&self, host: &str, limit: Duration) -> Option<Holdings> {
+    async fn ask(&self, host: &str, limit: Duration) -> Option<MemberState> {
         let to = host.strip_prefix('n')?.parse().ok()?;
         timeout(limit, self.connect(to)).await.ok()?;
-        with(|world| world.holdings(to))
+        with(|world| world.member_state(to))
     }
 
     async fn nodes(&self) -> Vec<String> {
@@ -320,7 +320,7 @@ impl ListedMembers for Host {
     async fn give_way(&self) -> Result<(), String> {
         self.node(|n| n.pg.is_left_behind = n.pg.present);
         self.process(|it| {
-            if let Data::Present(database) = &mut it.view.holdings.data {
+            if let Data::Present(database) = &mut it.view.member_state.data {
                 database.may_lead = false;
             }
         });
@@ -340,7 +340,7 @@ impl ListedMembers for Host {
         with(|world| world.note(self.0, |it| it.served_at = Some(at)));
     }
 
-    fn show(&self, hindrance: &Hindrance) {
-        with(|world| world.say(|| format!("n{}: {hindrance}", self.0)));
+    fn show(&self, blocker: &Blocker) {
+        with(|world| world.say(|| format!("n{}: {blocker}", self.0)));
     }
 }

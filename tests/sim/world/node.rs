@@ -69,7 +69,7 @@ pub(crate) struct Node {
     pub(crate) known_since: Moment,
     pub(crate) device: Device,
     /// The start and end of the period in which the node could not serve as leader.
-    pub(crate) ails: Option<(Moment, Moment)>,
+    pub(crate) fails_since: Option<(Moment, Moment)>,
     /// When the current agent last gave up the leader key because it could not serve.
     pub(crate) stepped_down: Option<Moment>,
     /// The start and end of the period in which the disk hangs.
@@ -79,9 +79,9 @@ pub(crate) struct Node {
     pub(crate) unreadable: Option<Unreadable>,
     /// Since when the node has been a primary that is cut off from the store and from every member.
     pub(crate) alone_since: Option<Moment>,
-    /// The cut-off marker beside the data directory. The node must receive no WAL until `sync` has a revision other than this one.
-    pub(crate) cut: Option<Revision>,
-    /// Like `cut`, but set only once the server has stopped receiving.
+    /// The receive stop marker beside the data directory. The node must receive no WAL until `sync` has a revision other than this one.
+    pub(crate) receive_stop: Option<Revision>,
+    /// Like `receive_stop`, but set only once the server has stopped receiving.
     pub(crate) turned_away: Option<Revision>,
     /// The node's leader key was taken before its lease had ended. Its primary may keep running, and may be restarted until the lease ends.
     pub(crate) superseded: bool,
@@ -132,13 +132,13 @@ impl Node {
             stable_since: Moment(Duration::ZERO),
             known_since: Moment(Duration::ZERO),
             device: Device::new(),
-            ails: None,
+            fails_since: None,
             disk: None,
             reads_are_cached: true,
             unreadable: None,
             stepped_down: None,
             alone_since: None,
-            cut: None,
+            receive_stop: None,
             turned_away: None,
             superseded: false,
         }
@@ -232,9 +232,11 @@ impl World {
     /// Makes the node unable to serve for `millis` milliseconds. A problem that is still present is extended.
     pub(crate) fn ail(&mut self, node: usize, millis: u64) {
         let (now, until) = (self.now, self.now + Duration::from_millis(millis));
-        let before = self.nodes[node].ails.filter(|(_, until)| now < *until);
+        let before = self.nodes[node]
+            .fails_since
+            .filter(|(_, until)| now < *until);
         let (since, end) = before.unwrap_or((now, until));
-        self.nodes[node].ails = Some((since, end.max(until)));
+        self.nodes[node].fails_since = Some((since, end.max(until)));
     }
 
     /// Ends any freeze, halt, replication lag or stale watch on the node.

@@ -5,8 +5,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 use howdah::cluster::{Grant, Tags, WalLink};
 use howdah::ha::observation::{Outcome, Peer, PeerAnswer, Received};
+use howdah::leader_failure::LeaderFailure;
 use howdah::types::{Lsn, MemberName, PgState, SystemId};
-use howdah::verdict::Ailment;
 use member::agent::Responder;
 use member::peers::{
     Address, Connection, Duplicate, FailsafeError, FailsafeOutcome, FailsafePing, FailsafeRelease,
@@ -38,7 +38,7 @@ pub(super) struct View {
     pub(super) wal_link: WalLink,
     pub(super) suspects: Option<MemberName>,
     pub(super) received: Option<Received>,
-    pub(super) holdings: howdah::holdings::Holdings,
+    pub(super) member_state: howdah::member_state::MemberState,
     pub(super) published: Option<Published>,
 }
 
@@ -48,7 +48,7 @@ pub(super) enum Call {
     Release(FailsafeRelease, oneshot::Sender<()>),
     Lease {
         instance: String,
-        edition: u64,
+        generation: u64,
         reply: oneshot::Sender<Option<Grant>>,
     },
 }
@@ -74,13 +74,14 @@ pub(super) async fn serve(
             }
             Call::Lease {
                 instance,
-                edition,
+                generation,
                 reply,
             } => {
                 let ledger =
                     host.process(|it| (instance.parse() == Ok(it.pid)).then(|| it.ledger.clone()));
-                let _ = reply
-                    .send(ledger.and_then(|it| it.grantor().answer(edition, member::clock::now())));
+                let _ = reply.send(
+                    ledger.and_then(|it| it.grantor().answer(generation, member::clock::now())),
+                );
             }
         }
     }
@@ -312,13 +313,13 @@ impl Peers for Host {
         &self,
         api_url: &str,
         instance: &str,
-        edition: u64,
+        generation: u64,
         limit: Duration,
     ) -> Result<Grant, String> {
         let instance = instance.to_owned();
         let asking = self.call(api_url, limit, |reply| Call::Lease {
             instance,
-            edition,
+            generation,
             reply,
         });
         asking.await?.ok_or_else(|| "refused".to_owned())
@@ -335,7 +336,7 @@ impl Peers for Host {
             to: node_at(&to.api_url),
             every: every.unwrap_or(member::clock::BEAT),
             pid: None,
-            ailment: None,
+            failure: None,
         })
     }
 
@@ -403,21 +404,21 @@ struct Line {
     every: Duration,
     /// The agent at the other end, while the connection is open.
     pid: Option<u64>,
-    ailment: Option<Ailment>,
+    failure: Option<LeaderFailure>,
 }
 
 #[async_trait(?Send)]
 impl Connection for Line {
     async fn answers(&mut self) -> bool {
-        (self.pid, self.ailment) = (None, None);
+        (self.pid, self.failure) = (None, None);
         // The check of the member's identity overlaps with the handshakes.
         self.from.round_trips(self.to, 1).await;
         self.pid = self.from.connect(self.to).await;
         self.pid.is_some()
     }
 
-    fn ailment(&self) -> Option<Ailment> {
-        self.ailment
+    fn failure(&self) -> Option<LeaderFailure> {
+        self.failure
     }
 
     fn is_throttled(&self) -> bool {
@@ -436,7 +437,8 @@ impl Connection for Line {
         let mut wait = self.every;
         while timeout(wait, until(to, is_closed)).await.is_err() {
             if with(|world| world.reaches_port(from, to, Port::Api) && !world.frozen(to)) {
-                self.ailment = Host(to).node(|n| Some(n.agent.as_ref()?.verdict.get()?.ailment));
+                self.failure =
+                    Host(to).node(|n| Some(n.agent.as_ref()?.failure_report.get()?.failure));
                 return true;
             }
             wait = RETRANSMISSION;

@@ -55,7 +55,7 @@ pub(super) struct Process {
     pub(super) commands: mpsc::Sender<Command>,
     pub(super) calls: mpsc::UnboundedSender<Call>,
     pub(super) ledger: MembersLedger,
-    pub(super) verdict: member::node::OwnVerdict,
+    pub(super) failure_report: member::node::OwnFailureReport,
     pub(super) view: View,
     /// The connections that it keeps to other nodes, each with the agent at the other end.
     pub(super) kept: BTreeMap<usize, u64>,
@@ -76,7 +76,7 @@ impl World {
             commands,
             calls,
             ledger: MembersLedger::new(now),
-            verdict: Default::default(),
+            failure_report: Default::default(),
             view: View::default(),
             kept: BTreeMap::new(),
         }));
@@ -137,14 +137,14 @@ async fn start(
 ) -> Result<(Agent, Instance), String> {
     let began = member::clock::now();
     pause(20, 200).await;
-    let (me, tags, edition) = host.node(|n| {
+    let (me, tags, settings_version) = host.node(|n| {
         (
             n.name.clone(),
             n.tags.clone(),
             n.cached_settings().unwrap_or(0),
         )
     });
-    let (dynamic, allowed) = with(|world| world.settings[edition]);
+    let (dynamic, allowed) = with(|world| world.settings[settings_version]);
     host.process(|it| it.ttl = dynamic.ttl);
     let former_store = with(|world| world.choose_store(host.0));
     let store: Store = Arc::new(host);
@@ -158,7 +158,7 @@ async fn start(
         peers: Rc::new(host),
         init: Rc::new(host),
         probe: Rc::new(host),
-        verdict: host.process(|it| it.verdict.clone()),
+        failure_report: host.process(|it| it.failure_report.clone()),
         ledger: host.process(|it| it.ledger.clone()),
     };
     spawn_local(peers::serve(host, startup.responder.clone(), api));
@@ -168,7 +168,7 @@ async fn start(
         .responder
         .open_early(dynamic.failsafe, dynamic.ttl, leftover.as_ref());
     let predecessor = startup.ensure_unique_name(leftover).await?;
-    let instance = Instance::open(host, edition).await;
+    let instance = Instance::open(host, settings_version).await;
     let addresses = Addresses {
         conn_url: format!("postgres://{me}:5432/postgres"),
         api_url: format!("http://{me}:8008/patroni"),

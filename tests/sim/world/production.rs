@@ -37,7 +37,7 @@ pub(crate) struct Production {
     /// The hosts with a fault that does not heal, and since when they have it.
     pub(crate) broken: BTreeMap<(usize, Lasting), Moment>,
     /// No leader finds out quickly that it does not serve, as on a file system without counters.
-    pub(crate) hides_ailments: bool,
+    pub(crate) hides_failures: bool,
     /// Since when the other nodes have been unable to call the store's leader.
     store_unreachable_since: Option<Moment>,
     store_leader: Option<usize>,
@@ -103,7 +103,7 @@ impl World {
             clients: (0..count).map(|_| Client::default()).collect(),
             last_change: story.last_change,
             failed_promotion: None,
-            hides_ailments: rng.per_mille(200),
+            hides_failures: rng.per_mille(200),
             is_repaired: rng.per_mille(300),
             ..Production::default()
         };
@@ -226,7 +226,7 @@ impl World {
             .as_mut()
             .map(|it| std::mem::take(&mut it.broken));
         for ((node, _), _) in broken.into_iter().flatten() {
-            self.nodes[node].ails = None;
+            self.nodes[node].fails_since = None;
         }
     }
 

@@ -182,7 +182,7 @@ impl World {
         let pg = &mut self.nodes[node].pg;
         pg.open_timeline(branch);
         let (number, end) = (pg.timeline(), pg.end);
-        if !self.opened.insert((pg.edition, number)) && !self.allows_twins {
+        if !self.opened.insert((pg.data_version, number)) && !self.allows_twins {
             self.fail(
                 "twin timelines",
                 format!("n{node} opens timeline {number} again"),

@@ -1,8 +1,8 @@
 //! What an agent finds when it examines its own server and disk.
 
 use async_trait::async_trait;
-use howdah::verdict::Ailment;
-use member::agent::leadership::service::{Finding, Probe};
+use howdah::leader_failure::LeaderFailure;
+use member::agent::leadership::stall_monitor::{Finding, Probe};
 
 use super::process::Host;
 use super::scheduler::{pause, with};
@@ -10,11 +10,11 @@ use super::{Planted, World};
 use crate::faults::production::Lasting;
 
 impl World {
-    fn ailment(&self, node: usize) -> Option<Ailment> {
+    fn failure(&self, node: usize) -> Option<LeaderFailure> {
         let hangs = self.nodes[node].disk_hangs(self.now) || self.has(node, Lasting::HungWal);
         hangs
-            .then_some(Ailment::DiskHangs)
-            .or(self.is_disk_full(node).then_some(Ailment::VolumeFull))
+            .then_some(LeaderFailure::DiskHangs)
+            .or(self.is_disk_full(node).then_some(LeaderFailure::VolumeFull))
     }
 }
 
@@ -26,9 +26,9 @@ impl Probe for Host {
                 || world
                     .production
                     .as_ref()
-                    .is_some_and(|it| it.hides_ailments);
+                    .is_some_and(|it| it.hides_failures);
             world
-                .ailment(self.0)
+                .failure(self.0)
                 .filter(|_| !is_blind)
                 .map_or(Finding::Idle, Finding::Ails)
         })
@@ -36,9 +36,9 @@ impl Probe for Host {
 
     fn rest(&self) {}
 
-    async fn is_spared(&self, _: Ailment) -> bool {
+    async fn is_spared(&self, _: LeaderFailure) -> bool {
         pause(1, 20).await;
         self.disk().await;
-        with(|world| world.ailment(self.0).is_none())
+        with(|world| world.failure(self.0).is_none())
     }
 }

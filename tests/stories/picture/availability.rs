@@ -1,13 +1,13 @@
 //! The lines of a story about a server that runs and does not serve.
 
 use howdah_core::ha::observation::{Malfunction, Observation};
+use howdah_core::leader_failure::{FailureReport, LeaderFailure};
 use howdah_core::types::{Lsn, Moment};
-use howdah_core::verdict::{Ailment, Verdict};
 
 use super::{name, secs};
 
 /// Parses "malfunction logins", "malfunction commits", "malfunction replay", "malfunction none", "crash" (at the current time) and "stalled since 100"
-/// (the running job). "ails b disk-hangs" is the verdict on a leader from the current time on, and "ails b no" ends it. With "here too",
+/// (the running job). "ails b disk-hangs" is the failure report on a leader from the current time on, and "ails b no" ends it. With "here too",
 /// this standby is no better off.
 pub(crate) fn change(obs: &mut Observation, words: &[&str]) -> Result<(), String> {
     match words {
@@ -22,14 +22,14 @@ pub(crate) fn change(obs: &mut Observation, words: &[&str]) -> Result<(), String
         }
         ["ails", who, word, rest @ ..] => {
             obs.settings.stall_failover_timeout = Some(secs("1.2")?);
-            let verdict = Ailment::parse(word).map(|ailment| Verdict {
-                ailment,
+            let failure_report = LeaderFailure::parse(word).map(|failure| FailureReport {
+                failure,
                 since: obs.now,
                 is_shared: *rest == ["here", "too"],
             });
             match name(who) == obs.me {
-                true => obs.verdicts.own = verdict,
-                false => obs.verdicts.leader = verdict.map(|it| (name(who), it)),
+                true => obs.failure_reports.own = failure_report,
+                false => obs.failure_reports.leader = failure_report.map(|it| (name(who), it)),
             }
         }
         ["crash"] => obs.postgres.crashed_at = Some(obs.now),

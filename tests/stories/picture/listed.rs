@@ -1,7 +1,7 @@
 //! The lines of a story about the members that the configuration lists.
 
 use howdah_core::ha::observation::{Listed, Observation};
-use howdah_core::holdings::{Data, Database, Holdings, RollCall, WalEnd};
+use howdah_core::member_state::{Data, Database, MemberState, RollCall, WalEnd};
 use howdah_core::types::{Lsn, Timeline};
 
 use super::{MINE, OTHER, number, system_id};
@@ -10,7 +10,7 @@ use super::{MINE, OTHER, number, system_id};
 pub(crate) fn change(obs: &mut Observation, words: &[&str]) -> Result<(), String> {
     let mut answers = words.iter().map(|word| {
         let (host, what) = word.split_once('=').ok_or("who holds what?")?;
-        Ok::<_, String>((host.to_owned(), holdings(what)?))
+        Ok::<_, String>((host.to_owned(), member_state(what)?))
     });
     obs.listed = match answers.next().transpose()? {
         None => Listed::NotAsked,
@@ -23,7 +23,7 @@ pub(crate) fn change(obs: &mut Observation, words: &[&str]) -> Result<(), String
     Ok(())
 }
 
-fn holdings(text: &str) -> Result<Option<Holdings>, String> {
+fn member_state(text: &str) -> Result<Option<MemberState>, String> {
     let words: Vec<&str> = text.split(',').collect();
     let has = |word| words.contains(&word);
     let database = |end| {
@@ -44,10 +44,10 @@ fn holdings(text: &str) -> Result<Option<Holdings>, String> {
         "pending" => database(WalEnd::Pending),
         lsn => database(WalEnd::At(Timeline(1), Lsn(number(lsn)?))),
     };
-    Ok(Some(Holdings {
+    Ok(Some(MemberState {
         data,
         store: None,
         has_served: has("served"),
-        ..Holdings::default()
+        ..MemberState::default()
     }))
 }

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use howdah_core::cluster::{Addresses, Cluster, Intent, Waypoint};
-use howdah_core::ha::observation::{Knock, Observation};
+use howdah_core::ha::observation::{Observation, PrimaryProbe};
 use howdah_core::types::{Lsn, Timeline};
 
 use super::{MINE, name, number, system_id};
 
-/// Parses "reserved timeline 3", "reserved failsafe 60", "unleased b", "unleased nobody", "knock refused after shutdown", and
+/// Parses "reserved timeline 3", "reserved failsafe 60", "unleased b", "unleased nobody", "probe refused after shutdown", and
 /// "waypoint by a at 2000 lacked", which may end with "synchronous". After `continue-alone` there are "forked", "forked as a copy" and "quiet".
 pub(crate) fn change(
     obs: &mut Observation,
@@ -40,7 +40,7 @@ pub(crate) fn change(
             primaries.unleased.insert(name(who), addresses);
         }
         ["knock", how @ ..] => {
-            obs.tried.knock = Some(Knock {
+            obs.tried.primary_probe = Some(PrimaryProbe {
                 is_refused: how.contains(&"refused"),
                 is_on_this_host: how.contains(&"loopback"),
                 has_shut_down: how.contains(&"shutdown"),

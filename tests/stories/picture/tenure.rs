@@ -18,13 +18,13 @@ pub(crate) fn change(
 ) -> Result<(), String> {
     match words {
         ["offered"] => obs.settings.silence_failover_timeout = Some(TIMEOUT),
-        [edition, "of", leader, "lists", names @ ..] => {
-            cluster.tenure_revision = Some(Revision(number(edition)?));
+        [generation, "of", leader, "lists", names @ ..] => {
+            cluster.tenure_revision = Some(Revision(number(generation)?));
             cluster.tenure = Some(Tenure {
                 leader: name(leader),
                 session: None,
                 instance: None,
-                edition: number(edition)?,
+                generation: number(generation)?,
                 heard_by: names.iter().copied().map(name).collect(),
                 timeout: TIMEOUT,
                 revoked: None,

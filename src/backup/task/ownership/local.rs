@@ -9,16 +9,17 @@ use std::time::Duration;
 use anyhow::{Context as _, bail};
 use sha2::{Digest as _, Sha256};
 
-use crate::gate::{self, Verdict};
+use crate::gate::{self, Action};
 use crate::options::{Address, WorkDirectory};
 use crate::pgbackrest::{self, ProgramError};
 use crate::postgres::sql::Target;
 use crate::postgres::wal::content::LocalWal;
 use crate::postgres::wal::spool::Spool;
-use crate::postgres::wal::{archive, archiver, beside, if_present, names};
+use crate::postgres::wal::{archive, archiver, if_present, names};
 use crate::postgres::{Settings, control, directory};
 use crate::stanza::Token;
 use crate::stanza::branch::OwnWal;
+use crate::support::threads::spawn_blocking_with;
 use crate::types::{Segment, Timeline};
 use crate::wal::custody::Place;
 use crate::wal::history::Layout;
@@ -26,7 +27,7 @@ use crate::wal::history::Layout;
 /// How long the archive may take to supply one segment.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Makes the server that is about to start wait for a new verdict.
+/// Makes the server that is about to start wait for a new action.
 ///
 /// # Errors
 /// Fails if the file exists and cannot be removed.
@@ -48,21 +49,21 @@ pub(super) async fn set(settings: &Settings, name: &str, text: Option<String>) -
         }
         Ok(is_new)
     };
-    beside(
+    spawn_blocking_with(
         &WorkDirectory::of(&settings.data_dir).dir().join(name),
         setting,
     )
     .await
 }
 
-/// Tells the archiver what to do with this timeline and the earlier ones. Without a verdict, it waits for one.
-pub(super) async fn set_verdict(
+/// Tells the archiver what to do with this timeline and the earlier ones. Without an action, it waits for one.
+pub(super) async fn set_action(
     settings: &Settings,
-    verdict: Option<&Verdict>,
+    action: Option<&Action>,
     timeline: Timeline,
 ) -> io::Result<()> {
-    let text = verdict.map(|it| it.text(timeline));
-    if set(settings, gate::RUNNING, text.clone()).await? && verdict.is_some() {
+    let text = action.map(|it| it.text(timeline));
+    if set(settings, gate::RUNNING, text.clone()).await? && action.is_some() {
         wake(settings).await?;
     }
     set(settings, gate::STOPPED, text).await.map(drop)
@@ -75,13 +76,13 @@ pub(super) async fn hold_unless_decided(
     timeline: Timeline,
 ) -> io::Result<()> {
     let work = WorkDirectory::of(&settings.data_dir);
-    let verdicts = [
-        (gate::RUNNING, Verdict::Hold(reason.to_owned())),
-        (gate::STOPPED, Verdict::Archive(Vec::new())),
+    let actions = [
+        (gate::RUNNING, Action::Hold(reason.to_owned())),
+        (gate::STOPPED, Action::Archive(Vec::new())),
     ];
-    for (name, verdict) in verdicts {
+    for (name, action) in actions {
         if !tokio::fs::try_exists(work.dir().join(name)).await? {
-            set(settings, name, Some(verdict.text(timeline))).await?;
+            set(settings, name, Some(action.text(timeline))).await?;
         }
     }
     Ok(())
@@ -94,7 +95,7 @@ pub(super) async fn wake(settings: &Settings) -> io::Result<()> {
 
 /// See [`crate::stanza::Holder::disk`]. A copy of the files has another inode, and a copy of the blocks is another device or on another host.
 pub(super) async fn disk(settings: &Settings) -> io::Result<Token> {
-    beside(&WorkDirectory::of(&settings.data_dir), |work| {
+    spawn_blocking_with(&WorkDirectory::of(&settings.data_dir), |work| {
         let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
         let found = work.dir().metadata()?;
         let hash = Sha256::digest(format!(
@@ -116,7 +117,7 @@ pub(super) async fn wal(settings: &Settings, timeline: Timeline) -> anyhow::Resu
         let version = directory::major_version(&settings.data_dir);
         Ok(version.map(|it| LocalWal::of(settings, it, &control, timeline)))
     };
-    beside(settings, reading)
+    spawn_blocking_with(settings, reading)
         .await?
         .context("the data directory has no version")
 }
@@ -133,20 +134,21 @@ pub(super) async fn progress(settings: &Settings, wal: &LocalWal) -> anyhow::Res
         .await?
         .try_get::<_, String>(0)?
         .parse()?;
-    let stock = beside(&Spool::at(wal.directory()), Spool::stock).await?;
+    let inventory = spawn_blocking_with(&Spool::at(wal.directory()), Spool::inventory).await?;
     let is_own = |it: &&Segment| it.timeline == wal.lineage().timeline();
     Ok(OwnWal {
         layout: (**wal).clone(),
         written,
-        waiting: stock.waiting().copied().collect(),
-        archived: stock.done.iter().rfind(is_own).copied(),
+        waiting: inventory.waiting().copied().collect(),
+        archived: inventory.done.iter().rfind(is_own).copied(),
         conflict: None,
     })
 }
 
 /// The segments that pgBackRest has not taken since they were last examined.
 pub(super) async fn refused(settings: &Settings) -> io::Result<Vec<Segment>> {
-    let all = beside(&WorkDirectory::of(&settings.data_dir), |it| names(it.dir())).await?;
+    let all =
+        spawn_blocking_with(&WorkDirectory::of(&settings.data_dir), |it| names(it.dir())).await?;
     Ok(all
         .iter()
         .filter_map(|it| it.strip_suffix(gate::REFUSED_SUFFIX)?.parse().ok())
@@ -168,10 +170,10 @@ pub(super) async fn conflicts(
             .join(format!("{name}{}", gate::REFUSED_SUFFIX)),
     )
     .await?;
-    let stock = beside(&spool, Spool::stock).await?;
-    let own = match stock.waiting().any(|it| *it == segment) {
+    let inventory = spawn_blocking_with(&spool, Spool::inventory).await?;
+    let own = match inventory.waiting().any(|it| *it == segment) {
         true => spool.directory(Place::Wal).join(&name),
-        false if stock.refused.contains_key(&segment) => {
+        false if inventory.refused.contains_key(&segment) => {
             spool.directory(Place::Refused).join(&name)
         }
         false => return Ok(false),
@@ -199,7 +201,7 @@ pub(super) async fn conflicts(
     if !archive::fetch(settings, &command, &name, &theirs, late).await? {
         bail!("the archive refuses {name} and does not supply it");
     }
-    if beside(&theirs, move |theirs| {
+    if spawn_blocking_with(&theirs, move |theirs| {
         Ok(fs::read(theirs)?.get(..used) != fs::read(own)?.get(..used))
     })
     .await?
@@ -209,7 +211,7 @@ pub(super) async fn conflicts(
     tracing::info!(
         "backups: the archive has {name}, which differs only beyond the end of its timeline"
     );
-    beside(&spool, move |it| it.release(&name)).await?;
+    spawn_blocking_with(&spool, move |it| it.release(&name)).await?;
     wake(settings).await?;
     Ok(false)
 }

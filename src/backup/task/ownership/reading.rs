@@ -12,7 +12,6 @@ use crate::options::Address;
 use crate::pgbackrest::{self, ProgramError};
 use crate::postgres::Settings;
 use crate::postgres::upgrade::marks;
-use crate::postgres::wal::beside;
 use crate::postgres::wal::content::Lineage;
 use crate::postgres::wal::spool::Spool;
 use crate::repository::history_cache::Histories;
@@ -20,6 +19,7 @@ use crate::repository::wal_archive::{self, WalArchive};
 use crate::stanza::Record;
 use crate::stanza::branch::{Branch, Foreign, Listing, OwnWal};
 use crate::stanza::ownership::{Contents, Stanza};
+use crate::support::threads::spawn_blocking_with;
 use crate::types::{Moment, SystemId, Timeline};
 
 /// What a primary has read on its timeline.
@@ -76,11 +76,12 @@ impl Repositories {
             None => pgbackrest::info(address).await?,
         };
         let wal = local::wal(settings, timeline).await?;
-        let predecessor = beside(&settings.data_dir, |it| Ok(marks::predecessor(it))).await?;
+        let predecessor =
+            spawn_blocking_with(&settings.data_dir, |it| Ok(marks::predecessor(it))).await?;
         let mut failure = inventory.failure().map(|(_, reason)| anyhow!(reason));
         // A history file that still waits may arrive just after the listing, and must not be sent twice.
         let waits = move |it: &Spool| Ok(it.waits_since(&timeline.history_name()).is_some());
-        let is_on_its_way = beside(&Spool::of(&settings.data_dir), waits).await?;
+        let is_on_its_way = spawn_blocking_with(&Spool::of(&settings.data_dir), waits).await?;
         self.stanzas.clear();
         for there in inventory.usable() {
             match self
@@ -170,8 +171,9 @@ impl Repositories {
                     .filter(|it| it.is_whole())
                     .map(Foreign::timeline)
                     .collect();
-                // Only the backup task's readings have epochs and rivals.
-                listing.may_have_rival &= part.epochs.is_empty() || !part.rivals.is_empty();
+                // Only the backup task's readings have incarnations and competing timelines.
+                listing.may_have_competitor &=
+                    part.incarnations.is_empty() || !part.competing_timelines.is_empty();
                 Contents::Archive(listing)
             }
             None if is_related => Contents::OtherVersion,
@@ -192,7 +194,7 @@ impl Repositories {
             timelines: tree.timelines().collect(),
             histories: BTreeMap::new(),
             strangers: BTreeSet::new(),
-            may_have_rival: tree.before(own.timeline()).is_some(),
+            may_have_competitor: tree.before(own.timeline()).is_some(),
             last: archive.last_segment(own.timeline(), &tree).await?,
         };
         let higher = tree
@@ -221,7 +223,7 @@ impl Repositories {
     /// Has the archiver send the history file again if an archive lacks it, because no restore finds the timeline without it.
     pub(super) async fn supply_histories(&mut self, settings: &Settings) -> std::io::Result<()> {
         for timeline in std::mem::take(&mut self.lacked) {
-            if beside(&Spool::of(&settings.data_dir), move |it| {
+            if spawn_blocking_with(&Spool::of(&settings.data_dir), move |it| {
                 it.repeat(&timeline.history_name())
             })
             .await?

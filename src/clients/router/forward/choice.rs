@@ -9,7 +9,7 @@ impl Forwarder {
         let session = self.sessions.peek(key)?;
         let can_be_tried = |backend: &&Backend| !session.unreachable.contains(&backend.name);
         match session.port {
-            Port::Primary if self.routes.is_cut_off => None,
+            Port::Primary if self.routes.is_partitioned => None,
             Port::Primary => {
                 let is_late_login =
                     session.is_pooled && self.pooler_logs_in_until.is_some_and(|until| now < until);

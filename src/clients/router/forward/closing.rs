@@ -73,7 +73,7 @@ impl Forwarder {
             (Refusal::TooMany, _) => {
                 format!("sorry, too many clients already: this router takes {connections}")
             }
-            (_, Port::Primary) if self.routes.is_cut_off => {
+            (_, Port::Primary) if self.routes.is_partitioned => {
                 "this member is cut off from the cluster; connect to another".to_owned()
             }
             (_, Port::Primary) => {

@@ -1,4 +1,4 @@
-//! Sends clients on to their next host while this member is cut off from the cluster. Every driver moves on from a port that refuses it, whereas most
+//! Sends clients on to their next host while this member is partitioned from the cluster. Every driver moves on from a port that refuses it, whereas most
 //! take a connection that is accepted and then closed for a final error.
 
 use super::*;
@@ -8,12 +8,12 @@ const BACKLOG: i32 = 4096;
 
 impl Forwarder {
     /// Closes or reopens the port of the primary. The socket stays bound, so that no other program takes the port.
-    pub(super) fn follow_cut_off(&mut self) {
+    pub(super) fn follow_partition(&mut self) {
         for (port, listener) in self.listeners.iter().flatten() {
             if *port != Port::Primary || self.limits.is_for_pooler(listener.local_addr()) {
                 continue;
             }
-            let changed = match self.routes.is_cut_off {
+            let changed = match self.routes.is_partitioned {
                 true => net::shutdown(listener, net::Shutdown::Read),
                 false => net::listen(listener, BACKLOG),
             };

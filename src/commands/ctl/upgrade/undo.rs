@@ -24,7 +24,7 @@ struct Data {
 }
 
 /// Asks the members what they have. A member with data that is not the cluster's still answers.
-async fn survey(target: &Target, cluster: &Cluster) -> Result<Vec<Data>, Failure> {
+async fn inventory(target: &Target, cluster: &Cluster) -> Result<Vec<Data>, Failure> {
     let peers = target.peers(Vec::new())?;
     let asking = cluster.members.values().map(async |member| {
         let get = async |endpoint: &str| {
@@ -104,7 +104,7 @@ impl Session<'_> {
         let (Some(before), Some(_)) = (cluster.predecessors().last(), cluster.system_id()) else {
             return error(format!("{} has not been upgraded", target.name));
         };
-        if !survey(&target, cluster)
+        if !inventory(&target, cluster)
             .await?
             .iter()
             .any(|data| data.system_id == before)
@@ -143,7 +143,7 @@ impl Session<'_> {
     pub(super) async fn redo_upgrade(&mut self, arguments: &Upgrade) -> Done {
         let target = self.open_default(&arguments.cluster).await?;
         let cluster = &target.load().await?.cluster;
-        let all = survey(&target, cluster).await?;
+        let all = inventory(&target, cluster).await?;
         let present = cluster.system_id();
         let upgraded = all
             .iter()

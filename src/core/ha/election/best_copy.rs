@@ -1,5 +1,5 @@
 //! Lets the best copy of the data win where the members are listed: nobody creates a database while one of them has one, and nobody leads while
-//! one of them has more WAL (`crate::holdings`).
+//! one of them has more WAL (`crate::member_state`).
 //!
 //! The store cannot settle that at a start of all members, because it may be as old as the oldest disk, and lists only those that have started.
 //! A member that has served since its start asks nobody, so an ordinary failover is decided by the election alone.
@@ -14,8 +14,8 @@ use crate::ha::history::{histories, rejoin};
 use crate::ha::memory::Memory;
 use crate::ha::observation::{Directory, Divergence, Listed, Observation, Position};
 use crate::ha::turn::{Choice, PASS, Turn};
-use crate::holdings::{
-    AWAY_TIMEOUT, Data, Database, Holdings, Hosts, RollCall, WalEnd, poll_interval,
+use crate::member_state::{
+    AWAY_TIMEOUT, Data, Database, Hosts, MemberState, RollCall, WalEnd, poll_interval,
 };
 use crate::types::{MemberName, Moment};
 
@@ -31,10 +31,10 @@ pub(in crate::ha) fn note(turn: &mut Turn<'_>) {
     if let Listed::Answered(roll) = &turn.obs.listed
         && let Some(own) = own_database(turn, roll)
     {
-        let rivals = || roll.candidates().map(|(_, it)| it);
+        let competitors = || roll.candidates().map(|(_, it)| it);
         turn.memory.election.best_copy.is_best = roll.is_start_of_all()
-            && rivals().any(|it| own.is_better_than(it))
-            && !rivals().any(|it| it.is_better_than(&own));
+            && competitors().any(|it| own.is_better_than(it))
+            && !competitors().any(|it| it.is_better_than(&own));
     }
     turn.memory.election.best_copy.is_best &= !turn.memory.election.best_copy.has_served;
     turn.memory
@@ -53,7 +53,7 @@ fn own_database(turn: &Turn<'_>, roll: &RollCall) -> Option<Database> {
 
 /// Brings this member's answer to a roll call up to date. What was read from the WAL at the start holds until the member has served.
 #[must_use]
-pub fn holdings(obs: &Observation, memory: &Memory, before: &Holdings) -> Holdings {
+pub fn member_state(obs: &Observation, memory: &Memory, before: &MemberState) -> MemberState {
     let (local, has_served) = (&obs.postgres, memory.election.best_copy.has_served);
     let read = before.database().filter(|_| !has_served);
 
@@ -64,7 +64,7 @@ pub fn holdings(obs: &Observation, memory: &Memory, before: &Holdings) -> Holdin
         may_lead: Eligibility::local(obs, memory).is_clear(Route::RollCall),
         ..Database::default()
     };
-    Holdings {
+    MemberState {
         data: local.directory.holding(database),
         store: None,
         has_served,

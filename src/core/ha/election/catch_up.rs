@@ -25,15 +25,15 @@ pub(super) fn patience(turn: &Turn<'_>, is_dispensable: bool) -> Duration {
     turn.obs.settings.ttl * if is_dispensable { 1 } else { 2 }
 }
 
-/// Takes the next step of the catch-up, if `verdict` keeps this member from the key for lack of WAL. `targets` are the members of the election.
+/// Takes the next step of the catch-up, if `reason` keeps this member from the key for lack of WAL. `targets` are the members of the election.
 pub(super) fn fetch(
     turn: &mut Turn<'_>,
     cluster: &Cluster,
-    verdict: &Why,
+    reason: &Why,
     targets: Vec<PeerTarget>,
 ) -> Choice {
     let lacks_wal = matches!(
-        verdict,
+        reason,
         Why::PeerAhead { .. }
             | Why::BetterCopy { .. }
             | Why::LagsBehind { .. }
@@ -71,19 +71,15 @@ pub(super) fn fetch(
             .as_mut()?
             .source
             .take()?;
-        return Some(upstream::point(
-            turn,
-            Upstream::Nobody,
-            &me,
-            verdict.clone(),
-        ));
+        return Some(upstream::point(turn, Upstream::Nobody, &me, reason.clone()));
     };
     let why = Why::FetchingWal { peer };
-    if let Some(cut) = turn.obs.postgres.cut {
-        // A new revision ends the cut-off, and voids every vote that was counted under it (`takeover`).
-        let is_in_force = cluster.sync.revision == Some(cut.from) && cluster.sync.leader.is_some();
+    if let Some(receive_stop) = turn.obs.postgres.receive_stop {
+        // A new revision ends the receive stop, and voids every vote that was counted under it (`takeover`).
+        let is_in_force =
+            cluster.sync.revision == Some(receive_stop.from) && cluster.sync.leader.is_some();
         let again = SyncState {
-            edition: cluster.sync.edition + 1,
+            generation: cluster.sync.generation + 1,
             ..cluster.sync.clone()
         };
         return (is_in_force && turn.obs.tried.write.is_none())

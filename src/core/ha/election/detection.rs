@@ -42,11 +42,11 @@ impl Eligibility {
                 Reason::StartFailed,
                 (postgres.state == PgState::StartFailed).then_some(Why::FailedToStartLeading),
             );
-        impairments(memory)
+        problems(memory)
             .into_iter()
             .fold(found, |found, (reason, text)| match reason {
                 Reason::LeftBehind => found.with(reason, text.map(|_| Why::LeftBehind)),
-                _ => found.with_impairment(reason, text),
+                _ => found.with_problem(reason, text),
             })
     }
 
@@ -67,13 +67,13 @@ impl Eligibility {
         let bytes = histories::lag(turn, cluster);
         let lags = bytes > election::tolerated_lag(turn, cluster, &obs.me)
             && election::request_in_force(turn, cluster).is_none();
-        let verdict = cluster
+        let failure_report = cluster
             .leader
             .as_ref()
-            .and_then(|it| obs.verdict_on(&it.name));
-        let shared = verdict.filter(|it| it.is_shared && obs.silence.is_none());
+            .and_then(|it| obs.failure_report_on(&it.name));
+        let shared = failure_report.filter(|it| it.is_shared && obs.silence.is_none());
         Eligibility::local(obs, &turn.memory)
-            .with_impairment(
+            .with_problem(
                 Reason::NoBetterOff,
                 shared.map(|_| "it is no better off than the leader".to_owned()),
             )
@@ -113,7 +113,7 @@ impl Eligibility {
 }
 
 /// The reasons that the peers learn of as `cannot_serve`, each with its text if it applies.
-fn impairments(memory: &Memory) -> [(Reason, Option<String>); 5] {
+fn problems(memory: &Memory) -> [(Reason, Option<String>); 5] {
     let left_behind = "the cluster has gone on without its data, which may hold acknowledged commits that the cluster lacks";
     let damaged = "its data has pages with wrong checksums";
 
@@ -134,7 +134,7 @@ fn impairments(memory: &Memory) -> [(Reason, Option<String>); 5] {
             Reason::Damaged,
             memory.health.is_damaged().then(|| damaged.to_owned()),
         ),
-        (Reason::FailsChecks, memory.health.lasting_impairment()),
+        (Reason::FailsChecks, memory.health.lasting_serving_problem()),
         (Reason::OtherHistory, diverged),
     ]
 }
@@ -143,6 +143,6 @@ impl Memory {
     /// Describes what keeps this member from serving properly. The text appears in its member document and its status.
     #[must_use]
     pub fn cannot_serve(&self) -> Option<String> {
-        impairments(self).into_iter().find_map(|(_, text)| text)
+        problems(self).into_iter().find_map(|(_, text)| text)
     }
 }

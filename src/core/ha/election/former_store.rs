@@ -68,5 +68,5 @@ pub(in crate::ha) fn drop_copied_key(turn: &Turn<'_>, cluster: &Cluster) -> Choi
     }
     // Only the holder of a key can release it.
     let has_tried = obs.tried.acquire.is_some() || obs.tried.release.is_some();
-    (!has_tried).then(|| Eligibility::default().claim_or_rest(Route::Resume, Key::Mine, why))
+    (!has_tried).then(|| Eligibility::default().acquire_or_rest(Route::Resume, Key::Mine, why))
 }

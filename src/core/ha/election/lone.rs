@@ -15,9 +15,9 @@ const RETRY_DELAY_MILLIS: u64 = 200;
 /// Tries for the free key while the server is still down. After one `ttl` without it, the server is started for reads instead.
 pub(in crate::ha) fn take_key(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let obs = turn.obs;
-    let claim = turn
+    let acquire = turn
         .eligibility
-        .claim(
+        .acquire(
             Route::LoneStart,
             Key::Free,
             older_data(turn, cluster).unwrap_or(Why::LoneMemberTakesFreeKey),
@@ -32,7 +32,7 @@ pub(in crate::ha) fn take_key(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice 
         return PASS;
     }
     if obs.tried.acquire.is_none() {
-        return Some(claim);
+        return Some(acquire);
     }
     turn.wake_in(RETRY_DELAY_MILLIS);
     Some((Step::Rest, Why::RaceInDoubt))
@@ -40,13 +40,13 @@ pub(in crate::ha) fn take_key(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice 
 
 /// Whether the stopped server may continue its timeline as the primary, given the key.
 pub(in crate::ha) fn may_resume(turn: &Turn<'_>, cluster: &Cluster) -> bool {
-    has_the_end(turn, cluster)
+    has_latest_lsn(turn, cluster)
         && is_only_member(turn, cluster)
         && !fork::needs_promotion(turn, cluster)
 }
 
 /// Whether this member's primary was shut down cleanly, and no other member can have anything later.
-fn has_the_end(turn: &Turn<'_>, cluster: &Cluster) -> bool {
+fn has_latest_lsn(turn: &Turn<'_>, cluster: &Cluster) -> bool {
     let (postgres, history) = (&turn.obs.postgres, &turn.memory.history);
     let Some(control) = turn.control() else {
         return false;
@@ -68,21 +68,21 @@ fn has_the_end(turn: &Turn<'_>, cluster: &Cluster) -> bool {
         && is_own
         && !is_succeeded
         && newest <= Some(timeline)
-        && (control.checkpoint >= cluster.status.optime || has_no_rival(turn, cluster))
+        && (control.checkpoint >= cluster.status.optime || has_no_competitor(turn, cluster))
 }
 
 /// Whether no other member can have a copy, or is named anywhere in the store.
-pub(super) fn has_no_rival(turn: &Turn<'_>, cluster: &Cluster) -> bool {
+pub(super) fn has_no_competitor(turn: &Turn<'_>, cluster: &Cluster) -> bool {
     waypoint::is_alone(turn, cluster) && is_only_member(turn, cluster)
 }
 
-/// What a member without a rival reports when it leads with less than it once had.
+/// What a member without a competitor reports when it leads with less than it once had.
 pub(super) fn older_data(turn: &Turn<'_>, cluster: &Cluster) -> Option<Why> {
     let (found, published) = (
         turn.my_lsn().max(turn.control()?.checkpoint),
         cluster.status.optime,
     );
-    (found < published && has_no_rival(turn, cluster))
+    (found < published && has_no_competitor(turn, cluster))
         .then_some(Why::LeadingWithOlderData { found, published })
 }
 

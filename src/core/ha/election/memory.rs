@@ -74,7 +74,7 @@ pub(super) struct BestCopyMemory {
 /// The replacement of a leader before its lease ends, from the first suspicion until that lease is over.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub(super) struct TakeoverMemory {
-    /// Whether this member takes part in early take-overs, and whether it has cut itself off from its leader.
+    /// Whether this member takes part in early take-overs, and whether it has stopped receiving from its leader.
     pub(super) wal_link: WalLink,
     /// The leader that this member suspects of being dead, because it does not respond.
     pub(super) suspects: Option<MemberName>,
@@ -85,9 +85,9 @@ pub(super) struct TakeoverMemory {
     /// The leader whose key this member is taking before its lease ends.
     pub(super) taking_from: Option<MemberName>,
     /// A request for the leader key got no answer, and may reach the store until then.
-    pub(super) claim_in_doubt: Option<Moment>,
-    /// This agent has seen the data directory without a cut-off marker, so a marker cannot come from an earlier agent.
-    pub(super) seen_without_cut_marker: bool,
+    pub(super) acquire_in_doubt: Option<Moment>,
+    /// This agent has seen the data directory without a receive stop marker, so a marker cannot come from an earlier agent.
+    pub(super) seen_without_marker: bool,
     /// The leader whose key this member took early, and the latest time at which that leader's lease ends.
     pub(super) previous_lease: Option<(MemberName, Moment)>,
 }
@@ -132,12 +132,12 @@ impl Memory {
         self.election.takeover.suspects.as_ref()
     }
 
-    /// The WAL link to publish in the member document. A published cut-off asks the leader to readmit this member, so it is withheld while that leader
+    /// The WAL link to publish in the member document. A published receive stop asks the leader to readmit this member, so it is withheld while that leader
     /// does not respond.
     #[must_use]
     pub fn published_wal_link(&self) -> WalLink {
         match self.election.takeover.wal_link {
-            WalLink::Cut(_) if self.election.takeover.suspects.is_some() => WalLink::Kept,
+            WalLink::Stopped(_) if self.election.takeover.suspects.is_some() => WalLink::Kept,
             wal_link => wal_link,
         }
     }

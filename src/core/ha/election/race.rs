@@ -40,7 +40,7 @@ pub(in crate::ha) fn as_standby(
         true => Route::Failover,
         false => Route::Switchover,
     };
-    let route = match lone::has_no_rival(turn, cluster) {
+    let route = match lone::has_no_competitor(turn, cluster) {
         true => Route::LoneStart,
         false => Route::Election,
     };
@@ -50,7 +50,7 @@ pub(in crate::ha) fn as_standby(
             Some((Step::Rest, Why::KeyGone))
         }
         None => back_off(turn, cluster)
-            .or_else(|| cut_off_last_leader(turn, cluster))
+            .or_else(|| stop_receiving_from_last_leader(turn, cluster))
             .or_else(|| barred(turn, named))
             .or_else(|| unleased::await_end(turn, cluster))
             .or_else(|| take_if_named(turn, cluster, named))
@@ -59,13 +59,13 @@ pub(in crate::ha) fn as_standby(
             .or_else(|| await_members(turn, cluster)),
     };
     let previous = turn.my_lsn();
-    let verdict = outcome.unwrap_or_else(|| elect(turn, cluster, vacancy, route));
+    let decision = outcome.unwrap_or_else(|| elect(turn, cluster, vacancy, route));
     turn.memory.election.previous_lsn = Some((turn.obs.now, previous));
-    if verdict.0 != Step::Rest {
-        return verdict;
+    if decision.0 != Step::Rest {
+        return decision;
     }
     let targets = members_to_ask(turn, cluster, election::request_in_force(turn, cluster));
-    catch_up::fetch(turn, cluster, &verdict.1, targets).unwrap_or(verdict)
+    catch_up::fetch(turn, cluster, &decision.1, targets).unwrap_or(decision)
 }
 
 fn lost(turn: &mut Turn<'_>, outcome: Outcome) -> (Step, Why) {
@@ -111,17 +111,17 @@ fn back_off(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
 
 /// Disconnects a synchronous standby that still streams from the last leader although the key is free. That leader's agent and init must
 /// both be stuck, and the next leader might lack the commits that this standby would go on confirming. The primary of a pause may run on without
-/// any fault, so it is cut off even by a standby that does not reach it at the moment.
-fn cut_off_last_leader(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
+/// any fault, so even a standby that does not reach it at the moment stops receiving from it.
+fn stop_receiving_from_last_leader(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let electorate = election::electorate(turn, cluster)?;
     let (leader, revision) = (cluster.sync.leader.clone()?, cluster.sync.revision?);
     let may_confirm = match turn.memory.election.takeover.wal_link {
-        WalLink::Cut(_) => false,
+        WalLink::Stopped(_) => false,
         WalLink::Kept if upstream::is_streaming(turn) => true,
         WalLink::Kept | WalLink::Unknown => unleased::dependent_primary(turn, cluster).is_some(),
     };
     let confirms = electorate.votes(&turn.obs.me) && may_confirm && !catch_up::is_fetching(turn);
-    if !confirms || turn.obs.tried.cut_off.is_some() {
+    if !confirms || turn.obs.tried.stop_receiving.is_some() {
         return PASS;
     }
     let targets = members_to_ask(turn, cluster, election::request_in_force(turn, cluster));
@@ -132,7 +132,7 @@ fn cut_off_last_leader(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
         return PASS;
     }
     Some((
-        Step::CutOff { from: revision },
+        Step::StopReceiving { from: revision },
         Why::DisconnectingFromOldLeader { leader },
     ))
 }
@@ -163,7 +163,7 @@ fn await_members(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
         || election::electorate(turn, cluster).is_some();
     if lag == 0
         || has_other_rules
-        || lone::has_no_rival(turn, cluster)
+        || lone::has_no_competitor(turn, cluster)
         || turn.memory.facts.last_leader().is_some()
     {
         return PASS;
@@ -197,9 +197,9 @@ pub(in crate::ha) fn as_standby_leader(turn: &mut Turn<'_>, cluster: &Cluster) -
     if !receives || is_foreign || has_tried {
         return PASS;
     }
-    let claim = turn
+    let acquire = turn
         .eligibility
-        .claim(
+        .acquire(
             Route::StandbyCluster,
             Key::Free,
             Why::StandbyLeaderTakesFreeKey,
@@ -212,7 +212,7 @@ pub(in crate::ha) fn as_standby_leader(turn: &mut Turn<'_>, cluster: &Cluster) -
     if let Some(why) = primary_alive(&answers) {
         return Some((Step::Rest, why));
     }
-    Some(claim)
+    Some(acquire)
 }
 
 /// Returns what would have kept this member from winning an election, after the key has moved between two other members without one. Patroni's
@@ -294,7 +294,7 @@ fn as_candidate(turn: &mut Turn<'_>, cluster: &Cluster, route: Route) -> (Step, 
     turn.memory.election.best_copy.is_cleared = true;
     let overruling =
         unleased::other_primary(turn, cluster).map(|member| Why::Overruling { member });
-    turn.eligibility.claim_or_rest(
+    turn.eligibility.acquire_or_rest(
         route,
         Key::Free,
         overruling.unwrap_or(Why::RacingAsCandidate),
@@ -341,7 +341,7 @@ fn elect(turn: &mut Turn<'_>, cluster: &Cluster, vacancy: &Vacancy, route: Route
     {
         return choice;
     }
-    if let Some(choice) = unleased::await_cut_off(turn, cluster, &answers)
+    if let Some(choice) = unleased::await_receive_stops(turn, cluster, &answers)
         .or_else(|| await_positions(turn, cluster, &answers))
         .or_else(|| waypoint::await_voters(turn, cluster, &answers))
         .or_else(|| defer_to_readier(turn, cluster, &answers))

@@ -15,7 +15,7 @@ use crate::ha::facts::election::{self, Electorate};
 use crate::ha::facts::peers::Backlog;
 use crate::ha::facts::{sites, upstream};
 use crate::ha::observation::{
-    Cut, Directory, JobView, Observation, Outcome, PeerAnswer, Process, Synchronous,
+    Directory, JobView, Observation, Outcome, PeerAnswer, Process, ReceiveStop, Synchronous,
 };
 use crate::ha::sync;
 use crate::ha::turn::{Choice, PASS, Turn, Vacancy};
@@ -26,7 +26,7 @@ use super::best_copy;
 
 /// The timeout for a member's answer. Members that take longer are not counted.
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(300);
-/// How soon to check again while the other standbys are about to notice the silence too, or to cut themselves off.
+/// How soon to check again while the other standbys are about to notice the silence too, or to stop receiving.
 const FAST_POLL_MILLIS: u64 = 20;
 /// Once the leader has been silent for this long, a quick take-over is unlikely and the checks slow down.
 const QUICK_TAKEOVER_WINDOW: Duration = Duration::from_secs(4);
@@ -52,7 +52,7 @@ fn applies(obs: &Observation) -> bool {
 pub(in crate::ha) fn watched(obs: &Observation) -> Option<&Member> {
     let cluster = obs.last_known().filter(|_| applies(obs))?;
     let leader = cluster.leader_member()?;
-    // Only a leader that takes part readmits the members that have cut themselves off from it.
+    // Only a leader that takes part readmits the members that have stopped receiving from it.
     let takes_part = leader.wal_link != WalLink::Unknown;
     let owns_the_state = cluster.sync.leader.as_ref() == Some(&leader.name);
     let idle = obs.lease.is_none() && !obs.settings.pause;
@@ -79,39 +79,39 @@ pub(in crate::ha) fn stall_limit(obs: &Observation) -> Option<Duration> {
     (is_primary && has_successor && !is_planned && !obs.settings.pause).then_some(limit)
 }
 
-/// Keeps a leader that does not serve from changing `sync`. It would take the standbys that cut it off for lost, and go on without them.
+/// Keeps a leader that does not serve from changing `sync`. It would take the standbys that stop receiving for lost, and go on without them.
 pub(in crate::ha) fn make_way(turn: &Turn<'_>) -> Choice {
-    let ailment = turn.obs.verdicts.own?.ailment;
-    Some((Step::Rest, Why::MakingWay { ailment }))
+    let failure = turn.obs.failure_reports.own?.failure;
+    Some((Step::Rest, Why::MakingWay { failure }))
 }
 
 /// Updates the state of the WAL link and the suspected leader that this member reports to others.
 pub(in crate::ha) fn note(turn: &mut Turn<'_>) {
-    turn.memory.election.takeover.wal_link = match turn.obs.postgres.cut {
-        Some(cut) if cut.done => WalLink::Cut(cut.from),
+    turn.memory.election.takeover.wal_link = match turn.obs.postgres.receive_stop {
+        Some(receive_stop) if receive_stop.done => WalLink::Stopped(receive_stop.from),
         Some(_) | None if applies(turn.obs) => WalLink::Kept,
         Some(_) | None => WalLink::Unknown,
     };
     turn.memory.election.takeover.suspects = suspected(turn);
     let (obs, memory) = (turn.obs, &mut turn.memory.election.takeover);
     let is_readable = !matches!(obs.postgres.directory, Directory::Inaccessible(_));
-    memory.seen_without_cut_marker |= is_readable && obs.postgres.cut.is_none();
+    memory.seen_without_marker |= is_readable && obs.postgres.receive_stop.is_none();
     // A request is assumed to be in flight for at most one `ttl`.
-    memory.claim_in_doubt = match obs.tried.acquire {
+    memory.acquire_in_doubt = match obs.tried.acquire {
         Some(Outcome::Unknown) => Some(obs.now + obs.settings.ttl),
         Some(Outcome::Done) => None,
-        Some(Outcome::Refused) | None => memory.claim_in_doubt.filter(|until| obs.now < *until),
+        Some(Outcome::Refused) | None => memory.acquire_in_doubt.filter(|until| obs.now < *until),
     };
 }
 
-/// Whether a take-over by this member may still reach the store. The key would then look as if it had been handed over, and only the cut-off marker
+/// Whether a take-over by this member may still reach the store. The key would then look as if it had been handed over, and only the receive stop marker
 /// shows that the votes for it are out of date.
-fn is_claim_in_flight(turn: &Turn<'_>) -> bool {
+fn is_acquire_in_flight(turn: &Turn<'_>) -> bool {
     let (obs, memory) = (turn.obs, &turn.memory.election.takeover);
-    let inherited = !memory.seen_without_cut_marker
+    let inherited = !memory.seen_without_marker
         && obs.postgres.standby_configured
         && obs.now.since(obs.agent_since) < obs.settings.ttl;
-    let unanswered = memory.claim_in_doubt.is_some();
+    let unanswered = memory.acquire_in_doubt.is_some();
     !turn.leads && turn.vacancy.is_none() && (inherited || unanswered)
 }
 
@@ -142,18 +142,18 @@ fn suspected(turn: &mut Turn<'_>) -> Option<MemberName> {
 
 fn fails_to_serve(turn: &mut Turn<'_>, leader: &MemberName, growth: u32) -> bool {
     let obs = turn.obs;
-    let Some((verdict, limit)) = obs
-        .verdict_on(leader)
+    let Some((failure_report, limit)) = obs
+        .failure_report_on(leader)
         .zip(obs.settings.stall_failover_timeout)
     else {
         return false;
     };
     // The leader has waited for the limit once.
-    let due = verdict.since + limit.saturating_mul(growth - 1).min(FAILOVER_MEMORY);
+    let due = failure_report.since + limit.saturating_mul(growth - 1).min(FAILOVER_MEMORY);
     let arrived = obs
         .postgres
         .received_at
-        .filter(|_| verdict.ailment.stops_wal());
+        .filter(|_| failure_report.failure.stops_wal());
     let due = arrived.map_or(due, |at| due.max(at + limit));
     if obs.now < due {
         turn.wake_by(due);
@@ -176,7 +176,7 @@ pub(super) fn remember(turn: &mut Turn<'_>, cluster: &Cluster) {
     let now = turn.obs.now;
     if let (Some(before), Some(leader)) = (turn.memory.facts.last_leader(), turn.leader(cluster))
         && *before != leader.name
-        && turn.obs.postgres.cut.is_some()
+        && turn.obs.postgres.receive_stop.is_some()
     {
         turn.memory.election.takeover.failovers = Some((recent_failovers(turn) + 1, now));
     }
@@ -187,7 +187,7 @@ pub(super) fn remember(turn: &mut Turn<'_>, cluster: &Cluster) {
     let taken = turn.memory.election.takeover.taking_from.take();
     if turn.just_acquired()
         && turn.memory.election.takeover.previous_lease.is_none()
-        && let Some(from) = taken.or_else(|| leader_cut_off_from(turn, cluster))
+        && let Some(from) = taken.or_else(|| replaced_leader(turn, cluster))
     {
         // The old leader's last renewal was before this member took the key.
         turn.memory.election.takeover.previous_lease = Some((from, now + turn.obs.settings.ttl));
@@ -204,9 +204,9 @@ pub(super) fn remember(turn: &mut Turn<'_>, cluster: &Cluster) {
         .take_if(is_over);
 }
 
-/// The leader from which this member was cut off when it got the key. A restarted agent has no other record of the take-over.
-fn leader_cut_off_from(turn: &Turn<'_>, cluster: &Cluster) -> Option<MemberName> {
-    turn.obs.postgres.cut?;
+/// The leader from which this member had stopped receiving when it got the key. A restarted agent has no other record of the take-over.
+fn replaced_leader(turn: &Turn<'_>, cluster: &Cluster) -> Option<MemberName> {
+    turn.obs.postgres.receive_stop?;
     let owner = cluster.sync.leader.as_ref();
     owner.filter(|owner| **owner != turn.obs.me).cloned()
 }
@@ -228,29 +228,33 @@ pub(in crate::ha) fn keep_key(turn: &mut Turn<'_>, (step, why): (Step, Why)) -> 
     (Step::Rest, Why::AwaitingPreviousLease { until })
 }
 
-/// Ends the cut-off once the revision of `sync` has changed, because every candidate that counted on the old revision must then fail. A new leader
+/// Ends the receive stop once the revision of `sync` has changed, because every candidate that counted on the old revision must then fail. A new leader
 /// keeps the marker for as long as it must keep the key, so that a restarted agent knows about that too.
 pub(in crate::ha) fn end(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
-    let is_writable = turn.obs.tried.cut_off != Some(Outcome::Refused);
-    let cut = turn.obs.postgres.cut.filter(|_| is_writable)?;
+    let is_writable = turn.obs.tried.stop_receiving != Some(Outcome::Refused);
+    let receive_stop = turn.obs.postgres.receive_stop.filter(|_| is_writable)?;
     // A new leader has yet to be promoted under that revision, or its promotion has failed.
     let elected = turn.leads && cluster.sync.leader.as_ref() != Some(&turn.obs.me);
     let awaits_previous_lease = turn.memory.election.takeover.previous_lease.is_some();
-    if in_force(cluster, cut) || elected || awaits_previous_lease || is_claim_in_flight(turn) {
+    if in_force(cluster, receive_stop)
+        || elected
+        || awaits_previous_lease
+        || is_acquire_in_flight(turn)
+    {
         return PASS;
     }
     turn.memory.history.forget_upstream();
-    Some((Step::EndCut, Why::CutEnds))
+    Some((Step::ResumeReceiving, Why::ResumingReceiving))
 }
 
-fn in_force(cluster: &Cluster, cut: Cut) -> bool {
-    cluster.sync.revision == Some(cut.from)
+fn in_force(cluster: &Cluster, receive_stop: ReceiveStop) -> bool {
+    cluster.sync.revision == Some(receive_stop.from)
 }
 
-/// Whether this member is cut off, and so must not receive WAL from any server.
-pub(in crate::ha) fn is_cut_off(turn: &Turn<'_>, cluster: &Cluster) -> bool {
-    let cut = turn.obs.postgres.cut;
-    cut.is_some_and(|cut| in_force(cluster, cut))
+/// Whether this member has stopped receiving, and so must not take WAL from any server.
+pub(in crate::ha) fn has_stopped_receiving(turn: &Turn<'_>, cluster: &Cluster) -> bool {
+    let receive_stop = turn.obs.postgres.receive_stop;
+    receive_stop.is_some_and(|receive_stop| in_force(cluster, receive_stop))
 }
 
 /// Takes the next step of an early take-over on a running standby whose leader is suspected.
@@ -260,18 +264,18 @@ pub(in crate::ha) fn try_take_over(
     leader: &Leader,
 ) -> Choice {
     let (step, why) = next_step(turn, cluster, leader)?;
-    Some(match (why, turn.obs.verdict_on(&leader.name)) {
+    Some(match (why, turn.obs.failure_report_on(&leader.name)) {
         // These reasons speak of a silent leader.
         (
             Why::SuspectingLeader { leader }
             | Why::LeaderHeard { leader, .. }
-            | Why::CannotCutOff { leader, .. }
+            | Why::CannotStopReceiving { leader, .. }
             | Why::AwaitingFitStandby { leader }
-            | Why::CuttingOff { leader },
-            Some(verdict),
+            | Why::StoppingReceiving { leader },
+            Some(failure_report),
         ) => {
-            let ailment = verdict.ailment;
-            (step, Why::LeaderAils { leader, ailment })
+            let failure = failure_report.failure;
+            (step, Why::LeaderFails { leader, failure })
         }
         (why, _) => (step, why),
     })
@@ -287,9 +291,9 @@ fn next_step(turn: &mut Turn<'_>, cluster: &Cluster, leader: &Leader) -> Choice 
     }
     let electorate = election::electorate(turn, cluster)?;
     let revision = cluster.sync.revision?;
-    let cut = is_cut_off(turn, cluster);
+    let receive_stop = has_stopped_receiving(turn, cluster);
     // A new marker would replace the one that is kept for a take-over in flight.
-    if !cut && turn.obs.postgres.cut.is_some() {
+    if !receive_stop && turn.obs.postgres.receive_stop.is_some() {
         return PASS;
     }
     schedule_recheck(turn);
@@ -305,19 +309,19 @@ fn next_step(turn: &mut Turn<'_>, cluster: &Cluster, leader: &Leader) -> Choice 
         return Some((Step::Rest, Why::LeaderHeard { leader, by }));
     }
     let gone = turn.obs.silence.as_ref().is_some_and(|it| it.gone) || death::is_proven(turn.obs);
-    if answers.is_empty() && !gone && turn.obs.verdict_on(from).is_none() {
+    if answers.is_empty() && !gone && turn.obs.failure_report_on(from).is_none() {
         let leader = from.clone();
         return Some((Step::Rest, Why::HearingNobody { leader }));
     }
     let votes = |name: &MemberName| electorate.votes(name);
-    let can_cut_off = |(peer, answer): &&(MemberName, PeerAnswer)| {
+    let can_stop_receiving = |(peer, answer): &&(MemberName, PeerAnswer)| {
         votes(peer) && answer.wal_link != WalLink::Unknown && answer.in_recovery
     };
-    let able = answers.iter().filter(can_cut_off).count() + usize::from(votes(&turn.obs.me));
+    let able = answers.iter().filter(can_stop_receiving).count() + usize::from(votes(&turn.obs.me));
     let needed = electorate.quorum() as usize + 1;
     if able < needed {
         let leader = from.clone();
-        let why = Why::CannotCutOff {
+        let why = Why::CannotStopReceiving {
             leader,
             able,
             needed,
@@ -328,8 +332,8 @@ fn next_step(turn: &mut Turn<'_>, cluster: &Cluster, leader: &Leader) -> Choice 
         return Some((Step::Rest, Why::NotSynchronous));
     }
     // Only a member knows all reasons against itself, so one that is fit goes first.
-    let away = WalLink::Cut(revision);
-    if !cut
+    let away = WalLink::Stopped(revision);
+    if !receive_stop
         && !turn.eligibility.is_clear(Route::TakeOver)
         && answers.iter().all(|(_, it)| it.wal_link != away)
     {
@@ -337,14 +341,20 @@ fn next_step(turn: &mut Turn<'_>, cluster: &Cluster, leader: &Leader) -> Choice 
         return Some((Step::Rest, Why::AwaitingFitStandby { leader }));
     }
     let leader_name = from.clone();
-    if !cut || !turn.obs.postgres.cut.is_some_and(|cut| cut.done) {
-        let step = match turn.obs.tried.cut_off {
-            None => Step::CutOff { from: revision },
+    if !receive_stop
+        || !turn
+            .obs
+            .postgres
+            .receive_stop
+            .is_some_and(|receive_stop| receive_stop.done)
+    {
+        let step = match turn.obs.tried.stop_receiving {
+            None => Step::StopReceiving { from: revision },
             Some(_) => Step::Rest,
         };
         return Some((
             step,
-            Why::CuttingOff {
+            Why::StoppingReceiving {
                 leader: leader_name,
             },
         ));
@@ -360,14 +370,19 @@ fn next_step(turn: &mut Turn<'_>, cluster: &Cluster, leader: &Leader) -> Choice 
 
 fn schedule_recheck(turn: &mut Turn<'_>) {
     let died = turn.obs.death.as_ref().map(|death| death.at);
-    let ails = turn.obs.verdicts.leader.as_ref().map(|(_, it)| it.since);
+    let fails_since = turn
+        .obs
+        .failure_reports
+        .leader
+        .as_ref()
+        .map(|(_, it)| it.since);
     let since = turn
         .obs
         .silence
         .as_ref()
         .map(|it| it.since)
         .or(died)
-        .or(ails);
+        .or(fails_since);
     let lasts = since.is_some_and(|since| turn.obs.now.since(since) > QUICK_TAKEOVER_WINDOW);
     turn.wake_in(if lasts {
         SLOW_POLL_MILLIS
@@ -400,7 +415,7 @@ pub(in crate::ha) fn prepare(turn: &Turn<'_>, cluster: &Cluster) -> Choice {
     sync::prepare(turn, cluster).filter(|_| votes)
 }
 
-/// Decides whether this member takes over, once it is cut off and enough other voters can be.
+/// Decides whether this member takes over, once it has stopped receiving and enough other voters can.
 fn decide_takeover(
     turn: &mut Turn<'_>,
     cluster: &Cluster,
@@ -492,7 +507,7 @@ fn decide_takeover(
         return (Step::Rest, why);
     }
     turn.memory.election.takeover.taking_from = Some(leader.name.clone());
-    Vacancy::CutOff(leader.name.clone()).fill(turn, cluster, Route::TakeOver)
+    Vacancy::StandbysStopped(leader.name.clone()).fill(turn, cluster, Route::TakeOver)
 }
 
 /// Whether `peer` goes first when both have the same position. A fixed order avoids a needless race.
@@ -515,9 +530,9 @@ fn is_preferred(
         )
 }
 
-/// Lets a live leader readmit the members that have cut themselves off, by writing the same synchronous state under a new revision.
+/// Lets a live leader readmit the members that have stopped receiving, by writing the same synchronous state under a new revision.
 pub(in crate::ha) fn readmit_standbys(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
-    let away = WalLink::Cut(cluster.sync.revision?);
+    let away = WalLink::Stopped(cluster.sync.revision?);
     let mut others = cluster.members.values().filter(|it| it.name != turn.obs.me);
     let owner = cluster.sync.leader.as_ref() == Some(&turn.obs.me);
     if !owner || turn.obs.tried.write.is_some() || !others.any(|member| member.wal_link == away) {
@@ -525,7 +540,7 @@ pub(in crate::ha) fn readmit_standbys(turn: &mut Turn<'_>, cluster: &Cluster) ->
     }
     turn.memory.sync.note_sent(cluster.sync.revision);
     let again = SyncState {
-        edition: cluster.sync.edition + 1,
+        generation: cluster.sync.generation + 1,
         ..cluster.sync.clone()
     };
     Some((Step::Write(Write::Sync(again)), Why::ReadmittingStandbys))

@@ -37,22 +37,24 @@ impl Vacancy {
         turn.memory.sync.note_elected(cluster.sync.revision);
         let Some(leader) = self.holder().cloned() else {
             let why = lone::older_data(turn, cluster).unwrap_or(Why::Racing);
-            return turn.eligibility.claim_or_rest(route, Key::Free, why);
+            return turn.eligibility.acquire_or_rest(route, Key::Free, why);
         };
-        // That member may not know that the pause is over, which matters unless it is cut off.
-        let is_cut_off = matches!(self, Vacancy::CutOff(_))
+        // That member may not know that the pause is over, which matters unless its standbys have stopped receiving.
+        let has_stopped_receiving = matches!(self, Vacancy::StandbysStopped(_))
             && unleased::dependent_primary(turn, cluster) == Some(&leader);
-        if let Some(member) = unleased::other_primary(turn, cluster).filter(|_| !is_cut_off) {
+        if let Some(member) =
+            unleased::other_primary(turn, cluster).filter(|_| !has_stopped_receiving)
+        {
             return (Step::Rest, Why::AwaitingUnleased { member });
         }
         if let Vacancy::Died(_) = self {
             return death::await_last_wal(turn, &leader).unwrap_or_else(|| {
                 turn.eligibility
-                    .claim_or_rest(route, Key::Vacated, Why::LeaderDied { leader })
+                    .acquire_or_rest(route, Key::Vacated, Why::LeaderDied { leader })
             });
         }
-        let ailment = turn.obs.verdict_on(&leader).map(|it| it.ailment);
+        let failure = turn.obs.failure_report_on(&leader).map(|it| it.failure);
         turn.eligibility
-            .claim_or_rest(route, Key::Vacated, Why::TakingOver { leader, ailment })
+            .acquire_or_rest(route, Key::Vacated, Why::TakingOver { leader, failure })
     }
 }

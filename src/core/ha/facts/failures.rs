@@ -1,6 +1,6 @@
 //! The one table of the ways in which a member fails its clients: how long each has lasted, and when a leader gives up for it.
 //!
-//! The short limit ([`crate::verdict`]) is one row. It only ever starts a cut-off, so the rules that may lose commits read the other rows.
+//! The short limit ([`crate::leader_failure`]) is one row. It only ever starts a receive stop, so the rules that may lose commits read the other rows.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ pub(in crate::ha) enum Cause {
     Stall,
     HungDisk,
     /// The member fails `candidate_checks`.
-    Impairment,
+    ServingProblem,
     /// The server is up, and is silent or has a malfunction.
     NoAnswers,
     Crashes,
@@ -25,7 +25,7 @@ impl Cause {
     pub(in crate::ha) const ALL: [Cause; 6] = [
         Cause::Stall,
         Cause::HungDisk,
-        Cause::Impairment,
+        Cause::ServingProblem,
         Cause::NoAnswers,
         Cause::Crashes,
         Cause::NoConfirmations,
@@ -44,10 +44,10 @@ impl Turn<'_> {
         let (obs, settings, health) = (self.obs, &self.obs.settings, &self.memory.health);
         let since = |at: Moment| obs.now.since(at);
         let (lasted, limit) = match cause {
-            // A verdict is given only once its limit has passed.
+            // A failure report is given only once its limit has passed.
             Cause::Stall => (since(health.stalled_since()?), Duration::ZERO),
             Cause::HungDisk => (since(obs.disk_hangs_since?), settings.disk_timeout?),
-            Cause::Impairment => (
+            Cause::ServingProblem => (
                 since(obs.serving_problem.as_ref().and(health.impaired_since())?),
                 settings.ttl,
             ),

@@ -9,7 +9,7 @@ use super::super::decision::{PeerTarget, Why};
 use super::super::turn::Turn;
 use super::election;
 
-/// A member's claim to lead, apart from its WAL. The greater goes first.
+/// A member's rank as a candidate, apart from its WAL. The greater goes first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(in crate::ha) struct Rank {
     is_in_wanted_site: bool,

@@ -50,9 +50,13 @@ fn total(lost: Option<LostTime>) -> Duration {
 pub(in crate::ha) fn note(turn: &mut Turn<'_>) {
     note_crashes(turn);
     note_answers(turn);
-    let (obs, verdict) = (turn.obs, &mut turn.memory.health.verdict);
-    let last = obs.verdicts.own.map(|it| (it, obs.now)).or(*verdict);
-    *verdict = last.filter(|(_, at)| obs.lease.is_some_and(|it| it.sent <= *at));
+    let (obs, failure_report) = (turn.obs, &mut turn.memory.health.failure_report);
+    let last = obs
+        .failure_reports
+        .own
+        .map(|it| (it, obs.now))
+        .or(*failure_report);
+    *failure_report = last.filter(|(_, at)| obs.lease.is_some_and(|it| it.sent <= *at));
     turn.memory
         .health
         .malfunction

@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use crate::ha::memory::Memory;
 use crate::ha::observation::Malfunction;
+use crate::leader_failure::FailureReport;
 use crate::types::Moment;
-use crate::verdict::Verdict;
 
 /// Conditions that keep this member from serving, and how long they have lasted.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub(in crate::ha) struct HealthMemory {
     /// The problem that keeps this member from serving.
-    pub(super) impairment: Option<Impairment>,
+    pub(super) serving_problem: Option<ServingProblem>,
     /// This member does not lead, and has pages with wrong checksums.
     pub(super) is_damaged: bool,
     /// How long the disk has hung, once that exceeds `disk_timeout`.
@@ -24,8 +24,8 @@ pub(in crate::ha) struct HealthMemory {
     pub(super) lost_to_crashes: Option<LostTime>,
     /// The time that clients have lost to a server that is up and does not serve.
     pub(super) lost_to_silence: Option<LostTime>,
-    /// This leader's last verdict against itself, and when it was last in force. It is kept until the lease has been extended since.
-    pub(super) verdict: Option<(Verdict, Moment)>,
+    /// This leader's last report of its own failure, and when it was last in force. It is kept until the lease has been extended since.
+    pub(super) failure_report: Option<(FailureReport, Moment)>,
     /// The last crash that has been counted.
     pub(super) last_crash: Option<Moment>,
     /// The primary has crashed once more after `lost_to_crashes` had reached its limit.
@@ -53,7 +53,7 @@ pub(super) enum Trend {
 
 /// A problem that keeps this member from serving, with the times that keep it from flapping.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Impairment {
+pub(super) struct ServingProblem {
     /// When the problem was first seen.
     pub(super) since: Moment,
     /// When the problem was last seen.
@@ -69,7 +69,7 @@ impl HealthMemory {
     }
 
     pub(in crate::ha) fn stalled_since(&self) -> Option<Moment> {
-        self.verdict.map(|(it, _)| it.since)
+        self.failure_report.map(|(it, _)| it.since)
     }
 
     pub(in crate::ha) fn is_damaged(&self) -> bool {
@@ -77,11 +77,11 @@ impl HealthMemory {
     }
 
     pub(in crate::ha) fn impaired_since(&self) -> Option<Moment> {
-        self.impairment.as_ref().map(|it| it.since)
+        self.serving_problem.as_ref().map(|it| it.since)
     }
 
-    pub(in crate::ha) fn lasting_impairment(&self) -> Option<String> {
-        let lasting = self.impairment.as_ref().filter(|it| it.lasting);
+    pub(in crate::ha) fn lasting_serving_problem(&self) -> Option<String> {
+        let lasting = self.serving_problem.as_ref().filter(|it| it.lasting);
         lasting.map(|it| it.because.clone())
     }
 

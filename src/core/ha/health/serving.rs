@@ -13,7 +13,7 @@ use crate::ha::facts::failures::Cause;
 use crate::ha::planned::switchover;
 use crate::ha::turn::{Choice, PASS, Turn};
 
-use super::memory::Impairment;
+use super::memory::ServingProblem;
 
 /// A leader that has begun a switchover because it cannot serve does not begin another for this many `ttl`.
 const SWITCHOVER_COOLDOWN_TTLS: u32 = 10;
@@ -25,24 +25,24 @@ pub(in crate::ha) fn note(turn: &mut Turn<'_>) {
     let (now, settings) = (turn.obs.now, &turn.obs.settings);
     match (
         &turn.obs.serving_problem,
-        turn.memory.health.impairment.take(),
+        turn.memory.health.serving_problem.take(),
     ) {
-        (Some(because), impairment) => {
-            let since = impairment
+        (Some(because), serving_problem) => {
+            let since = serving_problem
                 .as_ref()
-                .map_or(now, |impairment| impairment.since);
-            let lasting = impairment.is_some_and(|impairment| impairment.lasting);
-            turn.memory.health.impairment = Some(Impairment {
+                .map_or(now, |serving_problem| serving_problem.since);
+            let lasting = serving_problem.is_some_and(|serving_problem| serving_problem.lasting);
+            turn.memory.health.serving_problem = Some(ServingProblem {
                 since,
                 seen: now,
                 lasting: lasting || now.since(since) >= settings.loop_wait,
                 because: because.clone(),
             });
         }
-        (None, Some(impairment))
-            if impairment.lasting && now.since(impairment.seen) < settings.ttl =>
+        (None, Some(serving_problem))
+            if serving_problem.lasting && now.since(serving_problem.seen) < settings.ttl =>
         {
-            turn.memory.health.impairment = Some(impairment);
+            turn.memory.health.serving_problem = Some(serving_problem);
         }
         (None, Some(_) | None) => {}
     }
@@ -51,8 +51,8 @@ pub(in crate::ha) fn note(turn: &mut Turn<'_>) {
 /// Begins a switchover if this leader has been unable to serve for a whole `ttl`, and another member on its timeline can lead.
 pub(in crate::ha) fn switch_over_if_impaired(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let (now, settings) = (turn.obs.now, &turn.obs.settings);
-    let impairment = turn.memory.health.impairment.as_ref()?;
-    let lasts = turn.overdue(Cause::Impairment).is_some();
+    let serving_problem = turn.memory.health.serving_problem.as_ref()?;
+    let lasts = turn.overdue(Cause::ServingProblem).is_some();
     let busy = turn.paused() || cluster.failover.is_some() || settings.standby_cluster.is_some();
     let stays = turn
         .memory
@@ -62,7 +62,7 @@ pub(in crate::ha) fn switch_over_if_impaired(turn: &mut Turn<'_>, cluster: &Clus
     if !lasts || busy || stays || turn.writes_fail() {
         return PASS;
     }
-    let because = impairment.because.clone();
+    let because = serving_problem.because.clone();
     match turn.able_to_lead(cluster, turn.candidates(cluster, None), None) {
         Err(targets) => Some((Step::AskPeers { targets }, Why::AskingCandidates)),
         Ok(able) => {

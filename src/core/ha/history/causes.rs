@@ -18,9 +18,9 @@ pub(in crate::ha) fn note(turn: &mut Turn<'_>, step: &Step, why: &Why) {
         (Step::TakeOver, Why::LeaderDied { leader }) => {
             memory.takeover = Some(format!("failover: the container of {leader} ended"));
         }
-        (Step::TakeOver, Why::TakingOver { leader, ailment }) => {
-            memory.takeover = Some(match ailment {
-                Some(ailment) => format!("failover: {leader} did not serve, because {ailment}"),
+        (Step::TakeOver, Why::TakingOver { leader, failure }) => {
+            memory.takeover = Some(match failure {
+                Some(failure) => format!("failover: {leader} did not serve, because {failure}"),
                 None => format!("failover: {leader} stopped answering"),
             });
         }

@@ -1,4 +1,4 @@
-//! Facts about this member's history: the server it is compared with, the verdict, and the WAL it lacks (S3; spec/ha.md §15).
+//! Facts about this member's history: the server it is compared with, the comparison's result, and the WAL it lacks (S3; spec/ha.md §15).
 
 use crate::cluster::{Cluster, Member, lag};
 use crate::ha::decision::Why;
@@ -126,18 +126,18 @@ pub(in crate::ha) struct Diverged {
 }
 
 /// Returns the known divergence from this leader. It is also remembered, so that [`costly_divergence`] can consider it once that leader is gone.
-pub(in crate::ha) fn verdict(
+pub(in crate::ha) fn has_diverged(
     turn: &mut Turn<'_>,
     cluster: &Cluster,
     leader: &Reference,
 ) -> Option<Diverged> {
-    let verdict = judge(turn, cluster, leader);
-    if verdict.is_some() {
+    let result = judge(turn, cluster, leader);
+    if result.is_some() {
         turn.memory.history.data.diverged = Some(leader.name.clone());
     } else if proven(turn, leader) {
         turn.memory.history.data.diverged = None;
     }
-    verdict
+    result
 }
 
 fn judge(turn: &Turn<'_>, cluster: &Cluster, leader: &Reference) -> Option<Diverged> {
@@ -220,12 +220,12 @@ pub(in crate::ha) fn are_shared(obs: &Observation, memory: &Memory, cluster: &Cl
     let proven = compared.is_some_and(|(source, _)| is_leaders(source))
         && matches!(&obs.postgres.divergence, Divergence::Prefix { of } if is_leaders(of));
     let opened = memory.history.data.opened_by.as_ref();
-    let is_twin = opened.is_some_and(|(timeline, opener)| {
+    let is_duplicate = opened.is_some_and(|(timeline, opener)| {
         opener_of(cluster, *timeline).is_some_and(|now| now != opener)
     });
     let left = memory.history.data.was_primary_on.is_some()
         || memory.history.data.diverged.is_some()
-        || is_twin;
+        || is_duplicate;
     (streams || proven) && !left
 }
 

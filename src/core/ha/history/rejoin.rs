@@ -87,7 +87,7 @@ pub(in crate::ha) fn as_standby(
         );
     };
     let leader = &Reference::of(document);
-    if let Some(diverged) = histories::verdict(turn, cluster, leader) {
+    if let Some(diverged) = histories::has_diverged(turn, cluster, leader) {
         // A standby that cannot be repaired still serves reads, as it does if it diverges while it runs.
         let can_run = !turn.is_former_primary() && turn.obs.postgres.state != PgState::StartFailed;
         return match can_run && !histories::can_repair(turn, &diverged) {
@@ -112,7 +112,7 @@ pub(in crate::ha) fn as_standby(
         Divergence::Diverged { .. } | Divergence::RewindFailed { .. } => !turn.memory.history.fresh,
         Divergence::Unchecked | Divergence::Prefix { .. } => false,
     };
-    // While this was a standby cluster, a former primary may have been started as a standby of the remote primary without a verdict.
+    // While this was a standby cluster, a former primary may have been started as a standby of the remote primary without a comparison.
     let below_a_remote = matches!(turn.obs.postgres.follows, Some(Upstream::Remote { .. }));
     let doubtful = could_not_start
         || left

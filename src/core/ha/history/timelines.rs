@@ -66,7 +66,7 @@ pub(in crate::ha) fn reserve(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     }
     turn.memory.history.promotion.reserving = Some(timeline);
     let mut primaries = Primaries {
-        // A member that is still listed has been cut off or overruled by an operator, and learns that from this write (`unleased`).
+        // A member that is still listed has been left by its standbys or overruled by an operator, and learns that from this write (`unleased`).
         unleased: Default::default(),
         ..cluster.primaries.clone()
     };

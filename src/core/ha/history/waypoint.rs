@@ -66,7 +66,7 @@ pub struct WalEvidence {
     pub reached: Lsn,
     /// The digest of the WAL before the waypoint, or `None` if that WAL is not there.
     pub digest: Option<u32>,
-    /// See [`crate::holdings::Database::restarted_at`].
+    /// See [`crate::member_state::Database::restarted_at`].
     pub restarted_at: Option<Lsn>,
 }
 

@@ -88,34 +88,34 @@ pub(in crate::ha) fn clone_source(
 
 fn without_leader(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
     let obs = turn.obs;
-    let claim =
+    let lock =
         turn.eligibility
-            .claim(Route::Bootstrap, Key::Uninitialized, Why::ClaimingBootstrap);
-    let may_create = obs.settings.may_bootstrap && claim.is_ok();
+            .acquire(Route::Bootstrap, Key::Uninitialized, Why::LockingInitialize);
+    let may_create = obs.settings.may_bootstrap && lock.is_ok();
     match (&cluster.initialize, turn.memory.lifecycle.bootstrap.phase) {
-        (_, Bootstrap::Claiming) => match obs.tried.write {
+        (_, Bootstrap::Locking) => match obs.tried.write {
             Some(Outcome::Done) => {
-                turn.memory.lifecycle.bootstrap.phase = Bootstrap::Claimed;
-                turn.memory.lifecycle.bootstrap.claim = obs.tried.claimed;
+                turn.memory.lifecycle.bootstrap.phase = Bootstrap::Locked;
+                turn.memory.lifecycle.bootstrap.lock = obs.tried.initialize_lock;
                 create(turn)
             }
             Some(Outcome::Unknown) => {
                 turn.memory.lifecycle.bootstrap.phase = Bootstrap::InDoubt(obs.now);
-                (Step::Rest, Why::BootstrapClaimInDoubt)
+                (Step::Rest, Why::InitializeLockInDoubt)
             }
             Some(Outcome::Refused) | None => {
                 turn.memory.lifecycle.bootstrap.phase = Bootstrap::None;
                 (Step::Rest, Why::LostBootstrapRace)
             }
         },
-        (_, Bootstrap::Claimed) => create(turn),
+        (_, Bootstrap::Locked) => create(turn),
         (Initialize::Absent, _) if !obs.settings.may_bootstrap => {
             (Step::Rest, Why::MayNotBootstrap)
         }
-        (Initialize::Absent, _) => match claim {
-            Ok(claim) => best_copy::before_creation(turn).unwrap_or_else(|| {
-                turn.memory.lifecycle.bootstrap.phase = Bootstrap::Claiming;
-                claim
+        (Initialize::Absent, _) => match lock {
+            Ok(lock) => best_copy::before_creation(turn).unwrap_or_else(|| {
+                turn.memory.lifecycle.bootstrap.phase = Bootstrap::Locking;
+                lock
             }),
             Err(Why::NoFailover) => (Step::Rest, Why::WaitingForLeader),
             Err(bar) => (Step::Rest, bar),
@@ -162,40 +162,40 @@ fn is_synchronous(turn: &Turn<'_>, cluster: &Cluster) -> bool {
     election::electorate(turn, cluster).is_some_and(|voters| voters.includes(&turn.obs.me))
 }
 
-/// Resolves a claim on `initialize` that may be this member's. Another owner would show in its member document that it is bootstrapping. If no
-/// member does for a whole lease, the claim is this member's. If two did bootstrap, the second would find another identifier in `initialize`.
+/// Resolves a lock on `initialize` that may be this member's. Another owner would show in its member document that it is bootstrapping. If no
+/// member does for a whole lease, the lock is this member's. If two did bootstrap, the second would find another identifier in `initialize`.
 fn in_doubt(turn: &mut Turn<'_>, cluster: &Cluster, since: crate::types::Moment) -> (Step, Why) {
     let obs = turn.obs;
     let wait: Duration = obs.settings.ttl + obs.settings.loop_wait;
     if somebody_creates(turn, cluster) || obs.now.since(since) < wait {
-        return (Step::Rest, Why::BootstrapClaimInDoubt);
+        return (Step::Rest, Why::InitializeLockInDoubt);
     }
-    turn.memory.lifecycle.bootstrap.phase = Bootstrap::Claimed;
-    turn.memory.lifecycle.bootstrap.claim = cluster.initialize_revision;
+    turn.memory.lifecycle.bootstrap.phase = Bootstrap::Locked;
+    turn.memory.lifecycle.bootstrap.lock = cluster.initialize_revision;
     create(turn)
 }
 
-/// Withdraws another member's claim on `initialize` if its owner has died, because all members would otherwise wait forever. A bootstrapping member
+/// Withdraws another member's lock on `initialize` if its owner has died, because all members would otherwise wait forever. A bootstrapping member
 /// shows that in its member document. The owner counts as dead if no member has done so for longer than a member key outlives its node.
 fn abandoned(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
     let now = turn.obs.now;
     let revision = cluster.initialize_revision;
     if somebody_creates(turn, cluster) {
-        turn.memory.lifecycle.bootstrap.claim_idle = None;
+        turn.memory.lifecycle.bootstrap.lock_idle = None;
         return (Step::Rest, Why::WaitingForLeader);
     }
-    let since = match turn.memory.lifecycle.bootstrap.claim_idle {
+    let since = match turn.memory.lifecycle.bootstrap.lock_idle {
         Some((seen, since)) if seen == revision => since,
         Some(_) | None => now,
     };
-    turn.memory.lifecycle.bootstrap.claim_idle = Some((revision, since));
+    turn.memory.lifecycle.bootstrap.lock_idle = Some((revision, since));
     let until = since + turn.obs.settings.ttl + turn.obs.settings.loop_wait;
     match revision {
         Some(revision) if now >= until && turn.obs.tried.write.is_none() => {
-            turn.memory.lifecycle.bootstrap.claim_idle = None;
+            turn.memory.lifecycle.bootstrap.lock_idle = None;
             (
-                Step::Write(Write::WithdrawClaim(revision)),
-                Why::BootstrapClaimAbandoned,
+                Step::Write(Write::UnlockInitialize(revision)),
+                Why::InitializeLockAbandoned,
             )
         }
         Some(_) | None => {
@@ -257,9 +257,9 @@ pub(in crate::ha) fn finish(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
         turn.memory.lifecycle.bootstrap.phase = Bootstrap::None;
     }
     match turn.memory.lifecycle.bootstrap.phase {
-        Bootstrap::None | Bootstrap::Claiming | Bootstrap::InDoubt(_) => return PASS,
+        Bootstrap::None | Bootstrap::Locking | Bootstrap::InDoubt(_) => return PASS,
         Bootstrap::Failed => return Some(withdraw(turn, cluster)),
-        Bootstrap::Claimed => {
+        Bootstrap::Locked => {
             // A standby cluster is created by cloning, and its server is started like any clone.
             let cloned = obs.settings.standby_cluster.is_some()
                 && matches!(obs.postgres.directory, Directory::Present { .. });
@@ -298,19 +298,19 @@ pub(in crate::ha) fn is_creating(turn: &Turn<'_>) -> bool {
         return false;
     };
     // On Kubernetes other documents share the revision of `initialize`, so a new one alone is no reason to stop a server.
-    let has_rival = is_superseded(turn, cluster)
+    let has_competitor = is_superseded(turn, cluster)
         && (cluster.system_id().is_some() || somebody_creates(turn, cluster));
     match turn.memory.lifecycle.bootstrap.phase {
-        Bootstrap::Claimed => !has_rival && cluster.system_id().is_none(),
-        Bootstrap::Ready => !has_rival && !is_led_by_another(turn, cluster),
-        Bootstrap::None | Bootstrap::Claiming | Bootstrap::InDoubt(_) | Bootstrap::Failed => false,
+        Bootstrap::Locked => !has_competitor && cluster.system_id().is_none(),
+        Bootstrap::Ready => !has_competitor && !is_led_by_another(turn, cluster),
+        Bootstrap::None | Bootstrap::Locking | Bootstrap::InDoubt(_) | Bootstrap::Failed => false,
     }
 }
 
-/// Whether `initialize` holds another member's claim or cluster. That happens if this member was away for so long that its own claim was withdrawn.
+/// Whether `initialize` holds another member's lock or cluster. That happens if this member was away for so long that its own lock was withdrawn.
 fn is_superseded(turn: &Turn<'_>, cluster: &Cluster) -> bool {
     match &cluster.initialize {
-        Initialize::InProgress => !has_claim(turn, cluster),
+        Initialize::InProgress => !has_lock(turn, cluster),
         Initialize::Done(theirs) => turn.system_id().is_some_and(|mine| mine != theirs),
         Initialize::Absent | Initialize::Invalid(_) => false,
     }
@@ -380,9 +380,11 @@ fn publish(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
         return (Step::Write(Write::Config), Why::WritingConfig);
     }
     if obs.tried.acquire.is_none() {
-        return turn
-            .eligibility
-            .claim_or_rest(Route::Resume, Key::First, Why::InitializedCluster);
+        return turn.eligibility.acquire_or_rest(
+            Route::Resume,
+            Key::First,
+            Why::InitializedCluster,
+        );
     }
     turn.wake_in(500);
     (Step::Rest, Why::CannotTakeKey)
@@ -410,10 +412,10 @@ fn record_restore(turn: &Turn<'_>, cluster: &Cluster) -> Choice {
     })
 }
 
-/// Whether the claim in the store is the one under which this member creates the cluster.
-fn has_claim(turn: &Turn<'_>, cluster: &Cluster) -> bool {
+/// Whether the lock in the store is the one under which this member creates the cluster.
+fn has_lock(turn: &Turn<'_>, cluster: &Cluster) -> bool {
     cluster.initialize_revision.is_some()
-        && cluster.initialize_revision == turn.memory.lifecycle.bootstrap.claim
+        && cluster.initialize_revision == turn.memory.lifecycle.bootstrap.lock
 }
 
 fn withdraw(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
@@ -426,11 +428,11 @@ fn withdraw(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
         return (stop(StopMode::Immediate, StopPurpose::Shutdown), why);
     }
     if cluster.initialize == Initialize::InProgress
-        && has_claim(turn, cluster)
+        && has_lock(turn, cluster)
         && obs.tried.write.is_none()
-        && let Some(claim) = turn.memory.lifecycle.bootstrap.claim
+        && let Some(lock) = turn.memory.lifecycle.bootstrap.lock
     {
-        return (Step::Write(Write::WithdrawClaim(claim)), why);
+        return (Step::Write(Write::UnlockInitialize(lock)), why);
     }
     let failure = !obs.stopping;
     (Step::Exit { failure }, why)

@@ -18,10 +18,10 @@ pub(super) struct BootstrapMemory {
     pub(super) phase: Bootstrap,
     /// Why the creation of the cluster failed.
     pub(super) error: String,
-    /// The revision of this member's claim on `initialize`. A claim with another revision belongs to another member.
-    pub(super) claim: Option<Revision>,
+    /// The revision of this member's lock on `initialize`. A lock with another revision belongs to another member.
+    pub(super) lock: Option<Revision>,
     /// The revision of an empty `initialize` for which no member is bootstrapping, and since when that has been so.
-    pub(super) claim_idle: Option<(Option<Revision>, Moment)>,
+    pub(super) lock_idle: Option<(Option<Revision>, Moment)>,
 }
 
 /// How far this member's bootstrap of a new cluster has come.
@@ -30,15 +30,15 @@ pub(in crate::ha) enum Bootstrap {
     /// This member is not creating a cluster.
     #[default]
     None,
-    /// The claim on `initialize` was sent in this turn.
-    Claiming,
-    /// The outcome of the claim has been unknown since then.
+    /// The lock on `initialize` was sent in this turn.
+    Locking,
+    /// The outcome of the lock has been unknown since then.
     InDoubt(Moment),
-    /// This member holds the claim. The job is running or about to start.
-    Claimed,
+    /// This member holds the lock. The job is running or about to start.
+    Locked,
     /// The data directory has been created, but the server may be down. The documents and the leader key have yet to be written.
     Ready,
-    /// The job failed and has cleaned up. The claim has yet to be withdrawn.
+    /// The job failed and has cleaned up. The lock has yet to be withdrawn.
     Failed,
 }
 
@@ -56,7 +56,7 @@ impl LifecycleMemory {
     }
 
     pub(in crate::ha) fn note_bootstrap_end(&mut self, end: &JobEnd) {
-        if self.bootstrap.phase == Bootstrap::Claimed {
+        if self.bootstrap.phase == Bootstrap::Locked {
             (self.bootstrap.phase, self.bootstrap.error) = match end {
                 JobEnd::Done | JobEnd::StoppedAt(_) => (Bootstrap::Ready, String::new()),
                 JobEnd::Failed(detail) => (Bootstrap::Failed, detail.clone()),

@@ -52,9 +52,9 @@ pub(super) fn may_start(turn: &Turn<'_>) -> bool {
     };
     let created = match turn.memory.lifecycle.bootstrap.phase {
         Bootstrap::None => true,
-        Bootstrap::Claiming
+        Bootstrap::Locking
         | Bootstrap::InDoubt(_)
-        | Bootstrap::Claimed
+        | Bootstrap::Locked
         | Bootstrap::Ready
         | Bootstrap::Failed => false,
     };
@@ -71,7 +71,7 @@ pub(super) fn may_start(turn: &Turn<'_>) -> bool {
 }
 
 /// The upstream to start with, or `None` if the server must stay down. A standby keeps its upstream, or else follows the leader that has its
-/// failsafe promise. A server that may have taken writes, has diverged or is cut off gets no upstream.
+/// failsafe promise. A server that may have taken writes, has diverged or has stopped receiving gets no upstream.
 fn upstream_to_start_with(turn: &Turn<'_>) -> Option<Upstream> {
     let postgres = &turn.obs.postgres;
     // A new copy accepts no connections until it has received the WAL that was written while it was made.
@@ -82,7 +82,7 @@ fn upstream_to_start_with(turn: &Turn<'_>) -> Option<Upstream> {
         Divergence::Diverged { .. } | Divergence::RewindFailed { .. } => true,
         Divergence::Unchecked | Divergence::Prefix { .. } => false,
     };
-    if turn.is_former_primary() || diverged || postgres.cut.is_some() {
+    if turn.is_former_primary() || diverged || postgres.receive_stop.is_some() {
         return Some(Upstream::Nobody);
     }
     let promised = || {

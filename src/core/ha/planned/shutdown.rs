@@ -95,11 +95,11 @@ pub(in crate::ha) fn shut_down(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice
     }
     match turn.memory.lifecycle.phase() {
         Bootstrap::Failed => return PASS,
-        Bootstrap::Claimed => {
+        Bootstrap::Locked => {
             turn.memory.lifecycle.fail_bootstrap();
             return PASS;
         }
-        Bootstrap::None | Bootstrap::Claiming | Bootstrap::InDoubt(_) | Bootstrap::Ready => {}
+        Bootstrap::None | Bootstrap::Locking | Bootstrap::InDoubt(_) | Bootstrap::Ready => {}
     }
     if let Some(choice) = sync::leave(turn, cluster) {
         return Some(choice);

@@ -36,7 +36,7 @@ pub(in crate::ha) fn hold(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
         return adopt
             .then(|| {
                 turn.eligibility
-                    .claim(Route::Resume, Key::Mine, Why::KeyIsMine)
+                    .acquire(Route::Resume, Key::Mine, Why::KeyIsMine)
             })?
             .ok();
     };
@@ -218,7 +218,7 @@ fn history(turn: &Turn<'_>, cluster: &Cluster, timeline: Timeline) -> Choice {
         return PASS;
     }
     // The leader on a timeline is the member that opened it. An entry that names another member describes another timeline with the same number.
-    // That member learns from the new entry that its history has diverged (`histories::verdict`).
+    // That member learns from the new entry that its history has diverged (`histories::has_diverged`).
     let current = match &cluster.history {
         None => timeline == Timeline(1),
         Some(history) => match history.entries.last() {

@@ -78,7 +78,7 @@ fn primary(turn: &mut Turn<'_>, cluster: &Cluster, timeline: Timeline) -> (Step,
                 },
             )
         }),
-        // With the key, a primary that its standbys have cut off would go on without them.
+        // With the key, a primary whose standbys have stopped receiving would go on without them.
         None if ours && timelines::of_successor(turn, cluster, timeline).is_none() => {
             take_free_key(turn)
         }
@@ -91,7 +91,7 @@ fn take_free_key(turn: &Turn<'_>) -> (Step, Why) {
     let tried = &turn.obs.tried;
     if tried.acquire.is_none() && tried.release.is_none() {
         turn.eligibility
-            .claim_or_rest(Route::Resume, Key::Free, Why::PrimaryTakesFreeKey)
+            .acquire_or_rest(Route::Resume, Key::Free, Why::PrimaryTakesFreeKey)
     } else {
         (Step::Rest, Why::PrimaryWithoutLockPaused)
     }

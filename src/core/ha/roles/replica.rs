@@ -26,7 +26,7 @@ pub(in crate::ha) fn follow(
     name: &MemberName,
 ) -> (Step, Why) {
     turn.memory.planned.end_stepping_down();
-    if takeover::is_cut_off(turn, cluster) {
+    if takeover::has_stopped_receiving(turn, cluster) {
         let leader = name.clone();
         return (Step::Rest, Why::AwaitingReadmission { leader });
     }
@@ -66,7 +66,7 @@ pub(in crate::ha) fn follow(
             .or_else(|| takeover::prepare(turn, cluster))
             .unwrap_or((Step::Rest, steady));
     }
-    if let Some(diverged) = histories::verdict(turn, cluster, &reference) {
+    if let Some(diverged) = histories::has_diverged(turn, cluster, &reference) {
         let repairable = histories::can_repair(turn, &diverged);
         let detail = diverged.detail;
         return if turn.paused() || !repairable {

@@ -116,7 +116,7 @@ fn way(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
         Some(leader) => {
             let reference = cluster.members.get(&leader.name).map(Reference::of);
             if let Some(reference) = reference
-                && let Some(diverged) = histories::verdict(turn, cluster, &reference)
+                && let Some(diverged) = histories::has_diverged(turn, cluster, &reference)
             {
                 let why = Why::DivergedPaused {
                     leader: reference.name,
@@ -145,9 +145,10 @@ fn as_primary(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
         return (Step::Rest, why);
     }
     match turn.obs.tried.acquire {
-        None => turn
-            .eligibility
-            .claim_or_rest(Route::Resume, Key::Free, Why::PrimaryTakesFreeKey),
+        None => {
+            turn.eligibility
+                .acquire_or_rest(Route::Resume, Key::Free, Why::PrimaryTakesFreeKey)
+        }
         Some(Outcome::Unknown) => {
             turn.wake_in(500);
             (Step::Rest, Why::RaceInDoubt)

@@ -1,9 +1,9 @@
 //! Standby clusters: the leader follows a remote primary and never promotes (spec/ha.md §17).
 //!
 //! Every member compares its history with the remote primary's. The remote server need not be a primary yet: while two sites swap roles, each may
-//! be a standby of the other for a while. So the leader starts without a verdict if none can be reached. PostgreSQL itself does not stream WAL that
+//! be a standby of the other for a while. So the leader starts without a comparison if none can be made. PostgreSQL itself does not stream WAL that
 //! does not continue its history, and a running server that does not stream is compared again. A former primary does not follow another member
-//! without a verdict (S3).
+//! without a comparison (S3).
 
 use crate::cluster::Cluster;
 use crate::ha::decision::{Job, Step, StopMode, StopPurpose, Why, Write};
@@ -84,7 +84,7 @@ fn receive(
 /// Stops a running server that has diverged from the remote primary, if it may be repaired.
 fn stop_to_repair(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let reference = Reference::of_the_remote(turn)?;
-    let diverged = histories::verdict(turn, cluster, &reference)?;
+    let diverged = histories::has_diverged(turn, cluster, &reference)?;
     let repairable = histories::can_repair(turn, &diverged);
     let detail = diverged.detail;
     Some(if turn.paused() || !repairable {
@@ -176,7 +176,7 @@ fn publish_end(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
 }
 
 /// Whether the server is configured to follow the remote primary but is not proven to share its history. A former primary may have been started
-/// that way when no verdict was possible. After a restart of the agent, only this configuration shows it.
+/// that way when no comparison was possible. After a restart of the agent, only this configuration shows it.
 fn may_have_diverged_from_remote(turn: &Turn<'_>) -> bool {
     let below = matches!(turn.obs.postgres.follows, Some(Upstream::Remote { .. }));
     let proven = || {
@@ -197,10 +197,10 @@ fn never_wrote(turn: &Turn<'_>) -> bool {
 }
 
 /// Compares the history with the remote primary's before a start, and repairs it, where either is necessary. With `unproven`, a comparison that
-/// reaches no verdict does not prevent the start.
+/// has no result does not prevent the start.
 fn repair(turn: &mut Turn<'_>, cluster: &Cluster, unproven: bool) -> Choice {
     let reference = Reference::of_the_remote(turn)?;
-    if let Some(diverged) = histories::verdict(turn, cluster, &reference) {
+    if let Some(diverged) = histories::has_diverged(turn, cluster, &reference) {
         if histories::can_repair(turn, &diverged) {
             return Some(rejoin::repair(turn, &reference, diverged));
         }
@@ -222,7 +222,7 @@ fn repair(turn: &mut Turn<'_>, cluster: &Cluster, unproven: bool) -> Choice {
     Some(rejoin::prove(turn, &reference))
 }
 
-/// Whether a comparison with the remote primary has ended without a verdict. A cancelled comparison does not count.
+/// Whether a comparison with the remote primary has ended without a result. A cancelled comparison does not count.
 fn is_undecided(turn: &Turn<'_>) -> bool {
     let JobView::Finished { job, end } = &turn.obs.job else {
         return false;

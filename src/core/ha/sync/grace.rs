@@ -57,7 +57,7 @@ fn is_any_alive(
 ) -> Result<bool, Vec<PeerTarget>> {
     let is_returning = |it: &&Member| {
         let mut connected = replication.standbys.iter().map(|it| it.name.to_lowercase());
-        matches!(it.wal_link, WalLink::Cut(_)) || connected.any(|name| name == it.name.folded())
+        matches!(it.wal_link, WalLink::Stopped(_)) || connected.any(|name| name == it.name.folded())
     };
     if lost.iter().any(is_returning) {
         return Ok(true);

@@ -29,9 +29,9 @@ use crate::ha::observation::{
 };
 use crate::ha::sync;
 use crate::ha::turn::{Choice, PASS, Turn};
+use crate::leader_failure::LEASE_RESERVE;
 use crate::lease::before;
 use crate::types::{MemberName, Moment, PgState, Revision, Role};
-use crate::verdict::LEASE_RESERVE;
 
 use super::isolation;
 use super::memory::FailsafeOff;
@@ -160,7 +160,7 @@ pub(in crate::ha) fn ask(turn: &mut Turn<'_>) -> Choice {
     }
     // A standby would promise while the store elects a new leader of its own, and could then not take over for one `ttl`.
     let asks_at = before(turn.deadline()?, LEASE_RESERVE);
-    if turn.obs.verdicts.own.is_some() && turn.obs.now < asks_at {
+    if turn.obs.failure_reports.own.is_some() && turn.obs.now < asks_at {
         turn.wake_by(asks_at);
         return PASS;
     }
@@ -300,16 +300,16 @@ pub(in crate::ha) fn retake_key(turn: &mut Turn<'_>, cluster: &Cluster) -> Choic
         return PASS;
     }
     let tried = &turn.obs.tried;
-    let claim = |key| {
+    let acquire = |key| {
         turn.eligibility
-            .claim(Route::Resume, key, Why::FailsafeTakesKeyBack)
+            .acquire(Route::Resume, key, Why::FailsafeTakesKeyBack)
             .ok()
     };
     let refused = tried.renew == Some(Outcome::Refused);
     if cluster.is_led_by(&turn.obs.me) && refused {
         return match tried.acquire {
             _ if !tried.reloaded => Some((Step::RereadStore, Why::FailsafeTakesKeyBack)),
-            None => claim(Key::Mine),
+            None => acquire(Key::Mine),
             Some(Outcome::Done | Outcome::Refused | Outcome::Unknown) => PASS,
         };
     }
@@ -317,7 +317,7 @@ pub(in crate::ha) fn retake_key(turn: &mut Turn<'_>, cluster: &Cluster) -> Choic
         return PASS;
     }
     match tried.acquire {
-        None => claim(Key::Free),
+        None => acquire(Key::Free),
         Some(Outcome::Unknown) => {
             turn.wake_in(500);
             Some((Step::Rest, Why::RaceInDoubt))

@@ -122,7 +122,7 @@ fn is_unseen(turn: &Turn<'_>) -> bool {
 
 /// Whether the key is free, and this primary has the cluster's data and is meant to go on.
 fn may_retake(turn: &Turn<'_>, cluster: &Cluster) -> bool {
-    let has_lost_claim = matches!(
+    let has_lost_lock = matches!(
         turn.memory.lifecycle.phase(),
         Bootstrap::Ready | Bootstrap::Failed
     );
@@ -130,7 +130,7 @@ fn may_retake(turn: &Turn<'_>, cluster: &Cluster) -> bool {
     cluster.is_unlocked()
         && turn.system_id().is_some_and(is_ours)
         && !turn.obs.stopping
-        && !has_lost_claim
+        && !has_lost_lock
 }
 
 /// Lets a running primary try for the free key, unless the cluster has a newer timeline.
@@ -153,7 +153,7 @@ fn retake_or_stop(turn: &Turn<'_>, cluster: &Cluster, timeline: Timeline) -> (St
     match may_try {
         true => turn
             .eligibility
-            .claim(Route::Resume, Key::Free, Why::PrimaryTakesFreeKey)
+            .acquire(Route::Resume, Key::Free, Why::PrimaryTakesFreeKey)
             .unwrap_or_else(stop_at_once),
         false => stop_at_once(Why::PrimaryLostRace),
     }
@@ -164,12 +164,12 @@ fn retake_or_stop(turn: &Turn<'_>, cluster: &Cluster, timeline: Timeline) -> (St
 /// It passes if the key is free and either `initialize` is not set or no other member may lead. The server may be from before the cluster existed,
 /// and the agent may have the wrong password for it. If this member has led, init's last deadline and an armed watchdog still apply.
 fn stop_if_unfit(turn: &Turn<'_>, cluster: &Cluster) -> Choice {
-    let is_rival = |member: &Member| member.name != turn.obs.me && !member.tags.never_leads();
+    let is_competitor = |member: &Member| member.name != turn.obs.me && !member.tags.never_leads();
     let why = match cluster.leader.as_ref().map(|it| it.name.clone()) {
         Some(leader) if leader == turn.obs.me => Why::KeyNotConfirmed,
         Some(leader) => Why::SomebodyElseLeads { leader },
         None if turn.memory.lifecycle.phase() == Bootstrap::Ready => Why::LostBootstrapRace,
-        None if cluster.system_id().is_some() && cluster.members.values().any(is_rival) => {
+        None if cluster.system_id().is_some() && cluster.members.values().any(is_competitor) => {
             Why::KeyGone
         }
         None => return PASS,

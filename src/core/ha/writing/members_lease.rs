@@ -1,7 +1,7 @@
 //! Replacing a silent leader before the store's lease ends, in the asynchronous mode (docs/development/fast-failover.md has the argument).
 //!
 //! The leader lists members in `tenure`, and init freezes its PostgreSQL unless one of them keeps answering. Once all of them have permanently
-//! refused that edition and their last answers are a whole timeout old, one of them marks `tenure` as revoked. The leader key then counts as free
+//! refused that generation and their last answers are a whole timeout old, one of them marks `tenure` as revoked. The leader key then counts as free
 //! (`ha::election::vacancy`). Only a new `tenure` could unfreeze the leader, and both writes are compare-and-set on the same revision.
 
 use std::collections::BTreeSet;
@@ -19,7 +19,7 @@ use super::{death, failsafe};
 
 /// A member observes the silence itself for this long before it acts, because its own machine may have been the one that stalled.
 const MIN_OBSERVED_SILENCE: Duration = Duration::from_millis(1500);
-/// Members close an edition this long before the timeout, so that nothing is left to do when it ends.
+/// Members close a generation this long before the timeout, so that nothing is left to do when it ends.
 const CLOSE_MARGIN: Duration = Duration::from_millis(500);
 /// A leader whose predecessor was replaced for silence lists no members for this long, so that stalls cannot cause one failover after another.
 const FAILOVER_COOLDOWN: Duration = Duration::from_secs(60);
@@ -86,15 +86,18 @@ pub(in crate::ha) fn is_revoked(cluster: &Cluster) -> bool {
     both.is_some_and(|(it, key)| it.leader == key.name && it.revoked == Some(key.revision))
 }
 
-/// Records when the current edition was first seen. The first one that this agent sees counts as closed, because an earlier agent may have closed
+/// Records when the current generation was first seen. The first one that this agent sees counts as closed, because an earlier agent may have closed
 /// it.
 pub(in crate::ha) fn note(turn: &mut Turn<'_>) {
     let Some(cluster) = turn.obs.cluster() else {
         return;
     };
     let memory = &mut turn.memory.writing.members_lease;
-    let edition = cluster.tenure.as_ref().map_or(0, |tenure| tenure.edition);
-    memory.closed.get_or_insert(edition);
+    let generation = cluster
+        .tenure
+        .as_ref()
+        .map_or(0, |tenure| tenure.generation);
+    memory.closed.get_or_insert(generation);
     if memory.seen.map(|(revision, _)| revision) != cluster.tenure_revision {
         memory.seen = cluster.tenure_revision.map(|it| (it, turn.obs.now));
     }
@@ -142,12 +145,12 @@ pub(in crate::ha) fn publish(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let wanted = wanted(turn, cluster);
     let is_mine = holder.confirmed.is_some() && holder.confirmed == cluster.tenure;
     let is_current = cluster.tenure.as_ref().is_some_and(|stored| {
-        let is_open = stored.heard_by.is_empty() || stored.edition > holder.closed;
-        let edition = stored.edition;
+        let is_open = stored.heard_by.is_empty() || stored.generation > holder.closed;
+        let generation = stored.generation;
         is_open
             && *stored
                 == Tenure {
-                    edition,
+                    generation,
                     ..wanted.clone()
                 }
     });
@@ -174,7 +177,7 @@ pub(in crate::ha) fn publish(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     ((is_inherited || holder.frozen) && !obs.stopping).then_some((Step::Rest, why))
 }
 
-/// Builds the next edition of `tenure`.
+/// Builds the next generation of `tenure`.
 fn wanted(turn: &mut Turn<'_>, cluster: &Cluster) -> Tenure {
     let (obs, holder) = (turn.obs, &turn.obs.holder);
     let cooldown_until = &mut turn.memory.writing.current_lease.cooldown_until;
@@ -187,12 +190,12 @@ fn wanted(turn: &mut Turn<'_>, cluster: &Cluster) -> Tenure {
         .filter(|name| holder.steady.contains(name) && !in_cooldown && !holder.frozen)
         .collect();
     let known = cluster.tenure.iter().chain(&holder.confirmed);
-    let newest = known.map(|it| it.edition).fold(holder.closed, u64::max);
+    let newest = known.map(|it| it.generation).fold(holder.closed, u64::max);
     Tenure {
         leader: obs.me.clone(),
         session: cluster.leader.as_ref().and_then(|it| it.session.clone()),
         instance: cluster.leader_member().and_then(|it| it.instance.clone()),
-        edition: newest.saturating_add(1),
+        generation: newest.saturating_add(1),
         heard_by,
         timeout: offered_timeout(obs, cluster).unwrap_or_default(),
         revoked: None,
@@ -209,7 +212,7 @@ fn watched<'a>(turn: &Turn<'_>, cluster: &'a Cluster) -> Option<&'a Tenure> {
     (is_its_own && applies && !rests).then_some(tenure)
 }
 
-/// On a listed standby, closes the edition when no listed member hears from the leader, and revokes it once the timeout has passed for all of them.
+/// On a listed standby, closes the generation when no listed member hears from the leader, and revokes it once the timeout has passed for all of them.
 pub(in crate::ha) fn watch(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let (obs, now) = (turn.obs, turn.obs.now);
     let suspected = turn.memory.writing.members_lease.suspected_since.take();
@@ -245,8 +248,9 @@ pub(in crate::ha) fn watch(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
         return PASS;
     }
     let closed = &mut turn.memory.writing.members_lease.closed;
-    *closed = (*closed).max(Some(tenure.edition));
-    let has_ended = |grant: &Grant| grant.closed >= tenure.edition && grant.age >= tenure.timeout;
+    *closed = (*closed).max(Some(tenure.generation));
+    let has_ended =
+        |grant: &Grant| grant.closed >= tenure.generation && grant.age >= tenure.timeout;
     if !left.is_zero() || !grants.iter().all(has_ended) || obs.tried.write.is_some() {
         return PASS;
     }

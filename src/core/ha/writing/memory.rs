@@ -68,7 +68,7 @@ pub(super) enum FailsafeOff {
 /// What a standby remembers while it monitors the members' lease.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub(super) struct MembersLeaseMemory {
-    /// The highest edition of `tenure` that this member refuses to extend.
+    /// The highest generation of `tenure` that this member refuses to extend.
     pub(super) closed: Option<u64>,
     /// The revision of `tenure`, and when this agent first saw it.
     pub(super) seen: Option<(Revision, Moment)>,
@@ -103,9 +103,9 @@ impl WritingMemory {
 }
 
 impl Memory {
-    /// The highest edition of `tenure` that this member refuses to extend, or `None` before it has read the store.
+    /// The highest generation of `tenure` that this member refuses to extend, or `None` before it has read the store.
     #[must_use]
-    pub fn closed_edition(&self) -> Option<u64> {
+    pub fn closed_generation(&self) -> Option<u64> {
         self.writing.members_lease.closed
     }
 

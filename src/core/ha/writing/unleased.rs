@@ -1,11 +1,11 @@
 //! Keeps a pause from ending with two primaries (S1).
 //!
-//! A primary that has seen a pause takes writes without a lease, until it sees the pause end. If it is cut off meanwhile, it never does, and the
+//! A primary that has seen a pause takes writes without a lease, until it sees the pause end. If it is partitioned meanwhile, it never does, and the
 //! expiry of its key proves nothing. So it lists itself in the store before it stops counting on its lease, and takes itself off the list
 //! afterwards. No standby takes the key while another member is listed. Others take that member off the list only with proof that it has stopped,
 //! or when an operator asks for a failover.
 //!
-//! A synchronous primary need not have stopped. Once enough of its standbys have cut it off, it can acknowledge nothing (`takeover`). To commit
+//! A synchronous primary need not have stopped. Once enough of its standbys have stopped receiving, it can acknowledge nothing (`takeover`). To commit
 //! without them it needs the key, and it does not get that back once a successor may have been promoted (`timelines::of_successor`).
 
 use std::time::Duration;
@@ -128,7 +128,7 @@ pub(in crate::ha) fn target(turn: &Turn<'_>, cluster: &Cluster) -> Option<PeerTa
     })
 }
 
-/// The only other member that is listed, if its commits wait for voters such as this member, which can cut it off.
+/// The only other member that is listed, if its commits wait for voters such as this member, which can stop receiving.
 pub(in crate::ha) fn dependent_primary<'a>(
     turn: &Turn<'_>,
     cluster: &'a Cluster,
@@ -145,26 +145,26 @@ pub(in crate::ha) fn dependent_primary<'a>(
     (applies && listed.filter(|name| **name != obs.me).eq([owner])).then_some(owner)
 }
 
-/// Holds the winner of an election back until it and a quorum of other voters have cut off the [`dependent_primary`]. As none of them has more
+/// Holds the winner of an election back until it and a quorum of other voters have stopped receiving from the [`dependent_primary`]. As none of them has more
 /// WAL, the winner then has every commit that this primary can ever acknowledge.
-pub(in crate::ha) fn await_cut_off(
+pub(in crate::ha) fn await_receive_stops(
     turn: &mut Turn<'_>,
     cluster: &Cluster,
     answers: &[(MemberName, PeerAnswer)],
 ) -> Choice {
     let member = dependent_primary(turn, cluster)?.clone();
     let electorate = election::electorate(turn, cluster)?;
-    let cut_off = cluster.sync.revision.map(WalLink::Cut);
+    let stop_receiving = cluster.sync.revision.map(WalLink::Stopped);
     let mine = (turn.my_timeline(), turn.my_lsn());
     let votes = answers.iter().filter(|(peer, answer)| {
         electorate.votes(peer)
-            && Some(answer.wal_link) == cut_off
+            && Some(answer.wal_link) == stop_receiving
             && !answer.replaying
             && answer.lsn > Lsn::ZERO
             && !election::ahead((answer.timeline, answer.lsn), mine)
     });
-    let is_proven =
-        Some(turn.memory.wal_link()) == cut_off && votes.count() >= electorate.quorum() as usize;
+    let is_proven = Some(turn.memory.wal_link()) == stop_receiving
+        && votes.count() >= electorate.quorum() as usize;
     (!is_proven).then_some((Step::Rest, Why::AwaitingUnleased { member }))
 }
 
@@ -192,18 +192,21 @@ pub(in crate::ha) fn await_end(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice
         ));
     };
     let is_forced = histories::is_forced(turn, cluster);
-    let has_ended = match (peer.state, obs.tried.knock) {
+    let has_ended = match (peer.state, obs.tried.primary_probe) {
         (Some(_), _) => peer.is_no_primary(),
         (None, None) => {
             return Some((
-                Step::Knock {
+                Step::ProbePrimary {
                     conn_url: addresses.conn_url.clone(),
                 },
                 waiting,
             ));
         }
         // A firewall can refuse connections too, so that alone is no proof.
-        (None, Some(knock)) => knock.is_refused && (knock.is_on_this_host || knock.has_shut_down),
+        (None, Some(probe_primary)) => {
+            probe_primary.is_refused
+                && (probe_primary.is_on_this_host || probe_primary.has_shut_down)
+        }
     };
     if has_ended && !turn.writes_fail() {
         let why = Why::EndingWaiver {
@@ -228,7 +231,7 @@ pub(in crate::ha) fn await_end(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice
         turn.memory.writing.waits.overrules = Some(member.clone());
         return PASS;
     }
-    // The election then ends with `await_cut_off`.
+    // The election then ends with `await_receive_stops`.
     if peer.state.is_none() && dependent_primary(turn, cluster).is_some() {
         return PASS;
     }

@@ -9,27 +9,27 @@ fn nodes() -> Vec<String> {
     ["a", "b", "c"].map(str::to_owned).into()
 }
 
-fn empty() -> Holdings {
-    Holdings {
+fn empty() -> MemberState {
+    MemberState {
         data: Data::Empty,
-        ..Holdings::default()
+        ..MemberState::default()
     }
 }
 
-fn data(system: u8) -> Holdings {
-    Holdings {
+fn data(system: u8) -> MemberState {
+    MemberState {
         data: Data::Present(Database {
             system_id: format!("700000000{system}").parse().ok(),
             end: WalEnd::At(Timeline(1), Lsn(100)),
             ..Database::default()
         }),
-        ..Holdings::default()
+        ..MemberState::default()
     }
 }
 
 /// A stopped member of the cluster `system`, whose store has these voters and a log that ends at `index`.
-fn member(system: u8, voters: &str, index: u64) -> Holdings {
-    Holdings {
+fn member(system: u8, voters: &str, index: u64) -> MemberState {
+    MemberState {
         store: Some(StoreCopy {
             identity: system.to_string(),
             voters: voters.split(' ').map(str::to_owned).collect(),
@@ -44,25 +44,25 @@ fn member(system: u8, voters: &str, index: u64) -> Holdings {
     }
 }
 
-fn with(mut member: Holdings, change: impl FnOnce(&mut StoreCopy)) -> Holdings {
+fn with(mut member: MemberState, change: impl FnOnce(&mut StoreCopy)) -> MemberState {
     change(member.store.as_mut().unwrap());
     member
 }
 
-fn open(member: Holdings) -> Holdings {
+fn open(member: MemberState) -> MemberState {
     with(member, |it| it.is_open = true)
 }
 
-fn serving(member: Holdings) -> Holdings {
-    Holdings {
+fn serving(member: MemberState) -> MemberState {
+    MemberState {
         has_served: true,
         ..with(open(member), |it| it.is_current = true)
     }
 }
 
 /// The roll call of `a`. The answers pass through their wire format.
-fn roll(own: Holdings, b: Option<Holdings>, c: Option<Holdings>) -> RollCall {
-    let sent = |it: Option<Holdings>| it.map(|it| wire::parse(&wire::render(&it)).unwrap());
+fn roll(own: MemberState, b: Option<MemberState>, c: Option<MemberState>) -> RollCall {
+    let sent = |it: Option<MemberState>| it.map(|it| wire::parse(&wire::render(&it)).unwrap());
     RollCall {
         host: "a".to_owned(),
         own,
@@ -70,8 +70,8 @@ fn roll(own: Holdings, b: Option<Holdings>, c: Option<Holdings>) -> RollCall {
     }
 }
 
-fn while_running(roll: &RollCall) -> Option<Hindrance> {
-    hindrance_while_running(roll, &nodes(), NOW)
+fn while_running(roll: &RollCall) -> Option<Blocker> {
+    blocker_while_running(roll, &nodes(), NOW)
 }
 
 fn hosts(text: &str) -> Hosts {
@@ -80,31 +80,31 @@ fn hosts(text: &str) -> Hosts {
 
 #[test]
 fn a_first_start_and_a_restart_beside_a_running_cluster_wait_for_nobody() {
-    assert_eq!(hindrance(&roll(empty(), None, None), &nodes(), NOW), None);
+    assert_eq!(blocker(&roll(empty(), None, None), &nodes(), NOW), None);
     let running = Some(serving(member(1, "a b c", 90)));
     for own in [empty(), data(1), member(1, "a b c", 10)] {
         let roll = roll(own, running.clone(), None);
-        assert_eq!(hindrance(&roll, &nodes(), NOW), None);
+        assert_eq!(blocker(&roll, &nodes(), NOW), None);
     }
 }
 
 #[test]
 fn a_start_of_all_waits_for_a_member_that_is_away_and_longer_for_one_that_is_starting() {
     let same = || member(1, "a b c", 10);
-    let unheard = Some(Hindrance::Unheard(hosts("c")));
+    let unheard = Some(Blocker::Unheard(hosts("c")));
     let away = roll(same(), Some(same()), None);
-    assert_eq!(hindrance(&away, &nodes(), NOW), unheard);
-    assert_eq!(hindrance(&away, &nodes(), AWAY_TIMEOUT), None);
-    let starting = roll(same(), Some(same()), Some(Holdings::default()));
-    assert_eq!(hindrance(&starting, &nodes(), AWAY_TIMEOUT), unheard);
-    assert_eq!(hindrance(&starting, &nodes(), LATER), None);
+    assert_eq!(blocker(&away, &nodes(), NOW), unheard);
+    assert_eq!(blocker(&away, &nodes(), AWAY_TIMEOUT), None);
+    let starting = roll(same(), Some(same()), Some(MemberState::default()));
+    assert_eq!(blocker(&starting, &nodes(), AWAY_TIMEOUT), unheard);
+    assert_eq!(blocker(&starting, &nodes(), LATER), None);
 }
 
 #[test]
 fn older_copies_of_the_store_never_form_a_majority_before_the_newest_leads() {
     let at = |index| member(1, "a b c", index);
-    let decide = |own, b, c| hindrance(&roll(own, Some(b), Some(c)), &nodes(), NOW);
-    let waits = Some(Hindrance::NewerStore("c".to_owned()));
+    let decide = |own, b, c| blocker(&roll(own, Some(b), Some(c)), &nodes(), NOW);
+    let waits = Some(Blocker::NewerStore("c".to_owned()));
     assert_eq!(decide(at(30), at(20), at(10)), None);
     assert_eq!(decide(at(20), at(10), at(30)), waits);
     assert_eq!(decide(at(20), at(10), open(at(30))), None);
@@ -117,14 +117,14 @@ fn older_copies_of_the_store_never_form_a_majority_before_the_newest_leads() {
 fn the_volume_of_a_single_server_becomes_the_cluster_only_where_there_is_none() {
     let trial = || member(2, "elsewhere", 10);
     let cluster = || Some(member(1, "a b c", 10));
-    let decide = |b, c| hindrance(&roll(trial(), b, c), &nodes(), LATER);
+    let decide = |b, c| blocker(&roll(trial(), b, c), &nodes(), LATER);
     assert_eq!(decide(Some(empty()), Some(empty())), None);
-    assert_eq!(decide(None, None), Some(Hindrance::Unheard(hosts("b c"))));
-    let other = |text| Some(Hindrance::OtherCluster(hosts(text)));
+    assert_eq!(decide(None, None), Some(Blocker::Unheard(hosts("b c"))));
+    let other = |text| Some(Blocker::OtherCluster(hosts(text)));
     assert_eq!(decide(cluster(), None), other("b"));
     assert_eq!(decide(Some(data(1)), Some(empty())), other("b"));
     let beside_it = roll(member(1, "a b c", 10), Some(trial()), None);
-    assert_eq!(hindrance(&beside_it, &nodes(), LATER), None);
+    assert_eq!(blocker(&beside_it, &nodes(), LATER), None);
 
     let running = |b, c| while_running(&roll(serving(trial()), b, c));
     assert_eq!(running(cluster(), None), None);
@@ -137,52 +137,52 @@ fn a_copied_disk_does_not_start_among_other_hosts_but_a_renamed_member_does() {
     let copy = || member(1, "x y z", 10);
     for other in [empty(), copy()] {
         let roll = roll(copy(), Some(other.clone()), Some(other));
-        let found = hindrance(&roll, &nodes(), LATER);
-        assert_eq!(found, Some(Hindrance::OtherVoters(hosts("x y z"))));
+        let found = blocker(&roll, &nodes(), LATER);
+        assert_eq!(found, Some(Blocker::OtherVoters(hosts("x y z"))));
     }
     let single = RollCall {
         own: copy(),
         ..RollCall::default()
     };
-    assert!(hindrance(&single, &["a".to_owned()], LATER).is_some());
+    assert!(blocker(&single, &["a".to_owned()], LATER).is_some());
     let renamed = roll(member(1, "x b c", 10), None, None);
-    assert_eq!(hindrance(&renamed, &nodes(), LATER), None);
+    assert_eq!(blocker(&renamed, &nodes(), LATER), None);
     let all_renamed = roll(copy(), Some(serving(copy())), None);
-    assert_eq!(hindrance(&all_renamed, &nodes(), NOW), None);
+    assert_eq!(blocker(&all_renamed, &nodes(), NOW), None);
 }
 
-fn original() -> Holdings {
+fn original() -> MemberState {
     member(1, "a b c", 10)
 }
 
-fn claimant() -> Holdings {
+fn successor() -> MemberState {
     with(member(2, "c", 1010), |it| {
         it.replaces = vec!["1".to_owned()]
     })
 }
 
-fn served(mut member: Holdings, at: i64) -> Holdings {
+fn served(mut member: MemberState, at: i64) -> MemberState {
     member.notes.served_at = Some(WallTime(at));
     member
 }
 
-/// This member's holdings after it has taken its notes of the roll call.
-fn noted(roll: &RollCall) -> Holdings {
+/// This member's state after it has taken its notes of the roll call.
+fn noted(roll: &RollCall) -> MemberState {
     let mut own = roll.own.clone();
-    own.notes.disputed.extend(claims::newly_disputed(roll));
+    own.notes.disputed.extend(successors::newly_disputed(roll));
     own
 }
 
-fn at_start(own: Holdings, b: Option<Holdings>, c: Option<Holdings>) -> Option<Hindrance> {
-    hindrance(&roll(own, b, c), &nodes(), LATER)
+fn at_start(own: MemberState, b: Option<MemberState>, c: Option<MemberState>) -> Option<Blocker> {
+    blocker(&roll(own, b, c), &nodes(), LATER)
 }
 
 #[test]
 fn lost_hosts_give_way_to_a_serving_survivor_although_they_are_more_and_their_clocks_are_ahead() {
-    let (lost, survivor) = (|| served(original(), 9), || serving(served(claimant(), 5)));
+    let (lost, survivor) = (|| served(original(), 9), || serving(served(successor(), 5)));
     let returning = roll(lost(), Some(lost()), Some(survivor()));
-    let left_behind = Some(Hindrance::LeftBehind("c".to_owned()));
-    assert_eq!(hindrance(&returning, &nodes(), NOW), left_behind);
+    let left_behind = Some(Blocker::LeftBehind("c".to_owned()));
+    assert_eq!(blocker(&returning, &nodes(), NOW), left_behind);
     assert_eq!(while_running(&returning), left_behind);
     let surviving = roll(survivor(), Some(lost()), Some(lost()));
     assert_eq!(while_running(&surviving), None);
@@ -190,27 +190,27 @@ fn lost_hosts_give_way_to_a_serving_survivor_although_they_are_more_and_their_cl
 }
 
 #[test]
-fn a_claimant_that_has_seen_its_original_serve_waits_even_while_that_is_away() {
+fn a_successor_that_has_seen_its_original_serve_waits_even_while_that_is_away() {
     let healthy = || Some(serving(original()));
-    let returning = roll(claimant(), healthy(), None);
-    let waits = |hosts| Some(Hindrance::OriginalGoesOn(hosts));
-    assert_eq!(hindrance(&returning, &nodes(), NOW), waits(hosts("b")));
+    let returning = roll(successor(), healthy(), None);
+    let waits = |hosts| Some(Blocker::OriginalGoesOn(hosts));
+    assert_eq!(blocker(&returning, &nodes(), NOW), waits(hosts("b")));
     assert_eq!(
         at_start(noted(&returning), None, None),
         waits(Hosts::default())
     );
-    assert_eq!(at_start(claimant(), None, None), None);
+    assert_eq!(at_start(successor(), None, None), None);
     assert_eq!(
-        at_start(original(), healthy(), Some(serving(claimant()))),
+        at_start(original(), healthy(), Some(serving(successor()))),
         None
     );
     assert_eq!(at_start(original(), None, Some(noted(&returning))), None);
-    let released = Some(Holdings {
+    let released = Some(MemberState {
         has_served: true,
         ..data(1)
     });
     assert_eq!(
-        at_start(claimant(), released.clone(), released),
+        at_start(successor(), released.clone(), released),
         waits(hosts("b c"))
     );
 }
@@ -218,38 +218,32 @@ fn a_claimant_that_has_seen_its_original_serve_waits_even_while_that_is_away() {
 #[test]
 fn at_a_start_of_all_the_side_that_has_served_last_goes_on() {
     let decide = |at| {
-        let (original, claimant) = (|| served(original(), at), || served(claimant(), 5));
+        let (original, successor) = (|| served(original(), at), || served(successor(), 5));
         (
-            at_start(original(), None, Some(claimant())),
-            at_start(claimant(), Some(original()), None),
+            at_start(original(), None, Some(successor())),
+            at_start(successor(), Some(original()), None),
         )
     };
-    assert_eq!(
-        decide(9),
-        (None, Some(Hindrance::OriginalGoesOn(hosts("b"))))
-    );
-    assert_eq!(
-        decide(1),
-        (Some(Hindrance::LeftBehind("c".to_owned())), None)
-    );
+    assert_eq!(decide(9), (None, Some(Blocker::OriginalGoesOn(hosts("b")))));
+    assert_eq!(decide(1), (Some(Blocker::LeftBehind("c".to_owned())), None));
 }
 
 #[test]
 fn of_two_serving_sides_one_stops_and_neither_gives_way_after_a_restart() {
-    let (most, alone) = (|| serving(original()), || serving(claimant()));
-    let of_claimant = roll(alone(), Some(most()), Some(most()));
+    let (most, alone) = (|| serving(original()), || serving(successor()));
+    let of_successor = roll(alone(), Some(most()), Some(most()));
     assert_eq!(
-        while_running(&of_claimant),
-        Some(Hindrance::OriginalGoesOn(hosts("b c")))
+        while_running(&of_successor),
+        Some(Blocker::OriginalGoesOn(hosts("b c")))
     );
-    let stopping = roll(most(), Some(most()), Some(noted(&of_claimant)));
-    assert_eq!(hindrance_while_running(&stopping, &nodes(), LATER), None);
+    let stopping = roll(most(), Some(most()), Some(noted(&of_successor)));
+    assert_eq!(blocker_while_running(&stopping, &nodes(), LATER), None);
 
     let unaware = roll(most(), Some(most()), Some(alone()));
-    let goes_on = Some(Hindrance::ClaimantGoesOn("c".to_owned()));
+    let goes_on = Some(Blocker::SuccessorGoesOn("c".to_owned()));
     assert_eq!(while_running(&unaware), None);
-    assert_eq!(hindrance_while_running(&unaware, &nodes(), LATER), goes_on);
-    let restarted = || Holdings {
+    assert_eq!(blocker_while_running(&unaware, &nodes(), LATER), goes_on);
+    let restarted = || MemberState {
         notes: noted(&unaware).notes,
         ..original()
     };
@@ -266,19 +260,19 @@ fn of_two_serving_sides_one_stops_and_neither_gives_way_after_a_restart() {
 
 #[test]
 fn a_successor_that_most_members_hold_is_not_stopped_by_its_original() {
-    let (old, new) = (|| serving(original()), || serving(claimant()));
+    let (old, new) = (|| serving(original()), || serving(successor()));
     assert_eq!(while_running(&roll(new(), Some(new()), Some(old()))), None);
-    let stops = Some(Hindrance::ClaimantGoesOn("b".to_owned()));
+    let stops = Some(Blocker::SuccessorGoesOn("b".to_owned()));
     assert_eq!(while_running(&roll(old(), Some(new()), Some(new()))), stops);
 }
 
 #[test]
 fn a_released_member_hears_only_of_a_claim_that_stands() {
-    let is_told = |it: Holdings| wire::render(&it)["store"]["replaces"][0] == "1";
-    assert!(is_told(open(claimant())));
-    assert!(!is_told(claimant()));
+    let is_told = |it: MemberState| wire::render(&it)["store"]["replaces"][0] == "1";
+    assert!(is_told(open(successor())));
+    assert!(!is_told(successor()));
     assert!(!is_told(noted(&roll(
-        serving(claimant()),
+        serving(successor()),
         Some(serving(original())),
         None
     ))));
@@ -294,7 +288,7 @@ fn a_copy_is_joined_by_other_copied_disks_and_never_by_its_original() {
     let copied = || member(1, "x y z", 10);
     assert_eq!(
         at_start(copied(), Some(copied()), Some(copy())),
-        Some(Hindrance::LeftBehind("c".to_owned()))
+        Some(Blocker::LeftBehind("c".to_owned()))
     );
     assert_eq!(
         while_running(&roll(copy(), Some(copied()), Some(copied()))),
@@ -303,13 +297,13 @@ fn a_copy_is_joined_by_other_copied_disks_and_never_by_its_original() {
     assert_eq!(at_start(original(), Some(original()), Some(copy())), None);
     assert_eq!(
         while_running(&roll(copy(), Some(serving(original())), None)),
-        Some(Hindrance::OtherCluster(hosts("b")))
+        Some(Blocker::OtherCluster(hosts("b")))
     );
 }
 
 #[test]
 fn a_reverted_disk_hears_everybody_unless_the_store_has_a_majority() {
-    let primary = || Holdings {
+    let primary = || MemberState {
         has_served: true,
         ..open(member(1, "a b c", 90))
     };
@@ -323,32 +317,32 @@ fn a_reverted_disk_hears_everybody_unless_the_store_has_a_majority() {
     ));
     let all = roll(original(), Some(primary()), Some(original()));
     assert_eq!(
-        hindrance(&all, &nodes(), NOW),
-        Some(Hindrance::NewerStore("b".to_owned()))
+        blocker(&all, &nodes(), NOW),
+        Some(Blocker::NewerStore("b".to_owned()))
     );
 }
 
 #[test]
 fn a_witness_leaves_its_store_only_for_a_successor_and_only_if_no_member_needs_it() {
-    let leaves = |own: Holdings, others: Vec<Holdings>| {
+    let leaves = |own: MemberState, others: Vec<MemberState>| {
         let others: Vec<_> = others
             .into_iter()
             .map(|it| (String::new(), it.store.unwrap()))
             .collect();
-        claims::successor_for_witness(&own.store.unwrap(), &others).is_some()
+        successors::successor_for_witness(&own.store.unwrap(), &others).is_some()
     };
     assert!(leaves(
         original(),
-        vec![serving(claimant()), open(original())]
+        vec![serving(successor()), open(original())]
     ));
-    assert!(leaves(open(original()), vec![serving(claimant())]));
+    assert!(leaves(open(original()), vec![serving(successor())]));
     assert!(!leaves(
         open(original()),
-        vec![serving(claimant()), open(original())]
+        vec![serving(successor()), open(original())]
     ));
     assert!(!leaves(
         original(),
-        vec![serving(claimant()), serving(original())]
+        vec![serving(successor()), serving(original())]
     ));
     assert!(!leaves(original(), vec![serving(member(2, "c", 10))]));
 }
@@ -360,8 +354,8 @@ fn the_newest_disk_gives_way_to_a_reverted_majority_that_has_gone_on() {
             it.history.marks.extend([(index, 0), (index + 1, 99)]);
         })
     };
-    let decide = |b, c| hindrance(&roll(member(1, "a b c", 50), b, c), &nodes(), NOW);
-    let left_behind = Some(Hindrance::LeftBehind("b".to_owned()));
+    let decide = |b, c| blocker(&roll(member(1, "a b c", 50), b, c), &nodes(), NOW);
+    let left_behind = Some(Blocker::LeftBehind("b".to_owned()));
     assert_eq!(decide(Some(serving(resumed_at(50))), None), left_behind);
     assert_eq!(
         decide(Some(resumed_at(20)), Some(resumed_at(20))),

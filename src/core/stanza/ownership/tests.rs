@@ -27,7 +27,7 @@ struct Primary {
     lineage: Lineage,
     /// The segment that it writes.
     at: u64,
-    may_have_rival: bool,
+    may_have_competitor: bool,
 }
 
 /// A cluster that owns the stanza and has archived.
@@ -39,7 +39,7 @@ fn production() -> (Primary, Repository) {
         disk: 1,
         lineage: Lineage::new(&[], Timeline(1)),
         at: 1,
-        may_have_rival: false,
+        may_have_competitor: false,
     };
     primary.archive(&mut repository);
     (primary, repository)
@@ -101,7 +101,7 @@ impl Primary {
                 .filter(|(it, _)| self.lineage.has(*it)))
             .collect(),
             strangers: BTreeSet::new(),
-            may_have_rival: self.may_have_rival,
+            may_have_competitor: self.may_have_competitor,
             last: segments.iter().rfind(|it| it.timeline == timeline).copied(),
         };
         let stanza = Stanza {
@@ -355,7 +355,7 @@ fn a_lost_record_is_replaced_only_by_its_owner() {
     copy.settle(&mut repository, Some(&mut owner));
     repository.record = None;
     assert!(is_contested(&copy.settle(&mut repository, None)));
-    owner.may_have_rival = true;
+    owner.may_have_competitor = true;
     owner.archive(&mut repository);
     assert!(repository.record.is_some());
 }
@@ -365,7 +365,7 @@ fn a_copy_that_an_older_release_has_made_does_not_become_the_owner_by_its_update
     let (mut real, mut repository) = production();
     (real.store, real.memory, repository.record) = Default::default();
     let mut staging = real.on_disk(2).promoted(2);
-    staging.may_have_rival = true;
+    staging.may_have_competitor = true;
     staging.archive(&mut repository);
     real.archive(&mut repository);
     assert!(is_contested(

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Archived, Change, HistoryFile, Layout, Outcome, REFUSALS, Stock};
+use super::{Archived, Change, HistoryFile, Layout, Outcome, REFUSALS, WalInventory};
 use crate::cluster::Unarchived;
 use crate::types::Timeline;
 
@@ -27,7 +27,7 @@ impl Offers {
     /// Releases the files that the archive has. A working archive that keeps refusing one has it too. `left` is the predecessor's last word.
     pub(super) fn settled(
         &self,
-        stock: &Stock,
+        inventory: &WalInventory,
         layout: &Layout,
         left: Option<&Unarchived>,
     ) -> impl Iterator<Item = Change> {
@@ -41,7 +41,7 @@ impl Offers {
                     .get(timeline)
                     .is_some_and(|it| it.len() > REFUSALS as usize)
         };
-        (stock.histories.iter().filter(is_settled))
+        (inventory.histories.iter().filter(is_settled))
             .map(|it| Change::History(*it, HistoryFile::Released))
     }
 }

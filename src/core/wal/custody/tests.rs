@@ -14,16 +14,16 @@ fn old(number: u64) -> Segment {
 }
 
 /// A standby that was promoted in segment 6. Segment 7 of the old timeline is a recycled file.
-fn promoted() -> (Layout, Stock) {
+fn promoted() -> (Layout, WalInventory) {
     let history = parse_history("1\t0/6000100\tno recovery target specified\n").unwrap();
-    let stock = Stock {
+    let inventory = WalInventory {
         files: (2..=7).map(old).collect(),
         done: (2..=7).map(old).collect(),
         free_bytes: 1 << 40,
-        ..Stock::default()
+        ..WalInventory::default()
     };
     let lineage = Lineage::new(&history, Timeline(2));
-    (Layout::new(lineage, SIZE as u32), stock)
+    (Layout::new(lineage, SIZE as u32), inventory)
 }
 
 fn published(by: &str, first: u64) -> Unarchived {
@@ -47,24 +47,24 @@ fn primary(layout: Layout, left: Option<Unarchived>) -> Duty {
     })
 }
 
-fn plan(duty: &Duty, stock: &Stock) -> Vec<Action> {
-    Planner::default().plan(duty, stock, NOW)
+fn plan(duty: &Duty, inventory: &WalInventory) -> Vec<Action> {
+    Planner::default().plan(duty, inventory, NOW)
 }
 
 #[test]
 fn whole_segments_from_the_published_position_on_are_inherited() {
-    let (layout, mut stock) = promoted();
-    stock.done.remove(&old(2));
-    let changes = inherit(&name("b"), Some(&published("a", 4)), &layout, &stock);
+    let (layout, mut inventory) = promoted();
+    inventory.done.remove(&old(2));
+    let changes = inherit(&name("b"), Some(&published("a", 4)), &layout, &inventory);
     let inherited = [2, 4, 5].map(|it| Change::Inherit(old(it)));
     assert_eq!(changes, [&inherited[..], &[Change::DropSpares]].concat());
 }
 
 #[test]
 fn a_member_inherits_from_itself_only_what_postgresql_has_removed() {
-    let (layout, mut stock) = promoted();
-    stock.spare.insert(old(1));
-    let changes = inherit(&name("a"), Some(&published("a", 0)), &layout, &stock);
+    let (layout, mut inventory) = promoted();
+    inventory.spare.insert(old(1));
+    let changes = inherit(&name("a"), Some(&published("a", 0)), &layout, &inventory);
     assert_eq!(
         changes,
         [
@@ -77,15 +77,17 @@ fn a_member_inherits_from_itself_only_what_postgresql_has_removed() {
 
 #[test]
 fn a_refused_segment_that_the_heir_never_had_is_listed_and_fetched() {
-    let ((layout, mut stock), mut last) = (promoted(), published("a", 6));
+    let ((layout, mut inventory), mut last) = (promoted(), published("a", 6));
     last.refused.insert(old(1), Some(7));
     // A copy of another history does not count.
-    stock.refused.insert(old(1), Some(8));
-    let changes = inherit(&name("b"), Some(&last), &layout, &stock);
+    inventory.refused.insert(old(1), Some(8));
+    let changes = inherit(&name("b"), Some(&last), &layout, &inventory);
     assert_eq!(changes, [Change::Seek(old(1), Some(7)), Change::DropSpares]);
-    stock.sought.insert(old(1), Some(7));
+    inventory.sought.insert(old(1), Some(7));
     assert_eq!(
-        stock.unarchived(&name("b"), &layout, Lsn(7 * SIZE)).refused,
+        inventory
+            .unarchived(&name("b"), &layout, Lsn(7 * SIZE))
+            .refused,
         last.refused
     );
     let fetch = Action::Fetch {
@@ -94,42 +96,45 @@ fn a_refused_segment_that_the_heir_never_had_is_listed_and_fetched() {
         to: Place::Refused,
         checksum: Some(7),
     };
-    assert_eq!(plan(&primary(layout, None), &stock), [fetch]);
+    assert_eq!(plan(&primary(layout, None), &inventory), [fetch]);
 }
 
 #[test]
 fn a_missing_segment_counts_as_unarchived_until_it_is_reported() {
-    let (layout, mut stock) = promoted();
-    let changes = inherit(&name("b"), Some(&published("a", 1)), &layout, &stock);
+    let (layout, mut inventory) = promoted();
+    let changes = inherit(&name("b"), Some(&published("a", 1)), &layout, &inventory);
     assert!(changes.contains(&Change::Miss(old(1))));
-    stock.missing.insert(old(1));
-    assert_eq!(stock.first_unarchived(&layout, Lsn(7 * SIZE)), Lsn(SIZE));
+    inventory.missing.insert(old(1));
+    assert_eq!(
+        inventory.first_unarchived(&layout, Lsn(7 * SIZE)),
+        Lsn(SIZE)
+    );
     let (duty, mut planner) = (primary(layout, None), Planner::default());
-    let fetch = planner.plan(&duty, &stock, NOW).remove(0);
+    let fetch = planner.plan(&duty, &inventory, NOW).remove(0);
     planner.note(fetch, Outcome::Absent, NOW);
     let end = [
         Action::Report(Report::Lost(vec![old(1)])),
         Action::Change(Change::Release(old(1))),
     ];
-    assert_eq!(planner.plan(&duty, &stock, NOW), end);
+    assert_eq!(planner.plan(&duty, &inventory, NOW), end);
 }
 
 #[test]
 fn what_the_predecessor_has_archived_as_it_stopped_is_not_offered() {
-    let ((layout, mut stock), mut left) = (promoted(), published("a", 5));
-    (stock.inherited, stock.done) = ((3..=5).map(old).collect(), BTreeSet::new());
+    let ((layout, mut inventory), mut left) = (promoted(), published("a", 5));
+    (inventory.inherited, inventory.done) = ((3..=5).map(old).collect(), BTreeSet::new());
     left.refused.insert(old(3), None);
     let changes = [Change::Release(old(4)), Change::SetAside(old(3))];
     assert_eq!(
-        plan(&primary(layout, Some(left)), &stock),
+        plan(&primary(layout, Some(left)), &inventory),
         changes.map(Action::Change)
     );
 }
 
 #[test]
 fn a_standby_drops_a_refused_copy_only_when_the_archive_has_it() {
-    let ((layout, mut stock), mut last) = (promoted(), published("a", 6));
-    stock.refused = [(old(2), None), (old(3), None)].into();
+    let ((layout, mut inventory), mut last) = (promoted(), published("a", 6));
+    inventory.refused = [(old(2), None), (old(3), None)].into();
     last.accepted.insert(old(3));
     let duty = Duty::Keep(Standby {
         layout,
@@ -140,18 +145,24 @@ fn a_standby_drops_a_refused_copy_only_when_the_archive_has_it() {
         leader: None,
     });
     assert_eq!(
-        plan(&duty, &stock),
+        plan(&duty, &inventory),
         [Action::Change(Change::Drop(old(3), Place::Refused))]
     );
 }
 
 #[test]
 fn the_oldest_refused_copies_make_room() {
-    let (layout, mut stock) = promoted();
-    (stock.refused, stock.free_bytes) = ([(old(2), None), (old(3), None)].into(), 3 * SIZE);
-    assert_eq!(stock.surplus(&layout, &[old(4)].into()), [old(2)].into());
-    assert_eq!(stock.surplus(&layout, &[old(1)].into()), [old(1)].into());
-    assert!(stock.surplus(&layout, &[old(3)].into()).is_empty());
+    let (layout, mut inventory) = promoted();
+    (inventory.refused, inventory.free_bytes) = ([(old(2), None), (old(3), None)].into(), 3 * SIZE);
+    assert_eq!(
+        inventory.surplus(&layout, &[old(4)].into()),
+        [old(2)].into()
+    );
+    assert_eq!(
+        inventory.surplus(&layout, &[old(1)].into()),
+        [old(1)].into()
+    );
+    assert!(inventory.surplus(&layout, &[old(3)].into()).is_empty());
 }
 
 #[test]
@@ -180,15 +191,15 @@ fn a_history_file_is_in_custody_until_its_first_segment_is_archived() {
             timeline: Timeline(2),
             ..published("a", first)
         };
-        let changes = inherit(&name("b"), Some(&last), &layout, &Stock::default());
+        let changes = inherit(&name("b"), Some(&last), &layout, &WalInventory::default());
         assert_eq!(changes.contains(&change(HistoryFile::Inherited)), is_owed);
     }
-    let stock = Stock {
+    let inventory = WalInventory {
         histories: [Timeline(2)].into(),
-        ..Stock::default()
+        ..WalInventory::default()
     };
     assert_eq!(
-        stock.first_unarchived(&layout, Lsn(9 * SIZE)),
+        inventory.first_unarchived(&layout, Lsn(9 * SIZE)),
         Lsn(4 * SIZE)
     );
     let (duty, mut planner) = (primary(layout, None), Planner::default());
@@ -204,13 +215,13 @@ fn a_history_file_is_in_custody_until_its_first_segment_is_archived() {
             NOW,
         );
         assert_eq!(
-            planner.plan(&duty, &stock, NOW),
+            planner.plan(&duty, &inventory, NOW),
             [Action::OfferHistory(Timeline(2))]
         );
         planner.note(Action::OfferHistory(Timeline(2)), outcome, NOW);
     }
     assert_eq!(
-        planner.plan(&duty, &stock, NOW),
+        planner.plan(&duty, &inventory, NOW),
         [Action::Change(change(HistoryFile::Released))]
     );
 }

@@ -7,13 +7,13 @@ use tokio::task::JoinSet;
 
 use super::{Plan, Subject};
 use crate::clock;
+use crate::leader_failure::LeaderFailure;
 use crate::postgres::sql::{SqlError, Target};
 use crate::types::Moment;
-use crate::verdict::Ailment;
 
 /// Each login costs the server a process.
 const INTERVAL: Duration = Duration::from_secs(5);
-/// A failure is tried again before it can become a verdict.
+/// A failure is tried again before it is reported.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Default)]
@@ -26,7 +26,7 @@ pub(super) struct DatabaseCheck {
 
 impl DatabaseCheck {
     /// Returns the last result, and begins the next login when it is due.
-    pub(super) fn ailment(&mut self, subject: &Subject) -> Option<Ailment> {
+    pub(super) fn failure(&mut self, subject: &Subject) -> Option<LeaderFailure> {
         if subject.postmaster.is_none() {
             *self = DatabaseCheck::default();
             return None;
@@ -52,7 +52,7 @@ impl DatabaseCheck {
             self.login
                 .spawn_local(is_broken(subject.plan.clone(), self.was_open));
         }
-        (self.failures > 1).then_some(Ailment::DatabaseBroken)
+        (self.failures > 1).then_some(LeaderFailure::DatabaseBroken)
     }
 }
 

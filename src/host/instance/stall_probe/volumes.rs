@@ -13,12 +13,12 @@ use super::device::{Device, write_limit};
 use crate::clock;
 use crate::host::blocking_worker::BlockingWorker;
 use crate::host::instance::disk::probe_directory;
-use crate::host::instance::serving::{MIN_FREE_INODES, directories};
+use crate::host::instance::serving_checks::{MIN_FREE_INODES, directories};
+use crate::leader_failure::{LeaderFailure, OFFER_TIME};
 use crate::types::Moment;
-use crate::verdict::{Ailment, OFFER_TIME};
 
-const SURVEY_INTERVAL: Duration = Duration::from_millis(600);
-const SURVEY_TIMEOUT: Duration = Duration::from_millis(100);
+const PROBE_INTERVAL: Duration = Duration::from_millis(600);
+const PROBE_TIMEOUT: Duration = Duration::from_millis(100);
 /// With less room than a WAL segment of the usual size takes, PostgreSQL is about to crash.
 const FULL_BYTES: u64 = 16 << 20;
 /// A standby needs this much room to replace a full leader. Equal volumes fill together.
@@ -27,9 +27,9 @@ const ROOMY_BYTES: u64 = 8 * FULL_BYTES;
 #[derive(Default)]
 pub(super) struct Volumes {
     all: BTreeMap<Dev, Volume>,
-    surveyor: BlockingWorker,
-    surveyed: Option<Moment>,
-    refusal: Option<Ailment>,
+    prober: BlockingWorker,
+    probed: Option<Moment>,
+    refusal: Option<LeaderFailure>,
 }
 
 #[derive(Default)]
@@ -41,10 +41,10 @@ struct Volume {
 
 impl Volumes {
     /// Returns why a volume refuses writes, if one does.
-    pub(super) async fn refusal(&mut self, subject: &Subject) -> Option<Ailment> {
+    pub(super) async fn refusal(&mut self, subject: &Subject) -> Option<LeaderFailure> {
         if self
-            .surveyed
-            .is_some_and(|at| clock::now().since(at) < SURVEY_INTERVAL)
+            .probed
+            .is_some_and(|at| clock::now().since(at) < PROBE_INTERVAL)
         {
             return self.refusal;
         }
@@ -54,15 +54,15 @@ impl Volumes {
         );
         // A file system that has given up after an error may show no flag. PostgreSQL crashes on it.
         let is_down = subject.postmaster.is_none();
-        let surveying = self.surveyor.run(SURVEY_TIMEOUT, move || {
+        let surveying = self.prober.run(PROBE_TIMEOUT, move || {
             let refusal = free_space.and_then(|it| {
                 directories(&data_dir).find_map(|path| refusal(&path, it.min(FULL_BYTES), is_down))
             });
             (by_device(&data_dir), refusal)
         });
-        let surveyed = surveying.await.ok();
-        (self.surveyed, self.refusal) = (Some(clock::now()), None);
-        let (devices, refusal) = surveyed?;
+        let probed = surveying.await.ok();
+        (self.probed, self.refusal) = (Some(clock::now()), None);
+        let (devices, refusal) = probed?;
         self.all.retain(|device, _| devices.contains_key(device));
         for (device, directory) in devices {
             self.all.entry(device).or_default().directory = directory;
@@ -128,21 +128,21 @@ fn by_device(data_dir: &Path) -> BTreeMap<Dev, PathBuf> {
         .collect()
 }
 
-fn refusal(directory: &Path, room: u64, tries: bool) -> Option<Ailment> {
+fn refusal(directory: &Path, room: u64, tries: bool) -> Option<LeaderFailure> {
     if let Ok(space) = rustix::fs::statvfs(directory) {
         if space.f_flag.contains(StatVfsMountFlags::RDONLY) {
-            return Some(Ailment::VolumeReadOnly);
+            return Some(LeaderFailure::VolumeReadOnly);
         }
         // A file system without a limit reports no blocks or no inodes at all.
         let lacks_blocks =
             space.f_blocks > 0 && space.f_bavail.saturating_mul(space.f_frsize) < room;
         if lacks_blocks || (room > 0 && space.f_files > 0 && space.f_favail < MIN_FREE_INODES) {
-            return Some(Ailment::VolumeFull);
+            return Some(LeaderFailure::VolumeFull);
         }
     }
     match Errno::from_io_error(&tries.then(|| probe_directory(directory))?.err()?)? {
-        Errno::NOSPC | Errno::DQUOT => Some(Ailment::VolumeFull),
-        Errno::ROFS | Errno::IO => Some(Ailment::VolumeReadOnly),
+        Errno::NOSPC | Errno::DQUOT => Some(LeaderFailure::VolumeFull),
+        Errno::ROFS | Errno::IO => Some(LeaderFailure::VolumeReadOnly),
         _ => None,
     }
 }

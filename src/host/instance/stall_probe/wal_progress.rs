@@ -20,7 +20,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(2);
 const SETTINGS_SQL: &str = "SET lock_timeout = 300; SET log_statement = none; SET log_min_duration_statement = -1; SET log_duration = off";
 
 /// The sessions are read only if the flush position is still `$1`.
-const PULSE_SQL: &str = "SELECT flushed::text, working, awaited FROM pg_current_wal_flush_lsn() flushed, LATERAL (SELECT \
+const PROGRESS_SQL: &str = "SELECT flushed::text, working, awaited FROM pg_current_wal_flush_lsn() flushed, LATERAL (SELECT \
     array_agg(pid) FILTER (WHERE coalesce(wait_event_type, 'IO') = 'IO') working, \
     bool_or(wait_event IN ('WALWrite', 'WALInsert') AND wait_event_type = 'LWLock') awaited \
     FROM pg_stat_get_activity(NULL) WHERE flushed::text = $1 AND pid <> pg_backend_pid()) sessions";
@@ -46,17 +46,17 @@ struct Line {
 }
 
 #[derive(Default)]
-pub(super) struct Pulse {
+pub(super) struct WalProgress {
     line: Option<Line>,
     questions: JoinSet<Result<(Line, Beat), SqlError>>,
     has_answered: bool,
     failed_at: Option<Moment>,
 }
 
-impl Pulse {
+impl WalProgress {
     pub(super) async fn take(&mut self, subject: &Subject) -> Beat {
         if !subject.postmaster.as_ref().is_some_and(|it| it.is_alive()) {
-            *self = Pulse::default();
+            *self = WalProgress::default();
         } else if self.questions.is_empty()
             && self
                 .failed_at
@@ -67,10 +67,10 @@ impl Pulse {
         }
         match tokio::time::timeout(PATIENCE, self.questions.join_next()).await {
             Ok(Some(Ok(Ok((line, beat))))) => {
-                *self = Pulse {
+                *self = WalProgress {
                     line: Some(line),
                     has_answered: true,
-                    ..Pulse::default()
+                    ..WalProgress::default()
                 };
                 beat
             }
@@ -82,9 +82,9 @@ impl Pulse {
             }
             Err(_) | Ok(None) => Beat::Unknown,
             Ok(Some(_)) => {
-                *self = Pulse {
+                *self = WalProgress {
                     failed_at: Some(clock::now()),
-                    ..Pulse::default()
+                    ..WalProgress::default()
                 };
                 Beat::Unknown
             }
@@ -106,7 +106,7 @@ async fn ask(line: Option<Line>, plan: Arc<Plan>) -> Result<(Line, Beat), SqlErr
             let target = Target::local(&plan.effective.settings).named("Patroni pulse");
             let session = target.statement_limit(None).connect().await?;
             session.simple(SETTINGS_SQL).await?;
-            let statement = session.client().prepare(PULSE_SQL).await?;
+            let statement = session.client().prepare(PROGRESS_SQL).await?;
             Line {
                 session,
                 statement,

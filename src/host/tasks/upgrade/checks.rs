@@ -13,14 +13,15 @@ use crate::postgres::collations::{self, StaleObjects};
 use crate::postgres::majors;
 use crate::postgres::sql::Target;
 use crate::postgres::upgrade::Preparation;
-use crate::postgres::wal::{self, spool::Spool};
+use crate::postgres::wal::spool::Spool;
 use crate::postgres::{Settings, directory, subscriptions};
 use crate::support::causes;
 use crate::types::{PgState, PgVersion, ReplicationState};
 use crate::view::node::NodeView;
 use crate::view::upgrade::Finding;
 
-use super::{UpgradeWorker, beside};
+use super::{UpgradeWorker, block_on_thread};
+use crate::support::threads::spawn_blocking_with;
 
 /// How long to wait for members that have just been started to run and catch up.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -234,20 +235,20 @@ async fn check_server(
             )));
         }
     }
-    let stock = wal::beside(&Spool::of(&settings.data_dir), Spool::stock).await?;
-    if let Some(first) = stock.refused.keys().next() {
+    let inventory = spawn_blocking_with(&Spool::of(&settings.data_dir), Spool::inventory).await?;
+    if let Some(first) = inventory.refused.keys().next() {
         findings.push(note(format!(
             "the archive refuses {} WAL segments from {first} on, and their copies go with the old data directory",
-            stock.refused.len()
+            inventory.refused.len()
         )));
     }
-    let waiting = stock.waiting().count();
+    let waiting = inventory.waiting().count();
     if waiting > 0 {
         findings.push(note(format!(
             "{waiting} WAL segments are waiting to be archived, and the upgrade starts after that"
         )));
     }
-    let stale = collations::survey(settings).await?;
+    let stale = collations::find_stale(settings).await?;
     if !stale.is_empty() {
         let stale: Vec<String> = stale.iter().map(StaleObjects::names).collect();
         findings.push(note(format!(
@@ -266,7 +267,7 @@ async fn check_server(
         to: to.first_of_major(),
         configured,
     };
-    let foreseen = beside(async move || preparation.prepare().await).await??;
+    let foreseen = block_on_thread(async move || preparation.prepare().await).await??;
     if !foreseen.gone.is_empty() {
         findings.push(note(format!(
             "PostgreSQL {} no longer has these settings, and they will be left out: {}",

@@ -43,7 +43,7 @@ pub(super) async fn watch(mut context: Context, report: watch::Sender<Arc<Report
         looked = Some(now);
         pause = RECHECK_INTERVAL;
         let present = context.settings();
-        let found = match collations::survey(&present).await {
+        let found = match collations::find_stale(&present).await {
             Ok(found) => found,
             Err(error) => {
                 tracing::debug!("cannot check the collation versions: {error}");

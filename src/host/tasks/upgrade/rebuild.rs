@@ -14,7 +14,7 @@ impl UpgradeWorker {
         let settings = self.context.settings();
         let is_leader = self.context.view.borrow().takes_writes(clock::now());
         let found = match is_leader {
-            true => collations::survey(&settings)
+            true => collations::find_stale(&settings)
                 .await
                 .map_err(|it| it.to_string()),
             false => Err(
@@ -52,6 +52,6 @@ impl UpgradeWorker {
 
 /// Rebuilds all indexes with stale collations, if there are any.
 pub(super) async fn rebuild_indexes(settings: &Settings) -> Result<(), RebuildError> {
-    let found = collations::survey(settings).await?;
+    let found = collations::find_stale(settings).await?;
     collations::rebuild(settings, &found).await
 }

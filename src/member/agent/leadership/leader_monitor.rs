@@ -11,14 +11,14 @@ use std::time::Duration;
 use futures_util::future::{FutureExt as _, LocalBoxFuture, OptionFuture};
 use tokio::sync::watch;
 
-use super::service::Probe;
+use super::stall_monitor::Probe;
 use super::update;
 use crate::agent::distance::RoundTrips;
 use crate::clock;
 use crate::ha::observation::Silence;
+use crate::leader_failure::{FailureReport, LeaderFailure};
 use crate::peers::{Address, Connection, Peers};
 use crate::types::{MemberName, Moment};
-use crate::verdict::{Ailment, Verdict};
 
 /// The interval between the leader's heartbeats.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(512);
@@ -59,7 +59,7 @@ pub struct SilentConnection {
 pub struct LeaderMonitor {
     target: watch::Sender<Option<MonitoredLeader>>,
     silence: watch::Receiver<Option<Silence>>,
-    verdict: watch::Receiver<Option<(MemberName, Verdict)>>,
+    failure_report: watch::Receiver<Option<(MemberName, FailureReport)>>,
     forgotten: watch::Receiver<Option<SilentConnection>>,
 }
 
@@ -67,7 +67,7 @@ pub struct LeaderMonitor {
 struct Findings {
     silence: watch::Sender<Option<Silence>>,
     /// What the last heartbeat has said.
-    ailment: watch::Sender<Option<(MemberName, Ailment)>>,
+    failure: watch::Sender<Option<(MemberName, LeaderFailure)>>,
     forgotten: watch::Sender<Option<SilentConnection>>,
 }
 
@@ -76,11 +76,11 @@ impl LeaderMonitor {
         let (target, watched) = watch::channel(None);
         let (said, silence) = watch::channel(None);
         let (lost, forgotten) = watch::channel(None);
-        let ((ailment, reported), (confirmed, verdict)) =
+        let ((failure, reported), (confirmed, failure_report)) =
             (watch::channel(None), watch::channel(None));
         tokio::task::spawn_local(confirm(probe, reported, confirmed));
         let findings = Findings {
-            ailment,
+            failure,
             silence: said,
             forgotten: lost,
         };
@@ -88,7 +88,7 @@ impl LeaderMonitor {
         LeaderMonitor {
             target,
             silence,
-            verdict,
+            failure_report,
             forgotten,
         }
     }
@@ -108,45 +108,45 @@ impl LeaderMonitor {
         self.silence.borrow().clone()
     }
 
-    /// See [`crate::verdict::Verdicts::leader`].
-    pub fn verdict(&self) -> Option<(MemberName, Verdict)> {
-        self.verdict.borrow().clone()
+    /// See [`crate::leader_failure::FailureReports::leader`].
+    pub fn failure_report(&self) -> Option<(MemberName, FailureReport)> {
+        self.failure_report.borrow().clone()
     }
 
-    /// Resolves when the leader's silence or the verdict on it changes.
+    /// Resolves when the leader's silence or the failure report on it changes.
     pub async fn changed(&mut self) {
         tokio::select! {
             biased;
             Ok(()) = self.silence.changed() => {}
-            Ok(()) = self.verdict.changed() => {}
+            Ok(()) = self.failure_report.changed() => {}
             else => std::future::pending().await,
         }
     }
 }
 
-/// Passes the leader's ailment on once it is known whether this standby has it too. One that has may still cut off for another.
+/// Passes the leader's failure on once it is known whether this standby has it too. One that has may still stop receiving for another.
 async fn confirm(
     probe: Rc<dyn Probe>,
-    mut reported: watch::Receiver<Option<(MemberName, Ailment)>>,
-    confirmed: watch::Sender<Option<(MemberName, Verdict)>>,
+    mut reported: watch::Receiver<Option<(MemberName, LeaderFailure)>>,
+    confirmed: watch::Sender<Option<(MemberName, FailureReport)>>,
 ) {
     loop {
         update(&confirmed, None);
         let (report, since) = (reported.borrow_and_update().clone(), clock::now());
         let trial = async {
-            let (leader, ailment) = report?;
-            let is_shared = !probe.is_spared(ailment).await;
+            let (leader, failure) = report?;
+            let is_shared = !probe.is_spared(failure).await;
             if is_shared {
                 tracing::warn!(
-                    "{leader} does not serve, because {ailment}, and this member is no better off"
+                    "{leader} does not serve, because {failure}, and this member is no better off"
                 );
             }
             // All volumes may have stalled together, and the leader's may be the last to come back.
             tokio::time::sleep((clock::now().since(since) * 4).min(SHARED_STALL_GRACE)).await;
             Some((
                 leader,
-                Verdict {
-                    ailment,
+                FailureReport {
+                    failure,
                     since,
                     is_shared,
                 },
@@ -155,8 +155,8 @@ async fn confirm(
         let changed = tokio::select! {
             biased;
             changed = reported.changed() => changed,
-            verdict = trial => {
-                update(&confirmed, verdict);
+            failure_report = trial => {
+                update(&confirmed, failure_report);
                 reported.changed().await
             }
         };
@@ -176,7 +176,7 @@ async fn listen(
         findings
             .silence
             .send_if_modified(|silence| silence.take().is_some());
-        update(&findings.ailment, None);
+        update(&findings.failure, None);
         let leader = target.borrow_and_update().clone();
         let changed = match leader {
             None => target.changed().await,
@@ -310,8 +310,8 @@ async fn hear(
         // Listen until the leader misses a heartbeat or the connection is closed.
         (line, gone) = loop {
             update(
-                &findings.ailment,
-                line.ailment().map(|it| (name.clone(), it)),
+                &findings.failure,
+                line.failure().map(|it| (name.clone(), it)),
             );
             excused_until = line.is_throttled().then(|| heard + THROTTLED_TIME);
             let mut beat = next_beat(line);

@@ -34,7 +34,7 @@ pub struct MembersLease {
 /// The members that are asked to extend the lease, and the terms of the request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Requests {
-    edition: u64,
+    generation: u64,
     timeout: Duration,
     members: Vec<GrantorAddress>,
 }
@@ -136,7 +136,7 @@ impl MembersLease {
         let requests = confirmed
             .filter(|it| !it.timeout.is_zero())
             .map(|tenure| Requests {
-                edition: tenure.edition,
+                generation: tenure.generation,
                 timeout: tenure.timeout,
                 members: ha::grantors(obs)
                     .into_iter()
@@ -146,9 +146,9 @@ impl MembersLease {
         super::update(&self.requests, requests);
     }
 
-    /// Refuses this edition of `tenure` and all earlier ones from here on.
-    pub(crate) fn close(&self, edition: Option<u64>) {
-        self.shared.ledger.grantor().close(edition);
+    /// Refuses this generation of `tenure` and all earlier ones from here on.
+    pub(crate) fn close(&self, generation: Option<u64>) {
+        self.shared.ledger.grantor().close(generation);
     }
 
     pub(crate) fn is_frozen(&self) -> bool {
@@ -235,12 +235,12 @@ async fn renew_periodically(
 }
 
 async fn ask(client: &dyn Peers, member: &GrantorAddress, requests: &Requests, shared: &Shared) {
-    let (sent, edition) = (clock::now(), requests.edition);
+    let (sent, generation) = (clock::now(), requests.generation);
     let limit = (members_term(requests.timeout) / 2).min(Duration::from_secs(5));
-    let asking = client.extend_lease(&member.api_url, &member.instance, edition, limit);
+    let asking = client.extend_lease(&member.api_url, &member.instance, generation, limit);
     match asking.await {
         Ok(grant) => {
-            shared.update(|holder| holder.answered(&member.name, edition, sent, grant));
+            shared.update(|holder| holder.answered(&member.name, generation, sent, grant));
         }
         Err(why) => tracing::debug!("{} has not extended the lease: {why}", member.name),
     }

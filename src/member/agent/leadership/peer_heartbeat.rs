@@ -219,7 +219,7 @@ mod tests {
             false
         }
 
-        fn ailment(&self) -> Option<crate::verdict::Ailment> {
+        fn failure(&self) -> Option<crate::leader_failure::LeaderFailure> {
             None
         }
 

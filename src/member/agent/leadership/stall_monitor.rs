@@ -1,4 +1,4 @@
-//! Finds out beside the loop whether this leader serves ([`crate::verdict`]). The loop cannot, because it waits for the same disk and server.
+//! Finds out beside the loop whether this leader serves ([`crate::leader_failure`]). The loop cannot, because it waits for the same disk and server.
 
 use std::convert::Infallible;
 use std::rc::Rc;
@@ -11,8 +11,8 @@ use tokio::time::sleep;
 use super::update;
 use crate::clock;
 use crate::dcs::Store;
-use crate::node::OwnVerdict;
-use crate::verdict::{Ailment, OFFER_TIME, Verdict};
+use crate::leader_failure::{FailureReport, LeaderFailure, OFFER_TIME};
+use crate::node::OwnFailureReport;
 
 const IDLE_INTERVAL: Duration = Duration::from_millis(512);
 const BUSY_INTERVAL: Duration = Duration::from_millis(200);
@@ -29,8 +29,8 @@ pub trait Probe {
     async fn look(&self) -> Finding;
     /// Frees what the looks have kept.
     fn rest(&self);
-    /// Tries whether this standby is free of its leader's ailment. It writes to the disk, and waits for as long as that takes.
-    async fn is_spared(&self, ailment: Ailment) -> bool;
+    /// Tries whether this standby is free of its leader's failure. It writes to the disk, and waits for as long as that takes.
+    async fn is_spared(&self, failure: LeaderFailure) -> bool;
 }
 
 /// What a leader has done since the last look.
@@ -39,31 +39,35 @@ pub enum Finding {
     Idle,
     /// It has made progress, or waits for a processor or a device that works.
     Busy,
-    Ails(Ailment),
+    Ails(LeaderFailure),
 }
 
 /// The handle of the task that judges this leader. Dropping it ends the task.
-pub(crate) struct ServiceMonitor {
+pub(crate) struct StallMonitor {
     limit: watch::Sender<Option<Duration>>,
-    verdict: watch::Receiver<Option<Verdict>>,
+    failure_report: watch::Receiver<Option<FailureReport>>,
 }
 
-impl ServiceMonitor {
-    pub(crate) fn new(probe: Rc<dyn Probe>, store: Store, verdict: OwnVerdict) -> Self {
+impl StallMonitor {
+    pub(crate) fn new(
+        probe: Rc<dyn Probe>,
+        store: Store,
+        failure_report: OwnFailureReport,
+    ) -> Self {
         let (limit, mut wanted) = watch::channel(None);
-        let monitor = ServiceMonitor {
+        let monitor = StallMonitor {
             limit,
-            verdict: verdict.subscribe(),
+            failure_report: failure_report.subscribe(),
         };
         tokio::task::spawn_local(async move {
             while let Ok(Some(limit)) = wanted.wait_for(Option::is_some).await.map(|it| *it) {
                 let changed = tokio::select! {
                     biased;
                     changed = wanted.changed() => changed,
-                    never = judge(&*probe, &store, limit, &verdict) => match never {},
+                    never = judge(&*probe, &store, limit, &failure_report) => match never {},
                 };
                 probe.rest();
-                verdict.set(None);
+                failure_report.set(None);
                 if changed.is_err() {
                     return;
                 }
@@ -72,19 +76,19 @@ impl ServiceMonitor {
         monitor
     }
 
-    /// Sets how long an ailment must last. With `None`, the task is idle.
+    /// Sets how long a failure must last. With `None`, the task is idle.
     pub(crate) fn set_limit(&self, limit: Option<Duration>) {
         update(&self.limit, limit);
     }
 
-    pub(crate) fn verdict(&self) -> Option<Verdict> {
-        *self.verdict.borrow()
+    pub(crate) fn failure_report(&self) -> Option<FailureReport> {
+        *self.failure_report.borrow()
     }
 
-    /// Resolves as soon as there is a verdict.
+    /// Resolves as soon as there is a failure report.
     pub(crate) async fn makes_way(&self) {
         if self
-            .verdict
+            .failure_report
             .clone()
             .wait_for(Option::is_some)
             .await
@@ -94,9 +98,9 @@ impl ServiceMonitor {
         }
     }
 
-    /// Resolves when the verdict changes.
+    /// Resolves when the failure report changes.
     pub(crate) async fn changed(&mut self) {
-        if self.verdict.changed().await.is_err() {
+        if self.failure_report.changed().await.is_err() {
             std::future::pending::<()>().await;
         }
     }
@@ -106,7 +110,7 @@ async fn judge(
     probe: &dyn Probe,
     store: &Store,
     limit: Duration,
-    published: &OwnVerdict,
+    published: &OwnFailureReport,
 ) -> Infallible {
     let mut idle = clock::beats_every(IDLE_INTERVAL);
     let (mut ailing_since, mut looked) = (None, clock::now());
@@ -117,32 +121,35 @@ async fn judge(
             .take()
             .filter(|_| now.since(before) < LONGEST_GAP)
             .unwrap_or(now);
-        let mut verdict = None;
-        if let Finding::Ails(ailment) = finding {
+        let mut failure_report = None;
+        if let Finding::Ails(failure) = finding {
             ailing_since = Some(since);
             let is_offered = |overdue: Duration| {
                 overdue.as_millis() % OFFER_INTERVAL.as_millis() < OFFER_TIME.as_millis()
             };
-            verdict = now
+            failure_report = now
                 .since(since)
                 .checked_sub(limit)
                 .is_some_and(is_offered)
-                .then_some(Verdict {
-                    ailment,
+                .then_some(FailureReport {
+                    failure,
                     since,
                     is_shared: true,
                 });
             // The embedded store may be on the same volume, and must work by the time that a standby takes the key.
-            let is_of_volume = !matches!(ailment, Ailment::ServerHangs | Ailment::DatabaseBroken);
+            let is_of_volume = !matches!(
+                failure,
+                LeaderFailure::ServerHangs | LeaderFailure::DatabaseBroken
+            );
             if is_of_volume && (before..now).contains(&(since + limit / 4)) {
                 store.step_aside();
             }
         }
-        if published.set(verdict)
-            && let Some(Verdict { ailment, .. }) = verdict
+        if published.set(failure_report)
+            && let Some(FailureReport { failure, .. }) = failure_report
         {
             tracing::warn!(
-                "this leader does not serve, because {ailment}; asking its standbys to take over (stall_failover_timeout)"
+                "this leader does not serve, because {failure}; asking its standbys to take over (stall_failover_timeout)"
             );
         }
         match finding {

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use crate::files::newer_history;
 use crate::files::quantity;
-use crate::files::version_rules::{self, Problem, Verdict};
+use crate::files::version_rules::{self, Problem, Validity};
 use crate::types::PgVersion;
 
 use super::{Parameters, is_known};
@@ -201,17 +201,17 @@ fn valid_recovery(
             version_rules::is_recovery(name)
         };
         match version_rules::check_recovery(name, value, major) {
-            Verdict::Keep => parameters.set(name, value),
-            Verdict::Clamp { value, problem } => {
+            Validity::Keep => parameters.set(name, value),
+            Validity::Clamp { value, problem } => {
                 parameters.set(name, value);
                 problems.push(problem);
             }
-            Verdict::Drop(problem) => problems.push(problem),
+            Validity::Drop(problem) => problems.push(problem),
             // Without the server's list a name is kept only if some version had it as a recovery setting.
-            Verdict::NoRule if acceptable && (known.is_some() || !major.at_least(12)) => {
+            Validity::NoRule if acceptable && (known.is_some() || !major.at_least(12)) => {
                 parameters.set(name, value)
             }
-            Verdict::NoRule => problems.push(Problem::Unexpected {
+            Validity::NoRule => problems.push(Problem::Unexpected {
                 name: name.to_owned(),
                 value: value.to_owned(),
             }),

@@ -116,19 +116,19 @@ fn a_site_is_an_annotation_only_while_it_is_set() {
 
 #[test]
 fn transitions_count_the_changes_of_the_leader() {
-    let first = Record::default().claimed("a", 30, WallTime(0));
+    let first = Record::default().held_by("a", 30, WallTime(0));
     assert_eq!(first.transitions.as_deref(), Some("0"));
     assert_eq!(
         first.acquired.as_deref(),
         Some("1970-01-01T00:00:00.000000+00:00")
     );
-    let other = first.claimed("b", 30, WallTime(1500));
+    let other = first.held_by("b", 30, WallTime(1500));
     assert_eq!(other.transitions.as_deref(), Some("1"));
     assert_eq!(
         other.acquired.as_deref(),
         Some("1970-01-01T00:00:01.500000+00:00")
     );
-    let again = other.claimed("b", 20, WallTime(9000));
+    let again = other.held_by("b", 20, WallTime(9000));
     assert_eq!(
         (&again.transitions, &again.acquired),
         (&other.transitions, &other.acquired)
@@ -139,22 +139,22 @@ fn transitions_count_the_changes_of_the_leader() {
         ..again
     };
     assert_eq!(
-        most.claimed("c", 20, WallTime(0)).transitions,
+        most.held_by("c", 20, WallTime(0)).transitions,
         most.transitions
     );
 }
 
 #[test]
 fn a_renewal_goes_on_with_a_tenure_and_another_leader_does_not() {
-    let first = Record::default().claimed("a", 30, WallTime(0));
+    let first = Record::default().held_by("a", 30, WallTime(0));
     let renewed = first.renewed(20, WallTime(9000));
     assert!(renewed != first && renewed.is_same_tenure(&first));
-    assert!(!first.claimed("b", 30, WallTime(0)).is_same_tenure(&first));
+    assert!(!first.held_by("b", 30, WallTime(0)).is_same_tenure(&first));
     let released = Record {
         leader: None,
         ..first.clone()
     };
-    let again = released.claimed("a", 30, WallTime(9000));
+    let again = released.held_by("a", 30, WallTime(9000));
     assert!(!again.is_same_tenure(&first));
 }
 
@@ -243,13 +243,13 @@ fn role_labels_by_situation() {
 
 #[test]
 fn a_session_lasts_only_while_the_same_process_renews_the_key() {
-    let first = Record::default().claimed("a", 30, WallTime(0)).signed("p");
+    let first = Record::default().held_by("a", 30, WallTime(0)).signed("p");
     let renewed = || first.renewed(30, WallTime(10_000));
     assert!(first.session().is_some());
     assert_eq!(renewed().signed("p").session(), first.session());
     assert_ne!(renewed().signed("restarted").session(), first.session());
     assert_eq!(renewed().session(), None, "Patroni has renewed it");
-    assert_eq!(first.claimed("b", 30, WallTime(0)).session(), None);
+    assert_eq!(first.held_by("b", 30, WallTime(0)).session(), None);
 }
 
 #[test]

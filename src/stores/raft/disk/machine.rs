@@ -15,7 +15,7 @@ use tokio::sync::watch;
 
 use super::super::election_timeout::FlushLatency;
 use super::super::state::{Applied, Outcome, Renewals, State};
-use crate::holdings::{LogHistory, StoreCopy};
+use crate::member_state::{LogHistory, StoreCopy};
 use crate::mutex::lock;
 use crate::types::Moment;
 

@@ -12,7 +12,7 @@ use super::machine::{AppliedState, SnapshotFile, read_snapshot};
 use super::{DIRECTORY_NAME, Directory, LogMemory, NodeFile, NodeId, frame, parse_log, replace};
 use crate::AloneRequest;
 use crate::cluster::Cluster;
-use crate::holdings::StoreCopy;
+use crate::member_state::StoreCopy;
 use crate::notes::NoteFiles;
 
 /// The file with which an operator asks the node to become the store's only voter.

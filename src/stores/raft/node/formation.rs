@@ -30,8 +30,8 @@ impl Node {
     pub(super) async fn settle(&self, directory: &Directory) -> NodeFile {
         let address = &self.settings().self_addr;
         let founder = loop {
-            let survey = self.survey().await;
-            if let Some(formed) = survey.formed {
+            let partner_states = self.partner_states().await;
+            if let Some(formed) = partner_states.formed {
                 tracing::warn!(
                     "raft: the disk of this node ({}) is empty and {formed} says that the cluster exists: joining it as a new \
                      node; it does not vote before the leader has admitted it",
@@ -39,10 +39,10 @@ impl Node {
                 );
                 break false;
             }
-            if survey.obstacles.is_empty() {
+            if partner_states.obstacles.is_empty() {
                 break true;
             }
-            self.report_obstacles(&survey);
+            self.report_obstacles(&partner_states);
             sleep(RETRY_DELAY * 3).await;
         };
         let id = if founder {
@@ -66,18 +66,18 @@ impl Node {
         file
     }
 
-    fn report_obstacles(&self, survey: &Survey) {
+    fn report_obstacles(&self, partner_states: &PartnerStates) {
         let text = format!(
             "waiting for every configured node once before the cluster is formed: {}",
-            survey.obstacles.join("; ")
+            partner_states.obstacles.join("; ")
         );
         self.troubles
             .say_waiting(&self.settings().self_addr, &text, (self.clock)());
     }
 
     /// Asks every partner how far it is in forming a cluster.
-    async fn survey(&self) -> Survey {
-        let mut survey = Survey::default();
+    async fn partner_states(&self) -> PartnerStates {
+        let mut partner_states = PartnerStates::default();
         let configured = self.settings().configured();
         let partners = self.settings().partners();
         let asked = partners
@@ -87,28 +87,30 @@ impl Node {
         for (address, answer) in partners.iter().zip(answers) {
             match answer {
                 Ok(Reply::Status(status)) if status.stage == Stage::Formed => {
-                    survey.formed.get_or_insert_with(|| address.clone());
-                    survey.founding.insert(address.clone());
+                    partner_states.formed.get_or_insert_with(|| address.clone());
+                    partner_states.founding.insert(address.clone());
                 }
                 Ok(Reply::Status(status)) if status.configured != configured => {
-                    survey.obstacles.push(format!(
+                    partner_states.obstacles.push(format!(
                         "{address} is configured for {:?}, this node for {configured:?} (raft.self_addr and raft.partner_addrs)",
                         status.configured
                     ));
                 }
                 Ok(Reply::Status(status)) => {
                     if status.stage == Stage::Founding {
-                        survey.founding.insert(address.clone());
+                        partner_states.founding.insert(address.clone());
                     }
                 }
-                Ok(Reply::Failed(text)) => survey.obstacles.push(format!("{address}: {text}")),
-                Ok(_) => survey
+                Ok(Reply::Failed(text)) => {
+                    partner_states.obstacles.push(format!("{address}: {text}"))
+                }
+                Ok(_) => partner_states
                     .obstacles
                     .push(format!("{address}: unexpected answer")),
-                Err(text) => survey.obstacles.push(text),
+                Err(text) => partner_states.obstacles.push(text),
             }
         }
-        survey
+        partner_states
     }
 
     /// On a founder, initialises the cluster once all partners have become founders too. Never returns.
@@ -117,8 +119,8 @@ impl Node {
             let mut seen = BTreeSet::new();
             let partners: BTreeSet<String> = self.settings().partners().into_iter().collect();
             while !raft.is_initialized().await.unwrap_or(true) {
-                let mut survey = self.survey().await;
-                seen.append(&mut survey.founding);
+                let mut partner_states = self.partner_states().await;
+                seen.append(&mut partner_states.founding);
                 if partners.is_subset(&seen) {
                     let members: BTreeMap<NodeId, BasicNode> = self
                         .settings()
@@ -138,8 +140,8 @@ impl Node {
                         }
                     }
                 }
-                if !survey.obstacles.is_empty() {
-                    self.report_obstacles(&survey);
+                if !partner_states.obstacles.is_empty() {
+                    self.report_obstacles(&partner_states);
                 }
                 sleep(RETRY_DELAY).await;
             }
@@ -403,9 +405,9 @@ impl Node {
     }
 }
 
-/// What [`Node::survey`] found.
+/// What [`Node::partner_states`] found.
 #[derive(Default)]
-struct Survey {
+struct PartnerStates {
     /// A partner that is part of a cluster.
     formed: Option<String>,
     /// The partners that have become founders or are already part of a cluster.

@@ -18,7 +18,7 @@ pub(crate) fn uses_data(world: &mut World, node: usize) {
 /// Checks that a server that accepts writes has the cluster's system identifier.
 pub(super) fn writes(world: &mut World, node: usize) {
     let pg = &world.nodes[node].pg;
-    let mine = Initialize::Done(system_id(pg.edition));
+    let mine = Initialize::Done(system_id(pg.data_version));
     let theirs = &world.store.cluster.initialize;
     let is_known = matches!(theirs, Initialize::Done(_));
     if pg.accepts_writes() && is_known && *theirs != mine {

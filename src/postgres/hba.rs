@@ -1,3 +1,0 @@
-//! The rules of pg_hba.conf.
-
-pub mod exposure;

@@ -50,11 +50,11 @@ planted: ## Put faults that were fixed back in, one at a time, and check that th
 archive: ## Restore offered targets after random backups, restores and failovers; SEEDS=N runs N histories, SEED=N one, EVERYTHING=1 tries every target
 	@TIERS=archive FOLLOW=1 HOWDAH_ARCHIVE_SEEDS=$(SEEDS) HOWDAH_ARCHIVE_SEED=$(SEED) HOWDAH_ARCHIVE_EVERYTHING=$(EVERYTHING) tests/run.sh
 
-features: ## Run the crate's and the store's tests with each store built alone, and with no store
+features: ## Run the unit tests of the stores and the host, and the store's cases, with each store built alone, and with no store
 	@tests/dcs/kubernetes.sh >/dev/null
 	@for store in consul etcd etcd3 kubernetes raft zookeeper ""; do \
 		echo "with the feature \"$$store\" alone"; \
-		cargo test --locked --quiet --package howdah --no-default-features --features "$$store" --lib --test dcs || exit 1; \
+		cargo test --locked --quiet --package howdah --package howdah-stores --no-default-features --features "$$store" --lib --test dcs || exit 1; \
 	done
 
 chaos: binary ## Inject random faults into a cluster for MINUTES (default 10) and print a table; CLUSTER=production, overload or etcd runs only that one, SEED=N repeats the faults

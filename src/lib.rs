@@ -40,10 +40,12 @@ pub use {
     commands::{ctl, daemon, entrypoint, healthcheck, helpers, test_cluster, witness},
     host as agent,
     host::{citus, watchdog},
-    howdah_core::{leader_failure as verdict, member_state as holdings},
     stores as dcs,
     support::{
         causes, json_text, killed, obstacle, prewarm, printable, resident, systemd, telemetry,
     },
     view::{node, production, readings, restart, topology, upgrade},
 };
+
+#[doc(hidden)]
+pub use howdah_core::{leader_failure as verdict, member_state as holdings};

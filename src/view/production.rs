@@ -16,6 +16,26 @@ pub use crate::postgres::exposure as access;
 pub use crate::postgres::production::Server;
 use crate::support::build;
 
+/// One thing that stands between the cluster and production.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Finding {
+    /// A word that stays the same between versions, for scripts.
+    pub check: &'static str,
+    pub problem: String,
+    pub remedy: String,
+}
+
+/// The finding about something that could not be checked. It must not pass for being in order.
+#[must_use]
+pub fn unchecked(what: &str, why: &str) -> Finding {
+    Finding {
+        check: "unchecked",
+        problem: format!("{what} could not be checked: {why}"),
+        remedy: "See what `patronictl explain` and the member's log say, and run the check again."
+            .to_owned(),
+    }
+}
+
 /// The answer to `POST /check`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Facts {

@@ -1,9 +1,9 @@
 //! The invariants of every run, one per file. Each is checked at the earliest point where a violation can be seen.
 
 mod data;
+mod data_version;
 mod election;
 mod failsafe;
-mod data_version;
 mod history;
 mod isolation;
 mod kept;

@@ -33,7 +33,7 @@ fn code(text: &str) -> String {
 /// The absolute form of every path in `code` that begins with `crate` or `super`.
 fn named(module: &Path, code: &str) -> Vec<Path> {
     let mut found = Vec::new();
-    let root = usize::from(["core", "member"].contains(&module[0].as_str()));
+    let root = usize::from(std::fs::exists(format!("src/{}/Cargo.toml", module[0])).unwrap());
     for (start, base) in [
         ("crate::", &module[..root]),
         ("super::", &module[..module.len() - 1]),

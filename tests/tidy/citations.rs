@@ -98,16 +98,17 @@ fn every_citation_of_the_specification_leads_to_a_section() {
         .collect();
     // A section without a page refers to a page that is named elsewhere in the same file, or in its parent module's file.
     let named = |path: &str| -> BTreeSet<&String> {
-        let module = path
-            .rsplit_once('/')
-            .map(|(module, _)| format!("{module}.rs"));
-        [Some(path.to_owned()), module]
-            .iter()
-            .flatten()
-            .filter_map(|file| cited.get(file))
-            .flatten()
-            .filter_map(|(page, _)| page.as_ref())
-            .collect()
+        let (folder, _) = path.rsplit_once('/').unwrap_or_default();
+        [
+            path.to_owned(),
+            format!("{folder}.rs"),
+            format!("{folder}/lib.rs"),
+        ]
+        .iter()
+        .filter_map(|file| cited.get(file))
+        .flatten()
+        .filter_map(|(page, _)| page.as_ref())
+        .collect()
     };
     let (mut seen, mut wrong) = (0, Vec::new());
     for (path, all) in &cited {

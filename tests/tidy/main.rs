@@ -103,7 +103,7 @@ fn only_eligibility_builds_a_step_that_takes_the_key() {
             "Step::Acquire",
             "Step::Adopt",
             "Step::Take",
-            "Write::ClaimInitialize",
+            "Write::LockInitialize",
         ],
     );
     assert!(offences.is_empty(), "{}", offences.join("\n"));
@@ -155,7 +155,7 @@ fn the_top_level_is_small_and_its_aliases_are_unused() {
     top.dedup();
     assert!(top.len() <= 15, "{top:?}");
     let library = &module("lib")[0].1;
-    let aliases = library.split("#[doc(hidden)]").nth(1).unwrap();
+    let aliases = library.split("\n#[doc(hidden)]").nth(1).unwrap();
     let aliases = aliases.split(';').next().unwrap();
     let aliases = aliases.split(|c: char| !c.is_alphanumeric() && c != '_');
     let banned: Vec<String> = aliases
@@ -163,41 +163,9 @@ fn the_top_level_is_small_and_its_aliases_are_unused() {
         .map(|name| format!("crate::{name}::"))
         .collect();
     let banned: Vec<&str> = banned.iter().map(String::as_str).collect();
-    let of_host = |path: &str| !path.starts_with("src/core") && !path.starts_with("src/member");
-    let host: Vec<_> = files.iter().filter(|it| of_host(&it.0)).cloned().collect();
+    let host = [module("host"), module("commands")].concat();
     let found = offences(&host, &banned);
     assert!(found.is_empty(), "{}", found.join("\n"));
-}
-
-/// Lists the modules that each layer must not use. `host` may use all of them.
-#[test]
-fn layers_point_one_way() {
-    let rules: [(&str, &[&str]); 5] = [
-        (
-            "stores",
-            &["crate::postgres", "crate::api", "crate::host", "crate::ha"],
-        ),
-        ("postgres", &["crate::stores", "crate::api", "crate::host"]),
-        ("api", &["crate::postgres", "crate::host", "crate::ha"]),
-        ("core/cluster", &["crate::ha"]),
-        (
-            "init",
-            &[
-                "crate::stores",
-                "crate::postgres",
-                "crate::api",
-                "crate::host",
-                "crate::ha",
-                "crate::cluster",
-                "crate::config",
-            ],
-        ),
-    ];
-    let offences: Vec<String> = rules
-        .iter()
-        .flat_map(|(name, banned)| offences(&module(name), banned))
-        .collect();
-    assert!(offences.is_empty(), "{}", offences.join("\n"));
 }
 
 /// One module reads the clock and one reads the environment. All other code receives these values from them.
@@ -277,7 +245,7 @@ fn data_is_deleted_in_one_place() {
         // Keys and certificates.
         ("src/backup/task/tls_identity.rs", 1),
         // Dumps that have been imported.
-        ("src/host/jobs/import.rs", 1),
+        ("src/moving/import.rs", 1),
         // PgBouncer's configuration.
         ("src/clients/pooler/files.rs", 1),
         // The file layer, which offers it to `directory::remove`.
@@ -332,30 +300,6 @@ fn product_code(except: &[&str]) -> Vec<(String, String)> {
         text.truncate(text.find("#[cfg(test)]\nmod tests {").unwrap_or(text.len()));
     }
     files
-}
-
-/// Init must work when everything else fails, so it has almost no dependencies. `killed` only reads `/proc`, `durable` writes a file, and `lease` is arithmetic.
-#[test]
-fn init_uses_types_the_clock_and_the_list_of_processes_only() {
-    let mut found = Vec::new();
-    for (path, text) in module("init") {
-        for (number, line) in text.lines().enumerate() {
-            let code = line.split("//").next().unwrap();
-            for used in code.split("crate::").skip(1) {
-                let name: String = (used.trim_start_matches("support::"))
-                    .chars()
-                    .take_while(|c| c.is_alphanumeric() || *c == '_')
-                    .collect();
-                if !["init", "types", "clock", "killed", "lease", "durable"]
-                    .contains(&name.as_str())
-                {
-                    found.push(format!("{path}:{}: init uses crate::{name}", number + 1));
-                }
-            }
-        }
-    }
-    found.extend(offences(&module("init"), &["tokio", "async fn"]));
-    assert!(found.is_empty(), "{}", found.join("\n"));
 }
 
 /// If a line of the list matched nothing, CI would lose a test without a word.

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use super::clients::{LoginFailure, PoolerState, Ports};
 use super::{Facts, Server};
+pub use super::{Finding, unchecked};
 use crate::backup::document::{Backups, ForeignWal, Gap};
 use crate::backup::remedies;
 use crate::cluster::{Cluster, CrossSite};
@@ -15,15 +16,6 @@ const MEGABYTE: u64 = 1 << 20;
 const MIN_SHARED_MEMORY: u64 = 256 * MEGABYTE;
 const WHERE_RULES_ARE_SET: &str = "PATRONI_POSTGRESQL_PG_HBA replaces the rules";
 
-/// One thing that stands between the cluster and production.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Finding {
-    /// A word that stays the same between versions, for scripts.
-    pub check: &'static str,
-    pub problem: String,
-    pub remedy: String,
-}
-
 pub(super) fn finding(
     check: &'static str,
     problem: impl Into<String>,
@@ -34,16 +26,6 @@ pub(super) fn finding(
         problem: problem.into(),
         remedy: remedy.into(),
     }
-}
-
-/// The finding about something that could not be checked. It must not pass for being in order.
-#[must_use]
-pub fn unchecked(what: &str, why: &str) -> Finding {
-    finding(
-        "unchecked",
-        format!("{what} could not be checked: {why}"),
-        "See what `patronictl explain` and the member's log say, and run the check again.",
-    )
 }
 
 /// The findings about one member.

@@ -1,7 +1,6 @@
 //! What makes a cluster lose rows or queries where a single server would not, and that only the user can mend. `check` and the log report it.
 
-use super::Facts;
-use super::findings::{Finding, unchecked};
+use super::{Facts, Finding, unchecked};
 pub use crate::postgres::hazards::{BrokenDatabase, Hazards, SessionDefault, Subscription};
 
 /// The most unlogged tables that one message names.

@@ -1,6 +1,6 @@
 //! The dynamic settings that are a switch, a number or a time, each declared once.
 //!
-//! One row gives a setting its key in the store, its `PATRONI_*` variable, its default, its line in docs/settings.md (`make readme`) and its field.
+//! One row gives a setting its key in the store, its `PATRONI_*` variable, its default, its line in docs/settings.md (`make settings`) and its field.
 //! The core's settings and the host's dynamic configuration both dereference to [`Tunables`].
 
 use std::time::Duration;

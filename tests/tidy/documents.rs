@@ -36,7 +36,7 @@ fn our_documents() -> Vec<(String, String)> {
     all
 }
 
-/// `HOWDAH_UPDATE=1` (`make readme`) writes the table.
+/// `HOWDAH_UPDATE=1` (`make settings`) writes the table.
 #[test]
 fn the_settings_page_has_the_table_of_variables() {
     let text = texts(SETTINGS).remove(0).1;
@@ -58,7 +58,7 @@ fn the_settings_page_has_the_table_of_variables() {
         .find(|(is, should)| is != should);
     assert!(
         table == wanted,
-        "the table in {SETTINGS} is not what `howdah --print-variables` prints; `make readme` writes it. First difference: {first:?}"
+        "the table in {SETTINGS} is not what `howdah --print-variables` prints; `make settings` writes it. First difference: {first:?}"
     );
 }
 

@@ -1,4 +1,6 @@
 //! Reads the rules of pg_hba.conf as PostgreSQL does (hba.c): a quoted name may have spaces and commas, and a list goes on after a comma.
+//!
+//! <https://www.postgresql.org/docs/current/auth-pg-hba-conf.html>
 
 use std::net::IpAddr;
 

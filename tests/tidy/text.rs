@@ -74,26 +74,61 @@ fn no_path_of_one_machine() {
     });
 }
 
+/// Whether this address, without its scheme, is a page of PostgreSQL's manual or a bug report.
+fn is_reference(address: &str) -> bool {
+    let parts: Vec<&str> = address.split('/').collect();
+    matches!(
+        parts[..],
+        ["www.postgresql.org", "docs" | "message-id", ..]
+            | ["github.com", _, _, "issues" | "pull", ..]
+    )
+}
+
+/// Code must not name a host. A comment or a page may link to a [reference](is_reference).
+fn names_a_host(path: &str, line: &str) -> bool {
+    const EXAMPLES: [&str; 4] = ["example.org", "example.com", "example", "localhost"];
+    let is_prose = path.ends_with(".md") || line.trim_start().starts_with(['/', '#']);
+    // An SVG file has a namespace URL, which is never fetched.
+    let is_picture = line.starts_with("<svg ");
+    let addresses = line.split("://").skip(1);
+    let mut addresses = addresses.filter(|it| !(is_prose && is_reference(it)));
+    !is_picture
+        && addresses.any(|rest| {
+            let rest = rest.rsplit_once('@').map_or(rest, |(_, host)| host);
+            let host: String = rest
+                .chars()
+                .take_while(|c| c.is_ascii_alphanumeric() || matches!(c, '.' | '-'))
+                .collect();
+            let top = host.rsplit('.').next().unwrap_or_default();
+            let is_domain =
+                host.contains('.') && top.len() > 1 && top.chars().all(|c| c.is_ascii_alphabetic());
+            is_domain && !EXAMPLES.iter().any(|known| host.ends_with(known))
+        })
+}
+
 #[test]
 fn only_hosts_of_examples() {
-    const EXAMPLES: [&str; 4] = ["example.org", "example.com", "example", "localhost"];
-    check("a host on the network", |_, line| {
-        // An SVG file has a namespace URL, which is never fetched.
-        let is_picture = line.starts_with("<svg ");
-        !is_picture
-            && line.split("://").skip(1).any(|rest| {
-                let rest = rest.rsplit_once('@').map_or(rest, |(_, host)| host);
-                let host: String = rest
-                    .chars()
-                    .take_while(|c| c.is_ascii_alphanumeric() || matches!(c, '.' | '-'))
-                    .collect();
-                let top = host.rsplit('.').next().unwrap_or_default();
-                let is_domain = host.contains('.')
-                    && top.len() > 1
-                    && top.chars().all(|c| c.is_ascii_alphabetic());
-                is_domain && !EXAMPLES.iter().any(|known| host.ends_with(known))
-            })
-    });
+    check("a host on the network", names_a_host);
+}
+
+#[test]
+fn prose_may_link_to_the_manual_and_to_bug_reports() {
+    let link = |address: &str| ["https:", address].join("//");
+    for address in [
+        "www.postgresql.org/docs/17/wal.html",
+        "github.com/hashicorp/consul/issues/13578",
+    ] {
+        assert!(!names_a_host("a.md", &link(address)));
+        assert!(!names_a_host(
+            "a.rs",
+            &format!("    // See <{}>.", link(address))
+        ));
+        assert!(names_a_host("a.rs", &format!("get({:?})", link(address))));
+    }
+    assert!(names_a_host(
+        "a.md",
+        &link("github.com/hashicorp/consul/releases")
+    ));
 }
 
 /// Images must have names that any Docker installation resolves, or be built from this repository.

@@ -77,7 +77,8 @@ impl Registration {
     /// registration, and then once per `ttl`.
     ///
     /// Consul removes a service whose check fails for a long time. Also, over an older registration with `EnableTagOverride`, an agent that is
-    /// syncing with its servers restores their old tags (hashicorp/consul issue 13578). A new primary would then be tagged as a replica.
+    /// syncing with its servers restores their old tags (<https://github.com/hashicorp/consul/issues/13578>). A new primary would then be tagged as a
+    /// replica.
     pub(super) fn unseen(&self, now: Moment, ttl: Duration) -> Option<&str> {
         match &self.last_sent {
             Some((Request::Register(_), seen))

@@ -399,6 +399,11 @@ fn release_1b3dd43() {
 }
 
 #[test]
-fn the_latest_d313282() {
+fn d313282() {
     differs_only_as_listed("d313282", &[on_a_host, alone, in_production]);
+}
+
+#[test]
+fn the_latest_8a725f0b() {
+    differs_only_as_listed("8a725f0b", &[on_a_host, alone, in_production]);
 }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use howdah::clock;
+use howdah::config::cluster_secret::ClusterSecret;
 use serde_json::Value;
 
 use testkit::judge::{assert_one_steady_writer, longest_gap, missing};
@@ -10,7 +11,7 @@ use testkit::recorder::Recorder;
 use testkit::safety::Rule;
 
 use crate::cluster::{Cluster, Node, Store, TIMEOUT, await_healthy, await_quorum, primary};
-use crate::docker::{Container, Lab, docker, docker_output, image, wait_until};
+use crate::docker::{Container, Lab, docker, docker_output, image, wait_for, wait_until};
 
 const RELEASED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/released");
 const VOLUME: &str = "/var/lib/postgresql";
@@ -205,6 +206,77 @@ fn a_single_node_of_d313282_opens_with_its_backups() {
     });
 }
 
+#[test]
+fn a_single_node_of_8a725f0b_opens_and_knows_the_foreign_timeline() {
+    let options = [
+        "-e",
+        "PATRONI_POOLER_LISTEN=0.0.0.0:6432",
+        "-e",
+        "PATRONI_EXTENSIONS=pg_cron",
+    ];
+    let start = ("db", &options[..], &[][..]);
+    opens_with_its_backups(
+        "8a725f0b",
+        "7726376990302351413",
+        (1001, 3),
+        start,
+        |node| {
+            assert_eq!(sql(node, ORDERS), "1001|1|1001");
+            assert_eq!(sql(node, SLOTS), "audit");
+            assert!(
+                configuration(node)["x-notes"]
+                    .to_string()
+                    .contains("note-2000,")
+            );
+            let mark = node
+                .container
+                .shell("cat /var/lib/postgresql/data/howdah.defaults");
+            assert_eq!(mark.unwrap().trim(), "0.2.0");
+            assert_kept(&node.container, "20270103-004857F");
+            let list = node
+                .container
+                .exec(&["patronictl", "backup", "list"])
+                .unwrap();
+            let is_row = |line: &str| line.starts_with('|') && line.contains("_20270103-010003I");
+            assert!(!list.lines().any(is_row), "{list}");
+            let check = node.container.shell("patronictl check || true").unwrap();
+            let foreign: Vec<&str> = check
+                .lines()
+                .filter(|it| it.contains("archive-foreign"))
+                .collect();
+            assert!(
+                matches!(foreign[..], [one] if one.contains("timeline 3")),
+                "{check}"
+            );
+        },
+    );
+}
+
+#[test]
+fn a_copy_that_8a725f0b_has_set_apart_stays_quiet() {
+    let lab = Lab::new("copy-8a725f0b");
+    let unpack = "tar -xJf /tmp/archive --strip-components 1 $volume";
+    let mount = volumes(&lab, "8a725f0b/one.tar.xz", &["c"], unpack).remove(0);
+    let secret = format!("PATRONI_SECRET={}", ClusterSecret::generate());
+    let variables = [
+        "PATRONI_SCOPE=shop",
+        "PATRONI_EXTENSIONS=pg_cron",
+        "PATRONI_MEMBERS=staging",
+        &secret,
+    ];
+    let mut options = vec!["--memory", "1g", "-v", &mount];
+    options.extend(variables.iter().flat_map(|it| ["-e", it]));
+    let node = Node {
+        container: lab.run("staging", &image(), &options, &[]),
+        password: String::new(),
+    };
+    node.await_primary();
+    assert_eq!(sql(&node, ORDERS), "1000|1|1000");
+    assert_eq!(sql(&node, "select subenabled from pg_subscription"), "f");
+    assert_eq!(sql(&node, "select active from cron.job"), "f");
+    assert!(!sql(&node, "show archive_command").contains("/tmp/"));
+}
+
 /// Starts the three members of a release with `more` options, and checks that they are the cluster that they were.
 fn three_members(lab: &Lab, release: &str, system: &str, more: &[&str]) -> Vec<Node> {
     let names = ["pg1", "pg2", "pg3"];
@@ -298,14 +370,13 @@ fn three_members_of_f936d37_open() {
     assert!(history.contains("pg2"), "{history}");
 }
 
-/// Like [`three_members`], in the production mode and with `more` variables. `db1` has taken over once.
-fn three_in_production(
+/// Unpacks the volumes of a release's three members in the production mode. Returns what starts one of them from an image, with `more` variables.
+fn production_volumes(
     lab: &Lab,
     release: &str,
-    system: &str,
     names: [&str; 3],
     more: &[&str],
-) -> Vec<Node> {
+) -> impl Fn(usize, &str) -> Node {
     let archive = &format!("{release}/three.tar.xz");
     let unpack = "tar -xJOf /tmp/archive $volume.tar | tar -x";
     let repository = volumes(lab, archive, &["backups"], unpack)[0].replace(VOLUME, "/backups");
@@ -316,18 +387,19 @@ fn three_in_production(
         "tar -xJf /tmp/archive secret root.crt",
     )[0]
     .replace(VOLUME, "/etc/howdah");
+    let mounts = volumes(lab, archive, &names, unpack);
     let members = format!("PATRONI_MEMBERS={}", names.join(","));
-    let variables = [
-        members.as_str(),
-        "PATRONI_SECRET_FILE=/etc/howdah/secret",
-        "PATRONI_BACKUP_REPOSITORY=/backups",
-    ];
-    let start = |(name, mount): (&&str, &String)| {
+    move |at, image| {
+        let variables = [
+            members.as_str(),
+            "PATRONI_SECRET_FILE=/etc/howdah/secret",
+            "PATRONI_BACKUP_REPOSITORY=/backups",
+        ];
         let mut options = vec![
             "--memory",
             "1g",
             "-v",
-            mount,
+            &mounts[at],
             "-v",
             &repository,
             "-v",
@@ -335,15 +407,23 @@ fn three_in_production(
         ];
         options.extend(variables.iter().chain(more).flat_map(|it| ["-e", it]));
         Node {
-            container: lab.run(name, &image(), &options, &[]),
+            container: lab.run(names[at], image, &options, &[]),
             password: String::new(),
         }
-    };
-    let nodes: Vec<Node> = names
-        .iter()
-        .zip(&volumes(lab, archive, &names, unpack))
-        .map(start)
-        .collect();
+    }
+}
+
+/// Like [`three_members`], in the production mode and with `more` variables. The cluster has `slots` of the slots `audit` and `feed`, and
+/// `successor` has taken over once.
+fn three_in_production(
+    lab: &Lab,
+    (release, system): (&str, &str),
+    names: [&str; 3],
+    more: &[&str],
+    (slots, successor): (usize, &str),
+) -> Vec<Node> {
+    let start = production_volumes(lab, release, names, more);
+    let nodes: Vec<Node> = (0..3).map(|at| start(at, &image())).collect();
     await_healthy(&nodes);
     await_quorum(&nodes);
     for node in &nodes {
@@ -354,11 +434,11 @@ fn three_in_production(
             "{} was copied: {log}",
             node.name()
         );
-        wait_until("both slots are there", TIMEOUT, || {
+        wait_until("the slots are there", TIMEOUT, || {
             sql(
                 node,
                 "select count(*) from pg_replication_slots where slot_name in ('audit', 'feed')",
-            ) == "2"
+            ) == slots.to_string()
         });
         for port in [5432, 5000, 6432] {
             let address = format!(
@@ -384,7 +464,7 @@ fn three_in_production(
     assert_eq!(configuration(leader)["ttl"], 21);
     assert_eq!(sql(leader, "show work_mem"), "5MB");
     let history = leader.get("/history").unwrap().1;
-    assert!(history.contains("db1"), "{history}");
+    assert!(history.contains(successor), "{history}");
     let voters = leader
         .container
         .exec(&["patronictl", "voters", "list"])
@@ -409,7 +489,13 @@ fn three_members_of_1b3dd43_open_in_the_production_mode() {
         "PATRONI_POSTGRESQL_PARAMETERS_WAL_LEVEL=logical",
     ];
     let names = ["db1", "db3", "db4"];
-    let nodes = three_in_production(&lab, "1b3dd43", "7724918381131395113", names, &more);
+    let nodes = three_in_production(
+        &lab,
+        ("1b3dd43", "7724918381131395113"),
+        names,
+        &more,
+        (2, "db1"),
+    );
     assert_kept(&primary(&nodes).container, "20261230-022901F");
 }
 
@@ -417,7 +503,13 @@ fn three_members_of_1b3dd43_open_in_the_production_mode() {
 fn three_members_of_d313282_open_and_archive_what_was_left() {
     let lab = Lab::new("three-d313282");
     let names = ["db1", "db2", "db3"];
-    let nodes = three_in_production(&lab, "d313282", "7725277482391896100", names, &[]);
+    let nodes = three_in_production(
+        &lab,
+        ("d313282", "7725277482391896100"),
+        names,
+        &[],
+        (2, "db1"),
+    );
     let leader = primary(&nodes);
     assert_kept(&leader.container, "20261231-014222F");
     let feed =
@@ -436,6 +528,75 @@ fn three_members_of_d313282_open_and_archive_what_was_left() {
                 .is_ok_and(|it| it.contains(file))
         });
     }
+}
+
+/// The variables with which the members of `8a725f0b` were started, apart from the source of their move.
+const VARIABLES_OF_8A725F0B: [&str; 4] = [
+    "PATRONI_APPLICATION_USERNAME=app",
+    "PATRONI_APPLICATION_PASSWORD=app-password",
+    "PATRONI_TTL=25",
+    "PATRONI_POSTGRESQL_PARAMETERS_WORK_MEM=5MB",
+];
+
+#[test]
+fn three_members_of_8a725f0b_open_with_their_variables_and_their_move() {
+    let lab = Lab::new("three-8a725f0b");
+    let (release, names) = (("8a725f0b", "7726371039505350689"), ["db1", "db2", "db3"]);
+    let nodes = three_in_production(&lab, release, names, &VARIABLES_OF_8A725F0B, (1, "db2"));
+    let leader = primary(&nodes);
+    assert_kept(&leader.container, "20270103-002554F");
+    assert_eq!(configuration(leader)["adopted_defaults"], "0.2.0");
+    let status = leader.container.shell("patronictl move status").unwrap();
+    assert!(status.contains("guarding"), "{status}");
+}
+
+#[test]
+fn members_of_the_last_release_and_of_this_build_take_over_from_each_other() {
+    let lab = Lab::new("mixed-8a725f0b");
+    let (released, this) = (Released::build(&lab, "8a725f0b"), image());
+    let start = production_volumes(
+        &lab,
+        "8a725f0b",
+        ["db1", "db2", "db3"],
+        &VARIABLES_OF_8A725F0B,
+    );
+    let mut nodes: Vec<Node> = (0..3).map(|at| start(at, &released.0)).collect();
+    let through_router = |node: &Node, statement: &str| {
+        let address = format!(
+            "host={} port=5000 user=app password=app-password connect_timeout=5",
+            node.name()
+        );
+        node.container
+            .exec(&["psql", &address, "-XwAtqc", statement])
+    };
+    // Both standbys get the other build than the leader has, so whichever takes over is of that build.
+    for (round, image) in [&this, &released.0].into_iter().enumerate() {
+        await_healthy(&nodes);
+        let leader = nodes.iter().position(Node::is_primary).unwrap();
+        for at in (0..3).filter(|at| *at != leader) {
+            nodes[at].container.stop();
+            docker(&["rm", &nodes[at].container.full]);
+            nodes[at] = start(at, image);
+            await_healthy(&nodes);
+        }
+        await_quorum(&nodes);
+        assert!(nodes[leader].is_primary());
+        let standby = &nodes[(leader + 1) % 3];
+        let write = format!("create table round{round} as select 1 id");
+        wait_until("the router passes a write on", TIMEOUT, || {
+            through_router(standby, &write).is_ok()
+        });
+        nodes[leader].container.kill();
+        let write = format!(
+            "insert into round{round} select 2 returning (select min(id) from round{round})"
+        );
+        let first = wait_for("a standby takes over", TIMEOUT, || {
+            through_router(standby, &write).ok()
+        });
+        assert_eq!(first.trim(), "1", "the acknowledged row");
+        nodes[leader].container.start();
+    }
+    await_healthy(&nodes);
 }
 
 /// An image with the released binary. Dropping this removes the image.

@@ -269,8 +269,9 @@ impl<'a> Comparison<'a> {
                     name == role && crate::config::superusers::is_password(stored, it) == Some(true)
                 })
             };
-            if rule.contains(&"scram-sha-256") && !after.is_some_and(|it| it.starts_with("SCRAM"))
-                || rule.contains(&"md5") && after.is_none()
+            let method = HostRule::of(&rule).map_or("", |it| it.method);
+            if method == "scram-sha-256" && !after.is_some_and(|it| it.starts_with("SCRAM"))
+                || method == "md5" && after.is_none()
             {
                 self.differ("these roles have no SCRAM password here", role);
             } else if before.is_some()

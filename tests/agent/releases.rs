@@ -117,9 +117,11 @@ fn facts_by(cluster: &Cluster, query: fn(&Node, &str) -> String) -> Facts {
                 ) == "on|30s"
             },
         );
+        // A primary has `recovery_end_command` only if it was promoted, whichever release it is of.
         let settings = query(
             node,
-            "SELECT name, setting FROM pg_settings WHERE source <> 'client'  AND context <> 'internal'",
+            "SELECT name, setting FROM pg_settings WHERE source <> 'client' AND context <> 'internal'
+             AND (name <> 'recovery_end_command' OR pg_is_in_recovery())",
         );
         let environment = format!(
             "/proc/{}/environ",

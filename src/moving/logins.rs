@@ -88,22 +88,29 @@ fn admitting_rule(
     role: &str,
     rights: &[String],
 ) -> Option<Vec<String>> {
-    // A pattern or a file may name anything.
-    let lists = |list: &str, fits: &dyn Fn(&str) -> bool| {
-        hba::items(list).any(|it| it == "all" || it.starts_with(['/', '@']) || fits(&hba::name(it)))
+    // A pattern or a file may name anything. Quotes turn a keyword, a group or a file into a name, and leave a pattern as it is.
+    let lists = |list: &str, wanted: &str, is_keyword_for_it: &dyn Fn(&str) -> bool| {
+        hba::items(list).any(|item| {
+            let name = hba::name(item);
+            item == "all"
+                || item.starts_with('@')
+                || name.starts_with('/')
+                || name == wanted
+                || is_keyword_for_it(item)
+        })
     };
-    let is_role = |it: &str| {
-        it.trim_start_matches('+') == role
-            || (it.starts_with('+') && rights.iter().any(|right| right == it))
+    let is_its_group = |item: &str| {
+        let group = item.strip_prefix('+').map(hba::name);
+        group.is_some_and(|it| it == role || rights.contains(&format!("+{it}")))
     };
-    let is_database = |it: &str| {
-        it == database
-            || (it == "sameuser" && role == database)
-            || (it == "samerole" && is_role(&format!("+{database}")))
+    let is_its_database = |item: &str| {
+        (item == "sameuser" && role == database)
+            || (item == "samerole" && is_its_group(&format!("+{database}")))
     };
     for fields in rules.iter().map(|it| hba::fields(it)) {
-        let applies =
-            |it: &HostRule| lists(it.databases, &is_database) && lists(it.users, &is_role);
+        let applies = |it: &HostRule| {
+            lists(it.databases, database, &is_its_database) && lists(it.users, role, &is_its_group)
+        };
         let Some(rule) = HostRule::of(&fields).filter(applies) else {
             continue;
         };
@@ -396,6 +403,17 @@ mod tests {
         let rules = [r#"hostssl "my shop" "ann,bob" all md5"#.to_owned()];
         assert!(admitting_rule(&rules, "my shop", "ann,bob", &[]).is_some());
         assert!(admitting_rule(&rules, "my shop", "ann", &[]).is_none());
+    }
+
+    #[test]
+    fn quotes_keep_a_pattern_and_turn_a_keyword_into_a_name() {
+        let admits = |rule: &str, database| {
+            admitting_rule(&[rule.to_owned()], database, "ann", &["+staff".to_owned()]).is_some()
+        };
+        assert!(admits(r#"host "/^db\d{2,4}$" ann all md5"#, "db12"));
+        assert!(admits(r#"host sameuser +"staff" all md5"#, "ann"));
+        assert!(!admits(r#"host "sameuser" ann all md5"#, "ann"));
+        assert!(!admits(r#"host all "+staff" all md5"#, "ann"));
     }
 
     #[test]

@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn only_timelines_with_a_action_are_archived() {
+    fn only_timelines_with_an_action_are_archived() {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(offer(dir.path(), FIRST), (false, false));
         for (action, expected) in [

@@ -1,8 +1,8 @@
 //! Decides which cluster owns a stanza, and which of its WAL is that cluster's history.
 //!
 //! Every copy of the data has the same system identifier, and any of them can make a timeline. So the owner's leader keeps a [`Record`] in each
-//! repository. [`ownership`] decides by it whether a primary may archive, [`branch`] keeps it up to date, and [`succession`] finds the timeline
-//! that a restore follows.
+//! repository. [`ownership`] decides by it whether a primary may archive, [`branch`] keeps it up to date, and [`succession`] tells the
+//! owner's timelines from the others.
 
 pub mod branch;
 pub mod ownership;

@@ -1,5 +1,5 @@
 //! Applies configuration changes at run time to the core and to PostgreSQL. They come from the store's dynamic document, or from the local files on
-//! SIGHUP.
+//! SIGHUP. PostgreSQL is reloaded, which is enough for a setting such as `work_mem`. One that needs a restart is published as pending.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -179,7 +179,7 @@ fn disregards_the_revision(obs: &Observation, memory: &Memory) -> Decision {
     decision
 }
 
-/// Planted fault: takes over although another receive stop member has more WAL.
+/// Planted fault: takes over although another member that has stopped receiving has more WAL.
 pub(crate) fn is_not_the_most_advanced(obs: &Observation, memory: &Memory) -> Decision {
     let mut obs = obs.clone();
     for peer in obs.peers.iter_mut().flatten() {

@@ -141,7 +141,7 @@ impl Source {
             return Ok(());
         }
         self.judged = Some(now);
-        // A timeline that arrives during the survey has not had its time yet.
+        // A timeline that arrives while the archive is read has not had its time yet.
         let cluster_facts = ClusterFacts {
             system_id: Some(ours.clone()),
             timeline: newest,

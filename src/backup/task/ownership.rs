@@ -280,7 +280,7 @@ impl Task {
             Ok(found) => found,
             Err(error) => {
                 let reason = causes::line(&error);
-                // A repository or a store that is away takes no action back.
+                // A repository or a store that is away leaves the gate as it is.
                 if !matches!(
                     *self.standing.borrow(),
                     Some(Ok(Standing::Owner

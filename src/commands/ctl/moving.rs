@@ -130,7 +130,8 @@ impl Session<'_> {
             }) => {
                 let target = self.open_default(&cluster).await?;
                 let action = if without_source { "abandon" } else { "finish" };
-                self.wish(&target, &json!({"action": action})).await?;
+                self.request_action(&target, &json!({"action": action}))
+                    .await?;
                 self.screen.line("The move is finished. Remove PATRONI_IMPORT_FROM and PATRONI_IMPORT_FOLLOW from the members, and take a backup")
             }
         }
@@ -376,7 +377,7 @@ impl Session<'_> {
         }
         let request = |action: &str| json!({"action": action, "max_pause": arguments.max_pause, "all": arguments.all});
         if arguments.check {
-            self.wish(&target, &request("rehearse")).await?;
+            self.request_action(&target, &request("rehearse")).await?;
             return self.screen.line("Nothing speaks against the cutover");
         }
         let mut cutover = request("cutover");
@@ -407,7 +408,7 @@ impl Session<'_> {
             );
             self.screen.confirm_or(&question, "Aborted cutover")?;
         }
-        if let Err(failure) = self.wish(&target, &cutover).await {
+        if let Err(failure) = self.request_action(&target, &cutover).await {
             let Failure::Error(reason) = failure else {
                 return Err(failure);
             };
@@ -488,7 +489,7 @@ impl Session<'_> {
             let question = "If the source runs where no member reaches it, both sides will take writes. Is it stopped, and will it stay stopped?";
             self.screen.confirm_or(question, "Aborted cutover")?;
         }
-        self.wish(target, &json!({"action": "take-over", "all": true}))
+        self.request_action(target, &json!({"action": "take-over", "all": true}))
             .await?;
         self.screen.line(&format!(
             "The new cluster {} takes the writes, with its sequences raised. Once the source can never return, run `patronictl move finish --without-source`",
@@ -512,7 +513,7 @@ impl Session<'_> {
             }
         }
         let Some(member) = chosen else {
-            return self.wish(target, &body).await;
+            return self.request_action(target, &body).await;
         };
         match call(
             &peers,
@@ -531,14 +532,14 @@ impl Session<'_> {
     }
 
     /// Sends a request to the leader, and prints its answer.
-    async fn wish(&mut self, target: &Target, body: &Value) -> Done {
+    async fn request_action(&mut self, target: &Target, body: &Value) -> Done {
         let leader = Leader::of(target, "can go on with the move").await?;
         let answer = leader.post("move", body, REQUEST_TIMEOUT).await?;
         answer.lines().try_for_each(|line| self.screen.line(line))
     }
 }
 
-/// A member's measurements, or null if it does not answer.
+/// A member's measurements, or `None` if it does not answer.
 async fn report_of(peers: &Members, member: &Member) -> Option<Status> {
     let answer = call(
         peers,

@@ -183,7 +183,7 @@ impl Mover {
         Ok(())
     }
 
-    /// A stash depends on the source's unlogged tables, and would keep them from being dropped.
+    /// A *stash* is a materialized view at the source of rows that no stream carries. It depends on their table, and would keep that from being dropped.
     async fn remove_stashes(&self, record: &Move) -> anyhow::Result<()> {
         for database in record
             .databases

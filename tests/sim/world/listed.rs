@@ -243,7 +243,7 @@ impl World {
         self.nodes.iter().map(|it| it.name.to_string()).collect()
     }
 
-    /// The answer to `GET /patroni?member_state`.
+    /// The answer to `GET /patroni?holdings`.
     fn member_state(&self, node: usize) -> Option<MemberState> {
         let n = &self.nodes[node];
         let view = &n.agent.as_ref()?.view;

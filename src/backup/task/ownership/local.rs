@@ -27,7 +27,7 @@ use crate::wal::history::Layout;
 /// How long the archive may take to supply one segment.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Makes the server that is about to start wait for a new action.
+/// Makes the server that is about to start wait until the gate has a new file.
 ///
 /// # Errors
 /// Fails if the file exists and cannot be removed.
@@ -56,7 +56,7 @@ pub(super) async fn set(settings: &Settings, name: &str, text: Option<String>) -
     .await
 }
 
-/// Tells the archiver what to do with this timeline and the earlier ones. Without an action, it waits for one.
+/// Tells the archiver what to do with this timeline and the earlier ones. Without an [`Action`], it waits for one.
 pub(super) async fn set_action(
     settings: &Settings,
     action: Option<&Action>,

@@ -54,13 +54,13 @@ impl Volumes {
         );
         // A file system that has given up after an error may show no flag. PostgreSQL crashes on it.
         let is_down = subject.postmaster.is_none();
-        let surveying = self.prober.run(PROBE_TIMEOUT, move || {
+        let probing = self.prober.run(PROBE_TIMEOUT, move || {
             let refusal = free_space.and_then(|it| {
                 directories(&data_dir).find_map(|path| refusal(&path, it.min(FULL_BYTES), is_down))
             });
             (by_device(&data_dir), refusal)
         });
-        let probed = surveying.await.ok();
+        let probed = probing.await.ok();
         (self.probed, self.refusal) = (Some(clock::now()), None);
         let (devices, refusal) = probed?;
         self.all.retain(|device, _| devices.contains_key(device));

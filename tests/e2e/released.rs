@@ -582,7 +582,7 @@ fn members_of_the_last_release_and_of_this_build_take_over_from_each_other() {
         await_quorum(&nodes);
         assert!(nodes[leader].is_primary());
         let standby = &nodes[(leader + 1) % 3];
-        let write = format!("create table round{round} as select 1 id");
+        let write = format!("create table if not exists round{round} as select 1 id");
         wait_until("the router passes a write on", TIMEOUT, || {
             through_router(standby, &write).is_ok()
         });

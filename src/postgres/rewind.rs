@@ -3,6 +3,7 @@
 //! This module does not choose between rewinding and a new clone, and does not stop or start the server.
 
 pub mod own_wal;
+mod replay;
 
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
@@ -153,14 +154,27 @@ pub async fn run_reporting(
     }
     let mut cancelled = std::pin::pin!(cancelled);
     check_free_space(request, cancelled.as_mut()).await?;
+    let before = own_wal::history(settings, request.version).await;
     let own_wal = OwnWal::keep(settings, request.version).await;
     unusable::mark(&settings.data_dir, Damage::HalfRewound)?;
-    let result = rewind(request, progress, cancelled).await;
+    let mut result = rewind(request, progress, cancelled).await;
     if let (Ok(()), Some(own_wal)) = (&result, own_wal) {
         own_wal.put_back(settings, request.version).await;
     }
     if result.is_ok() {
         membership::pass_on(record.as_deref(), &settings.data_dir)?;
+    }
+    if let (Ok(()), Some(before)) = (&result, before)
+        && let Some(segment) = replay::lost_segment(request, &before).await
+    {
+        result = Err(RewindError::Failed {
+            data_dir: settings.data_dir.clone(),
+            output: format!(
+                "the rewound server needs the WAL segment {segment}, which neither the source nor an archive has"
+            ),
+            obstacle: Obstacle::WalIsGone,
+            may_have_changed_files: true,
+        });
     }
     let may_have_changed_files = match &result {
         Err(RewindError::Failed {

@@ -128,7 +128,7 @@ fn remove_shelf(shelf: &Path) {
     }
 }
 
-async fn history(settings: &Settings, version: PgVersion) -> Option<LocalWal> {
+pub(super) async fn history(settings: &Settings, version: PgVersion) -> Option<LocalWal> {
     let control = control::read(settings).await.ok()?;
     Some(LocalWal::of(
         settings,

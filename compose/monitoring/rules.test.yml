@@ -327,6 +327,18 @@ tests:
       - {eval_time: 8m, alertname: ArchiveContested, exp_alerts: []}
       - {eval_time: 8m, alertname: ArchiveHasForeignHistory, exp_alerts: []}
 
+  - name: a survivor is taken for a copy
+    interval: 1m
+    input_series:
+      - {series: 'howdah_presumed_copy{scope="demo", name="new1"}', values: '1x5 0x5'}
+    alert_rule_test:
+      - eval_time: 3m
+        alertname: PresumedCopy
+        exp_alerts:
+          - exp_labels: {severity: critical, scope: demo}
+            exp_annotations: {summary: "Nothing of demo is backed up, because it is taken for a copy. Run patronictl continue-alone with --replaces or --copy."}
+      - {eval_time: 8m, alertname: PresumedCopy, exp_alerts: []}
+
   - name: the newest backup that any member knows counts
     interval: 5m
     input_series:

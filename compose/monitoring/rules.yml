@@ -177,6 +177,12 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Another cluster has the stanza of {{ $labels.scope }}, which keeps its WAL and takes no backups. Run patronictl backup list."
+      - alert: PresumedCopy
+        expr: max by (scope) (howdah_presumed_copy) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Nothing of {{ $labels.scope }} is backed up, because it is taken for a copy. Run patronictl continue-alone with --replaces or --copy."
       # A standby reads the repository only every ten minutes, so the leader's count decides.
       - alert: ArchiveHasForeignHistory
         expr: max by (scope) (howdah_archive_foreign_histories and on (scope, name) patroni_primary == 1) > 0

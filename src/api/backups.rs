@@ -47,7 +47,20 @@ fn document(report: &Report) -> document::Backups {
     document::Backups {
         repository: Some(report.repository.clone()),
         stanza: Some(report.stanza.clone()),
-        repositories: inventory.map(|it| it.repositories.iter().map(repository).collect()),
+        repositories: inventory.map(|it| {
+            let left_out = it.left_out().map(|(number, text)| document::Repository {
+                number,
+                trouble: Some(text),
+            });
+            let mut all: Vec<_> = it
+                .repositories
+                .iter()
+                .map(repository)
+                .chain(left_out)
+                .collect();
+            all.sort_by_key(|it| it.number);
+            all
+        }),
         backups: inventory.map(|it| it.backups().into_iter().map(entry).collect()),
         earlier: earlier_parts
             .filter(|it| !it.backups.is_empty())
@@ -63,6 +76,7 @@ fn document(report: &Report) -> document::Backups {
             })
             .collect(),
         contested: report.is_contested,
+        left_out: report.left_out(),
         extraction: report.extraction.as_ref().map(|it| document::Extraction {
             since: iso_utc(it.since),
             done: it.end.clone().and_then(Result::ok),

@@ -268,6 +268,13 @@ pub(super) fn page(view: &NodeView, router: Option<&RouterCounters>, now: Moment
     if view.settings.standby_cluster {
         page.gauge("howdah_source_upgraded", "Value is 1 if the cluster whose archive this one follows has been upgraded, 0 otherwise.", u8::from(view.outdated.is_some()));
     }
+    if let Some(cluster) = view.current_cluster(now).filter(|it| it.is_copy()) {
+        page.gauge(
+            "howdah_presumed_copy",
+            "1 if nothing is backed up because continue-alone has taken this cluster for a copy.",
+            u8::from(cluster.primaries.presumed_copy().is_some()),
+        );
+    }
     let readings = view.readings.scrape();
     readings::add(&mut page, &readings);
     let mut backlog = readings.backlog;

@@ -16,6 +16,8 @@ pub struct Backups {
     pub gaps: Vec<Gap>,
     pub foreign: Vec<ForeignWal>,
     pub contested: bool,
+    /// A sentence for each repository whose stanza has unrelated data.
+    pub left_out: Vec<String>,
     pub extraction: Option<Extraction>,
     pub earliest: Option<String>,
     pub latest: Option<String>,

@@ -19,6 +19,9 @@ pub const RUNNING: &str = "running.gate";
 pub const STOPPED: &str = "stopped.gate";
 /// The timelines for which standbys leave the archive alone, as an [`Action::Discard`].
 pub const STANDBY: &str = "standby.gate";
+/// pgBackRest's configuration while some repositories get no WAL. A comment in its first line has `archive` if WAL counts as archived without them or
+/// else `hold`, and then the variables to unset.
+pub const SELECTION: &str = "selection.conf";
 /// The script leaves an empty file with this suffix for each segment that pgBackRest has not taken.
 pub const REFUSED_SUFFIX: &str = ".refused";
 /// The directory with the segments in whose place the archive has another history.
@@ -60,7 +63,7 @@ impl Action {
 #[must_use]
 pub fn without(barred: &[Foreign], restore_command: &str) -> String {
     let checks = barred.iter().map(|Foreign { first, last, .. }| {
-        format!(r#"[ {first} ">" %f ] || [ %f ">" {last} ] || exit 1; "#)
+        format!(r#"(LC_ALL=C; [ {first} ">" %f ] || [ %f ">" {last} ]) || exit 1; "#)
     });
     checks.chain([restore_command.to_owned()]).collect()
 }
@@ -202,6 +205,37 @@ mod tests {
             let fetch = without(&barred, "true").replace("%f", name);
             let status = Command::new("/bin/sh").args(["-c", &fetch]).status();
             assert_eq!(status.unwrap().success(), passes, "{name}");
+        }
+    }
+
+    /// Debian 12 has no shell that compares by the locale, so this `[` refuses any but `C`.
+    #[test]
+    fn names_are_compared_by_their_bytes() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join(RUNNING), Action::Discard.text(Timeline(2))).unwrap();
+        fs::write(
+            dir.path().join("howdah.newest_history"),
+            "00000002.history\n",
+        )
+        .unwrap();
+        let strict =
+            r#"function [ { [[ $2 != ">" ]] || echo "${LC_ALL:-other}"; builtin [ "$@"; }"#;
+        let limited = crate::postgres::files::newer_history::limited("true");
+        for script in [
+            SCRIPT.1,
+            &without(&[Foreign::whole(Timeline(2))], "true"),
+            &limited,
+        ] {
+            let script = format!("{strict}\n{}", script.replace("%f", "00000002.history"));
+            let mut shell = Command::new("bash");
+            shell.current_dir(&dir).env_remove("LC_ALL").args([
+                "-c",
+                &script,
+                "./gate.sh",
+                "00000002.history",
+                "path",
+            ]);
+            assert_eq!(shell.output().unwrap().stdout, b"C\n", "{script}");
         }
     }
 }

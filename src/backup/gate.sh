@@ -4,10 +4,12 @@
 name=$1 path=$2 here=${0%/*}
 shift 2
 
-is_after() {
+# Newer shells compare by the locale, in which the dot of a history file's name does not count.
+is_after() (
+    LC_ALL=C
     # shellcheck disable=SC3012  # every shell has this operator
     [ "$1" ">" "$2" ]
-}
+)
 
 # Reads the verdict from a file, and succeeds if it applies to this timeline.
 read_verdict() {
@@ -37,18 +39,21 @@ else
     done
 fi
 
+# hold COMMAND…: makes PostgreSQL keep the file.
+hold() {
+    # pgBackRest drops a queue that is too long before it looks for the stanza, and this one does not exist.
+    if [ -n "${PGBACKREST_ARCHIVE_PUSH_QUEUE_MAX:-}" ] && "$1" "$2" "$3-howdah-held" --pg1-path="$PWD" --no-archive-async archive-push "$path" 2>/dev/null; then
+        echo "$name is dropped, because more than PGBACKREST_ARCHIVE_PUSH_QUEUE_MAX is waiting: $details" >&2
+        exit 0
+    fi
+    echo "$name is not archived: $details" >&2
+    exit 1
+}
+
 case $verdict in
     archive) ;;
     discard) exit 0 ;;
-    *)
-        # pgBackRest drops a queue that is too long before it looks for the stanza, and this one does not exist.
-        if [ -n "${PGBACKREST_ARCHIVE_PUSH_QUEUE_MAX:-}" ] && "$1" "$2" "$3-howdah-held" --pg1-path="$PWD" --no-archive-async archive-push "$path" 2>/dev/null; then
-            echo "$name is dropped, because more than PGBACKREST_ARCHIVE_PUSH_QUEUE_MAX is waiting: $details" >&2
-            exit 0
-        fi
-        echo "$name is not archived: $details" >&2
-        exit 1
-        ;;
+    *) hold "$@" ;;
 esac
 
 # The archive has another history under these names. The first files are kept, because nothing else has their commits.
@@ -62,16 +67,29 @@ for range in $details; do
     fi
 done
 
+# Some repositories must not get the file.
+if { read -r _ verdict variables <"$here/selection.conf"; } 2>/dev/null; then
+    for variable in $variables; do unset "$variable"; done
+    program=$1
+    shift 2
+    set -- "$program" "--config=$here/selection.conf" "$@"
+    # The background process would remember the file as archived.
+    [ "$verdict" = archive ] || export PGBACKREST_ARCHIVE_ASYNC=n
+fi
+
 # The agent offers files too, and two programs that store one file share its temporary file in the repository. The lock is on the WAL itself,
 # because a full disk has no room for another file. pgBackRest's background process must not inherit it.
 [ ! -w "$path" ] || { exec 9<>"$path" && flock 9; } 2>/dev/null
 "$@" "$path" 9<&-
 status=$?
-case $status-$name in
-    # Status 45 means other content under the same name. A partial segment is repeated whenever two servers leave a timeline in the same
-    # segment, and the second can be dropped: the new timeline's first segment has the same records.
-    0-* | 45-*.partial) exit 0 ;;
+# Status 45 means other content under the same name. A partial segment is repeated whenever two servers leave a timeline in the same segment, and the
+# second can be dropped: the new timeline's first segment has the same records.
+case $status-$name in 45-*.partial) status=0 ;; esac
+case $status-$verdict-$name in
+    0-archive-*) exit 0 ;;
     *.*) ;;
     *) : >"$here/$name.refused" ;;
 esac
-exit $status
+[ $status = 0 ] || exit $status
+details="one of the repositories is not available: see patronictl backup list"
+hold "$@"

@@ -1,12 +1,13 @@
 //! The contents of a repository for one cluster, as reported by `pgbackrest info`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, BufReader, Read};
 
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
 use super::timelines::{Cause, Gap, Incarnation, after};
+use crate::misnumbered::Misnumbered;
 use crate::stanza::branch::Foreign;
 use crate::timestamps::{self, Parsed};
 use crate::types::{Lsn, PgVersion, Segment, SystemId, Timeline, WallTime};
@@ -161,6 +162,10 @@ pub struct Part {
     pub competing_timelines: Vec<Timeline>,
     /// The backups of other histories. They are not among `backups`.
     pub strays: Vec<BackupInfo>,
+    /// The cluster's own past among the foreign timelines.
+    pub misnumbered: Option<Misnumbered>,
+    /// The timelines of which the archive has WAL or a history file.
+    pub timelines: BTreeSet<Timeline>,
 }
 
 impl Part {
@@ -343,6 +348,11 @@ impl Repository {
         self.parts.last()
     }
 
+    /// The system identifiers that the stanza has had.
+    pub fn owners(&self) -> impl Iterator<Item = &SystemId> {
+        self.parts.iter().filter_map(|it| it.owner.as_ref())
+    }
+
     /// The IDs of the archives, newest first.
     pub fn archives(&self) -> impl Iterator<Item = &str> {
         self.parts
@@ -363,9 +373,30 @@ impl Repository {
 pub struct Inventory {
     /// The repositories, sorted by number. There is at least one.
     pub repositories: Vec<Repository>,
+    /// The data in the stanzas of the repositories that [are left out](Self::leave_out_unrelated), by their number.
+    pub unrelated: BTreeMap<u32, SystemId>,
 }
 
 impl Inventory {
+    /// Leaves out the repositories whose stanza has never had the data `ours`, unless no other would remain.
+    pub fn leave_out_unrelated(&mut self, ours: &[SystemId]) {
+        let unrelated: BTreeMap<u32, SystemId> = (self.repositories.iter())
+            .filter(|it| !it.owners().any(|owner| ours.contains(owner)))
+            .filter_map(|it| Some((it.number, it.owners().last()?.clone())))
+            .collect();
+        if unrelated.len() < self.repositories.len() {
+            self.repositories
+                .retain(|it| !unrelated.contains_key(&it.number));
+            self.unrelated.extend(unrelated);
+        }
+    }
+
+    /// Each repository that is left out, with a sentence for users.
+    pub fn left_out(&self) -> impl Iterator<Item = (u32, String)> {
+        self.unrelated.iter().map(|(number, theirs)| {
+            (*number, format!("Repository {number} is left out, because its stanza belongs to another cluster (system identifier {theirs})"))
+        })
+    }
     /// The repositories that could be read.
     pub fn usable(&self) -> impl Iterator<Item = &Repository> {
         self.repositories.iter().filter(|it| it.trouble.is_none())
@@ -550,7 +581,10 @@ pub fn read(text: impl Read) -> Result<Inventory, InfoError> {
             .collect(),
         None => Vec::new(),
     };
-    let mut inventory = Inventory { repositories };
+    let mut inventory = Inventory {
+        repositories,
+        ..Inventory::default()
+    };
     inventory.repositories.sort_by_key(|it| it.number);
     if inventory.repositories.is_empty() {
         let number = first();

@@ -24,6 +24,7 @@ pub mod document;
 pub mod extraction;
 pub mod gate;
 pub mod inventory;
+pub mod misnumbered;
 pub mod options;
 pub mod pgbackrest;
 pub mod planning;

@@ -185,7 +185,7 @@ impl Address {
     }
 
     #[must_use]
-    pub fn with_configuration(&self, path: &str) -> Address {
+    pub fn with_configuration(&self, path: impl Into<PathBuf>) -> Address {
         Address {
             configuration: path.into(),
             stanza: self.stanza.clone(),
@@ -248,7 +248,7 @@ impl Address {
     pub fn restore_command_of_standby(&self) -> String {
         // Every failure must become exit status 1. A signal, or a status that looks like one, would make the server exit.
         format!(
-            r#"if {{ read -r _ barred <{}; }} 2>/dev/null && [ "$barred" ">" %f ]; then exit 1; fi; {ARCHIVE_GET_TIMEOUT_PREFIX} {}"#,
+            r#"if {{ read -r _ barred <{}; }} 2>/dev/null && (LC_ALL=C; [ "$barred" ">" %f ]); then exit 1; fi; {ARCHIVE_GET_TIMEOUT_PREFIX} {}"#,
             self.beside(gate::STANDBY),
             self.restore_command_of_follower()
         )
@@ -467,7 +467,7 @@ mod tests {
         );
         assert_eq!(
             Address::of(&backup, Path::new("/my pg/50% 'x'")).restore_command_of_standby(),
-            r#"if { read -r _ barred <'/my pg/50%% '\''x'\''.pgbackrest/standby.gate'; } 2>/dev/null && [ "$barred" ">" %f ]; then exit 1; fi; timeout --kill-after=2 30 pgbackrest '--config=/my pg/50%% '\''x'\''.pgbackrest/pgbackrest.conf' --stanza=demo archive-get %f "%p" || exit 1"#
+            r#"if { read -r _ barred <'/my pg/50%% '\''x'\''.pgbackrest/standby.gate'; } 2>/dev/null && (LC_ALL=C; [ "$barred" ">" %f ]); then exit 1; fi; timeout --kill-after=2 30 pgbackrest '--config=/my pg/50%% '\''x'\''.pgbackrest/pgbackrest.conf' --stanza=demo archive-get %f "%p" || exit 1"#
         );
         assert!(is_fetch(
             "timeout\0--kill-after=2\x0030\0pgbackrest\0--config=x\0archive-get"

@@ -1,7 +1,9 @@
 //! Runs pgBackRest, at low priority. The program never outlives its caller: dropping a call kills it with all its children.
 
 mod own_file;
+pub(crate) mod selection;
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::io::{self, PipeReader};
 use std::os::unix::fs::DirBuilderExt as _;
@@ -102,7 +104,9 @@ pub fn place(path: &Path, text: &str) -> io::Result<()> {
 /// # Errors
 /// Fails if the file exists and cannot be removed.
 pub fn forget(data_dir: &Path) -> io::Result<()> {
-    if_present(fs::remove_file(WorkDirectory::of(data_dir).configuration())).map(drop)
+    let work = WorkDirectory::of(data_dir);
+    if_present(fs::remove_file(work.dir().join(gate::SELECTION)))?;
+    if_present(fs::remove_file(work.configuration())).map(drop)
 }
 
 /// Like [`forget`], for the cluster that this one was restored from.
@@ -172,13 +176,14 @@ pub(crate) enum StanzaChange {
     Upgrade,
 }
 
-/// Makes the stanza fit the running server. Fails if pgBackRest fails or times out.
+/// Makes the stanza in these repositories fit the running server. Fails if pgBackRest fails or times out.
 pub(crate) async fn change_stanza(
     address: &Address,
     settings: &Settings,
     change: StanzaChange,
+    repositories: BTreeSet<u32>,
 ) -> Result<(), ProgramError> {
-    let mut command = command(address);
+    let mut command = selection::only(address, repositories, &priority::background()).await?;
     connect(&mut command, settings);
     command.arg(match change {
         StanzaChange::Create => "stanza-create",
@@ -187,12 +192,12 @@ pub(crate) async fn change_stanza(
     run(command, Some(WRITE_COMMAND_TIMEOUT)).await.map(drop)
 }
 
-/// Archives one WAL file, whatever the gate says. Unlike PostgreSQL, this returns the reason for a failure.
+/// Stores one WAL file in the repositories that the archiver uses, whatever the gate's action is. Unlike PostgreSQL, this returns the reason for a failure.
 ///
 /// # Errors
 /// Fails if pgBackRest fails or times out.
 pub async fn push(address: &Address, file: &Path) -> Result<(), ProgramError> {
-    let mut command = command(address);
+    let (mut command, holds) = selection::as_archiver(address).await?;
     // The asynchronous mode takes only files that PostgreSQL has marked as ready.
     command
         .args(["--no-archive-async", "archive-push"])
@@ -201,7 +206,13 @@ pub async fn push(address: &Address, file: &Path) -> Result<(), ProgramError> {
         let _lock = gate::lock(file).await;
         binaries::run(command).await
     };
-    checked(within(Some(WRITE_COMMAND_TIMEOUT), pushing).await?).map(drop)
+    checked(within(Some(WRITE_COMMAND_TIMEOUT), pushing).await?)?;
+    match holds {
+        true => Err(ProgramError::Failed(
+            "WAL waits for a repository that cannot be read or written".to_owned(),
+        )),
+        false => Ok(()),
+    }
 }
 
 /// Restores a backup into the empty directory `dir`, with the options `recovery`. Tablespaces go to `spaces`, not to their original locations.

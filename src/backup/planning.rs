@@ -5,6 +5,7 @@ use chrono::{DateTime, Duration, TimeZone};
 
 use super::inventory::{BackupInfo, Inventory, Kind, Part, Repository};
 use super::timelines::Incarnation;
+use crate::cluster::Primaries;
 use crate::config::Backup;
 use crate::config::backup::Schedule;
 use crate::types::WallTime;
@@ -56,6 +57,17 @@ pub fn next<Z: TimeZone>(backup: &Backup, there: &Repository, now: &DateTime<Z>)
     let made_at = at.clone().max(now.clone());
     let kind = kind(backup.full_schedule.as_ref(), made, &made_at);
     Some(Due { at, kind })
+}
+
+/// Whether the cluster has discarded its WAL as a presumed copy, and this repository has no backup from after that. A full one is then due, even
+/// without a schedule.
+#[must_use]
+pub fn follows_dropped_wal(primaries: &Primaries, there: &Repository) -> bool {
+    let fork = primaries.fork.as_ref().filter(|it| it.has_dropped_wal);
+    let left = fork.and_then(|it| it.after.as_ref()).zip(there.present());
+    left.is_some_and(|((data, timeline), part)| {
+        part.owner.as_ref() == Some(data) && part.backups.iter().all(|it| it.timeline <= *timeline)
+    })
 }
 
 /// Whether the cluster was restored after the backup `last`.
@@ -174,7 +186,12 @@ pub fn expired(there: &Repository, kept: u32) -> Option<Vec<&BackupInfo>> {
         .saturating_sub(usize::try_from(kept).unwrap_or(usize::MAX))];
     let expired = old.iter().flat_map(|set| match set[0].is_kept {
         // The newest goes first, so that each is still there when its turn comes.
-        true => set[1..].iter().rev().copied().collect(),
+        true => set[1..]
+            .iter()
+            .rev()
+            .copied()
+            .filter(|it| !it.is_kept)
+            .collect(),
         false => vec![set[0]],
     });
     all.iter()

@@ -155,13 +155,25 @@ impl Report {
         told.collect()
     }
 
+    /// One sentence for each repository that is left out.
+    #[must_use]
+    pub fn left_out(&self) -> Vec<String> {
+        let all = self.inventory.iter().flat_map(Inventory::left_out);
+        all.map(|(_, text)| text).collect()
+    }
+
     /// One sentence for each piece of another history in the stanza, with whether an operator has yet to look at it.
     #[must_use]
     pub fn foreign(&self) -> Vec<(bool, String)> {
         let mut told = Vec::new();
         for part in self.inventory.iter().flat_map(Inventory::present) {
             told.extend(part.foreign_wal().map(|(foreign, is_news)| {
-                (is_news, format!("The archive has WAL of another history, which restores leave out: {foreign}"))
+                let text = match part.misnumbered.as_ref().filter(|it| it.timelines.contains(&foreign.timeline())) {
+                    Some(past) if !is_news => past.to_string(),
+                    Some(past) => format!("{past}. Neither those backups nor any WAL expire until you run `patronictl backup take`"),
+                    None => format!("The archive has WAL of another history, which restores leave out: {foreign}"),
+                };
+                (is_news, text)
             }));
             told.extend(part.choices().map(|choices| {
                 (true, format!("More than one cluster has written to the archive, so a restore into a new cluster must choose between {choices}"))
@@ -227,7 +239,7 @@ impl Report {
                 ),
             );
         }
-        for doubt in &self.doubts {
+        for doubt in self.doubts.iter().chain(&self.left_out()) {
             say(true, doubt.clone());
         }
         if let Some(next) = self.next

@@ -3,6 +3,7 @@
 pub mod commits;
 pub mod gaps;
 pub(crate) mod history_cache;
+pub(crate) mod restore_dates;
 pub(crate) mod saved_configuration;
 pub mod scan;
 pub(crate) mod unmounted;

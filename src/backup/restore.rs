@@ -7,6 +7,8 @@ pub mod end_of_archive;
 pub(crate) mod half_dropped;
 mod lost_cluster;
 pub mod new_cluster;
+pub(crate) mod new_timeline;
 pub mod recovery;
 pub(crate) mod scratch;
 pub mod source;
+pub mod undo;

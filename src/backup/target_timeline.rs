@@ -7,9 +7,10 @@ use std::collections::BTreeMap;
 
 use crate::config::restore::{Restore, Target, TargetTimeline};
 use crate::inventory::{BackupInfo, Part};
+use crate::misnumbered::Misnumbered;
 use crate::stanza::branch::{Branch, Foreign};
 use crate::stanza::succession::{self, Evidence, LastCommit};
-use crate::timelines::{Incarnation, Tree};
+use crate::timelines::{Cause, Incarnation, Tree};
 use crate::timestamps;
 use crate::types::history::HistoryEntry;
 use crate::types::{Segment, Timeline};
@@ -32,6 +33,8 @@ pub enum NoTimeline {
     Ambiguous { choices: String },
     /// There is no restore to undo.
     NotRestored,
+    /// The history before the restore counts as another cluster's.
+    Misnumbered(Misnumbered),
 }
 
 /// Chooses the history for a restore from a part that has been through [`trace_history`].
@@ -52,15 +55,34 @@ pub fn choose<'a>(restore: &Restore, part: &'a Part) -> Result<Followed<'a>, NoT
     }
     let incarnation = match restore.timeline {
         TargetTimeline::Current => None,
-        TargetTimeline::Abandoned => Some(
-            part.incarnations
-                .iter()
-                .nth_back(1)
-                .ok_or(NoTimeline::NotRestored)?,
-        ),
+        TargetTimeline::Abandoned => Some(abandoned(part)?),
         TargetTimeline::Latest | TargetTimeline::Number(_) => incarnation_of_target(restore, part),
     };
     Ok(incarnation.map_or(Followed::OfBackup, Followed::Incarnation))
+}
+
+/// The incarnation that the last restore has left.
+fn abandoned(part: &Part) -> Result<&Incarnation, NoTimeline> {
+    let begun = part
+        .incarnations
+        .last()
+        .and_then(|it| Some(it.restore()?.1));
+    if let Some(past) = part
+        .misnumbered
+        .as_ref()
+        .filter(|it| Some(it.restored) == begun)
+    {
+        return Err(NoTimeline::Misnumbered(past.clone()));
+    }
+    let has_expired = |it: &Incarnation| {
+        let last = part.backups.iter().rfind(|made| made.is_in(it));
+        last.and_then(|made| made.gap_in(it))
+            .is_some_and(|gap| gap.cause == Cause::Expired)
+    };
+    let previous = part.incarnations.iter().nth_back(1);
+    previous
+        .filter(|it| !has_expired(it))
+        .ok_or(NoTimeline::NotRestored)
 }
 
 /// The incarnation that contains the target, for a restore that names no timeline. A target time refers to the cluster as it was at that time, even if a
@@ -171,7 +193,45 @@ pub fn trace_history(archive: &Archive<'_>, part: &Part) -> Result<Part, Missing
         incarnation.bar(&part.foreign);
     }
     part.incarnations = incarnations;
+    let mut foreign = BTreeMap::new();
+    if !part.strays.is_empty() {
+        for timeline in archive.tree.timelines().filter(|it| part.is_foreign(*it)) {
+            foreign.insert(
+                timeline,
+                Lineage::new(archive.ancestors(timeline)?, timeline),
+            );
+        }
+    }
+    note_misnumbered(&mut part, &foreign);
     Ok(part)
+}
+
+/// Notes a [misnumbered](crate::misnumbered) restore in a part whose history has been traced. `foreign` has the lineages of its foreign timelines.
+fn note_misnumbered(part: &mut Part, foreign: &BTreeMap<Timeline, Lineage>) {
+    part.misnumbered = part.incarnations.iter().rev().find_map(|incarnation| {
+        let (restored, at) = (incarnation.restore()?.1, incarnation.abandoned_at()?);
+        let is_past = |it: &&BackupInfo| {
+            it.timeline > restored && it.ended <= at && foreign.contains_key(&it.timeline)
+        };
+        let backups: Vec<&BackupInfo> = part.strays.iter().filter(is_past).collect();
+        let continued = foreign
+            .iter()
+            .filter(|(_, lineage)| backups.iter().any(|it| lineage.has(it.timeline)));
+        (!backups.is_empty()).then(|| Misnumbered {
+            restored,
+            at,
+            timelines: continued.map(|(timeline, _)| *timeline).collect(),
+            labels: backups.iter().map(|it| it.label.clone()).collect(),
+        })
+    });
+    let Some(past) = &part.misnumbered else {
+        return;
+    };
+    let is_news = (part.foreign.iter())
+        .any(|it| past.timelines.contains(&it.timeline()) && it.reviewed.is_none());
+    for made in &mut part.strays {
+        made.is_kept |= is_news && past.labels.contains(&made.label);
+    }
 }
 
 impl Archive<'_> {

@@ -152,7 +152,7 @@ pub fn start(
     let (takes, requests) = mpsc::channel(4);
     let ownership = ownership::start(
         context.clone(),
-        store,
+        store.clone(),
         backup_config.clone(),
         report.clone(),
         requests,
@@ -160,6 +160,7 @@ pub fn start(
     let (sender, requests) = mpsc::channel(16);
     let worker = BackupWorker {
         began: clock::now(),
+        store,
         ownership,
         backup_config,
         context,
@@ -193,6 +194,7 @@ struct BackupWorker {
     began: crate::types::Moment,
     backup_config: watch::Receiver<Option<Arc<Backup>>>,
     context: Context,
+    store: Arc<dyn Dcs>,
     delegate: Delegate,
     ownership: ownership::Ownership,
     report: watch::Sender<Arc<Report>>,
@@ -418,9 +420,11 @@ impl BackupWorker {
     ) -> Result<Inventory, ProgramError> {
         let address = Address::of(backup, &settings.data_dir);
         let view = self.context.view.get();
-        let mut inventory =
-            scan::read_inventory(&address, &mut self.histories, &role::cluster_facts(&*view))
-                .await?;
+        let facts = scan::ClusterFacts {
+            predecessor: marks::predecessor(&settings.data_dir),
+            ..role::cluster_facts(&*view)
+        };
+        let mut inventory = scan::read_inventory(&address, &mut self.histories, &facts).await?;
         self.last_commits
             .fill_in(&address, settings, &mut inventory)
             .await;
@@ -462,7 +466,12 @@ impl BackupWorker {
             report.next = next.map(|next| WallTime(next.at.timestamp_millis()));
         });
         let report = self.report.borrow().clone();
-        let mut all = report.gaps().into_iter().chain(report.foreign());
+        let left_out = report.left_out().into_iter().map(|text| (true, text));
+        let mut all = report
+            .gaps()
+            .into_iter()
+            .chain(report.foreign())
+            .chain(left_out);
         let open = all.find(|(is_open, _)| *is_open);
         if let Some((_, text)) = open.filter(|(_, text)| self.gaps.is_new_line(text)) {
             tracing::error!("backups: {text}");
@@ -475,8 +484,8 @@ impl BackupWorker {
                 .look(backup, data_dir, &mut inventory, &ours)
                 .await;
         }
-        // What users see as foreign must get into the record too.
-        if inventory.present().any(|it| !it.foreign.is_empty()) {
+        // What users see as foreign must get into the record too, and a standby has no other reading.
+        if !view.is_leader(clock::now()) || inventory.present().any(|it| !it.foreign.is_empty()) {
             drop(self.ownership.check(&inventory));
         }
         Ok(inventory)
@@ -664,7 +673,12 @@ impl BackupWorker {
                 });
                 continue;
             }
-            let Some(kind) = kind(backup, there, wanted.flatten(), is_asked, now) else {
+            let cluster = self.context.view.get().last_cluster().cloned();
+            let owed = cluster
+                .filter(|it| planning::follows_dropped_wal(&it.primaries, there))
+                .map(|_| Kind::Full);
+            let Some(kind) = owed.or_else(|| kind(backup, there, wanted.flatten(), is_asked, now))
+            else {
                 continue;
             };
             if let Some(reply) = reply.take() {
@@ -764,7 +778,7 @@ impl BackupWorker {
                     pgbackrest::make(&address, settings, there.number, kind, kept, None).await?;
                 }
                 match expires_singly {
-                    true => upkeep::expire(&address, there.number, retained).await,
+                    true => upkeep::expire(&address, there, retained).await,
                     false => Ok(()),
                 }
             };

@@ -74,7 +74,7 @@ pub struct Incarnation {
     pub timeline: Timeline,
     /// The ancestors of `timeline`, with their switch points.
     pub ancestors: Vec<HistoryEntry>,
-    /// When the history file of the restore that began this incarnation was archived, or `None` for the cluster's first incarnation.
+    /// The second by whose end the restore that began this incarnation was complete, or `None` for the cluster's first incarnation.
     pub since: Option<WallTime>,
     /// The last restorable time before the next restore.
     pub until: Option<WallTime>,
@@ -144,14 +144,20 @@ impl Incarnation {
     /// The `until` of the incarnation before this one.
     #[must_use]
     pub fn end_of_previous(&self) -> Option<WallTime> {
-        let noted = self
-            .restore()
-            .and_then(|(switch, _)| switch.reason.split_once(ABANDONED_AT_SEPARATOR));
-        let noted = noted.and_then(|(_, at)| chrono::DateTime::parse_from_rfc3339(at.trim()).ok());
-        self.since
-            .into_iter()
-            .chain(noted.map(timestamps::wall))
-            .min()
+        self.since.into_iter().chain(self.abandoned_at()).min()
+    }
+
+    /// The time that [`with_last_commit`] has noted for the restore that began this incarnation.
+    #[must_use]
+    pub fn abandoned_at(&self) -> Option<WallTime> {
+        let (_, at) = self
+            .restore()?
+            .0
+            .reason
+            .split_once(ABANDONED_AT_SEPARATOR)?;
+        chrono::DateTime::parse_from_rfc3339(at.trim())
+            .ok()
+            .map(timestamps::wall)
     }
 
     /// The history entry at which the last restore left an older timeline, and the timeline that the restore started.

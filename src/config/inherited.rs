@@ -25,7 +25,20 @@ const SETTINGS: [&str; 4] = [
 /// Turns a setting into a custom one, which PostgreSQL ignores and ALTER SYSTEM keeps.
 const DISABLED_PREFIX: &str = "howdah.inherited_";
 
-/// Entries of the form `setting:digest`.
+/// The entry with which PostgreSQL keeps the WAL that the listed commands would have archived.
+const KEEP_WAL: &str = "keep_wal";
+
+/// Adds or removes [`KEEP_WAL`], if the dynamic configuration lists any commands.
+pub fn keep_wal(dynamic: &mut Map<String, Value>, keeps: bool) {
+    let Inherited(mut all) = Inherited::listed_in(dynamic);
+    if !all.is_empty() {
+        all.remove(KEEP_WAL);
+        all.extend(keeps.then(|| KEEP_WAL.to_owned()));
+        dynamic.insert(KEY.to_owned(), json!(all));
+    }
+}
+
+/// Entries of the form `setting:digest`, and perhaps [`KEEP_WAL`].
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Inherited(BTreeSet<String>);
 
@@ -82,6 +95,22 @@ impl Inherited {
     #[must_use]
     pub fn contains(&self, name: &str, value: &str) -> bool {
         entry(name, value).is_some_and(|it| self.0.contains(&it))
+    }
+
+    #[must_use]
+    pub fn keeps_wal(&self) -> bool {
+        self.0.contains(KEEP_WAL)
+    }
+
+    /// The `archive_command` in the place of an inherited one.
+    #[must_use]
+    pub fn substitute(&self) -> &'static str {
+        match self.keeps_wal() {
+            true => {
+                "echo %f is kept, because this cluster may be a copy: see patronictl check >&2; false"
+            }
+            false => "true",
+        }
     }
 
     /// The settings that have an inherited value somewhere.

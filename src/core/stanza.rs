@@ -4,6 +4,7 @@
 //! repository. [`ownership`] decides by it whether a primary may archive, [`branch`] keeps it up to date, and [`succession`] tells the
 //! owner's timelines from the others.
 
+pub mod agents;
 pub mod branch;
 pub mod ownership;
 pub mod succession;
@@ -13,7 +14,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 pub use crate::cluster::stanza::{Identity, Owner, Token, Trust};
-use crate::types::Timeline;
+use crate::types::{SystemId, Timeline};
 use branch::Branch;
 
 /// What a repository says about a stanza.
@@ -30,6 +31,8 @@ pub struct Record {
     pub previous: Option<Previous>,
     /// The owner's history in each archive. A stanza has one archive for each major upgrade, with a name such as `17-1`.
     pub branches: BTreeMap<String, Branch>,
+    /// The data that the owner has found under the stanza's name in its other repositories. A restore leaves those out too.
+    pub unrelated: Vec<SystemId>,
 }
 
 /// An owner and its last leader.
@@ -40,6 +43,8 @@ pub struct Holder {
     pub leader: String,
     /// Tells the leader's volume from its copies, until its host boots again.
     pub disk: Token,
+    /// The leader's [`crate::cluster::Member::instance`]. Release 0.2.0 records none.
+    pub instance: Option<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]

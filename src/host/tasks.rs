@@ -10,6 +10,7 @@ pub(super) mod custody;
 pub(super) mod live;
 pub(super) mod membership;
 pub(super) mod pooler;
+pub(super) mod presumed_copy;
 pub(super) mod prewarm;
 pub(super) mod readings;
 pub(super) mod replication_role;

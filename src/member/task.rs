@@ -15,6 +15,8 @@ use crate::types::{MemberName, Moment, SystemId, Timeline};
 pub trait MemberView: Send + Sync {
     fn name(&self) -> &MemberName;
     fn scope(&self) -> &str;
+    /// See [`crate::cluster::Member::instance`].
+    fn instance(&self) -> &str;
     /// The server's system identifier, unless that is unknown or the cluster is being created.
     fn system_id(&self) -> Option<&SystemId>;
 

@@ -34,16 +34,18 @@ impl AloneRequest {
     pub(super) fn text(&self) -> String {
         let intent = match self.intent {
             Intent::Survive => "survive",
-            Intent::Copy => "copy",
+            Intent::Copy | Intent::PresumedCopy => "copy",
             Intent::Replace => "replace",
         };
-        json!({"intent": intent, "prefix": self.prefix, "config": self.config}).to_string()
+        let is_presumed = self.intent == Intent::PresumedCopy;
+        json!({"intent": intent, "presumed": is_presumed, "prefix": self.prefix, "config": self.config}).to_string()
     }
 
     pub(super) fn parse(bytes: &[u8]) -> AloneRequest {
         let value: Value = serde_json::from_slice(bytes).unwrap_or_default();
         AloneRequest {
             intent: match value["intent"].as_str() {
+                Some("copy") if value["presumed"] == true => Intent::PresumedCopy,
                 Some("copy") => Intent::Copy,
                 Some("replace") => Intent::Replace,
                 Some(_) | None => Intent::Survive,

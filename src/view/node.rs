@@ -382,6 +382,10 @@ impl howdah_member::task::MemberView for NodeView {
         &self.name
     }
 
+    fn instance(&self) -> &str {
+        &self.instance
+    }
+
     fn scope(&self) -> &str {
         &self.scope
     }

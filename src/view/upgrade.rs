@@ -18,6 +18,8 @@ pub struct Report {
     pub succeeds: Option<crate::types::SystemId>,
     /// The last upgrade that this member was asked to make.
     pub last: Option<Upgrade>,
+    /// That upgrade has begun, and needs all WAL to be archived.
+    pub awaits_archive: bool,
     /// One sentence for each database that sorts text by other collation rules than this member's, with what to do about it.
     pub collations: Vec<String>,
     /// The result of the last index rebuild for changed collations. It is `None` if there has been none, and `Some(None)` while one is running.

@@ -187,6 +187,11 @@ fn a_copy_does_nothing_outside_until_it_replaces_the_original() {
     shows(enabled, "0");
     shows("SHOW max_logical_replication_workers", "4");
     shows(
+        "SELECT failed_count > 0 AND archived_count = 0 FROM pg_stat_archiver, pg_switch_wal()",
+        "t",
+    );
+    ctl(node, &["continue-alone", "--copy", "--force"]).unwrap();
+    shows(
         "SELECT least(archived_count, 1) FROM pg_stat_archiver, pg_switch_wal()",
         "1",
     );
@@ -197,4 +202,106 @@ fn a_copy_does_nothing_outside_until_it_replaces_the_original() {
     shows("SELECT count(*) FROM sales", "1");
     shows(enabled, "2");
     shows("SHOW archive_command", &touch("archived"));
+}
+
+/// The only disk of a cluster with backups, on a host with another name and with a WAL volume of 1 GB.
+fn presumed_copy(repository: &std::path::Path) -> Cluster {
+    let secret = ClusterSecret::generate();
+    let (mut original, mut renamed) = (prepare(&secret), prepare(&secret));
+    for node in original.nodes.iter_mut().chain(&mut renamed.nodes) {
+        for (name, value) in [
+            crate::backups::at(repository),
+            ("PATRONI_BACKUP_SCHEDULE", "off"),
+        ] {
+            node.environment.insert(name.to_owned(), value.to_owned());
+        }
+    }
+    original.nodes.iter_mut().for_each(Node::start);
+    let leader = &original.nodes[await_leader(&original, &ALL)];
+    wait_until("a backup is taken", TIMEOUT, || {
+        ctl(leader, &["backup", "now"]).is_ok()
+    });
+    let node = &mut renamed.nodes[0];
+    copy_disk(&snapshot(leader), &node.dir);
+    drop(original);
+    let volume = node.dir.join("wal");
+    fs::create_dir(&volume).unwrap();
+    renamed.mounted.push(Box::new(crate::small::Small::mount(
+        &volume,
+        "size=1g,mode=777",
+    )));
+    let mut moving = Command::new("sh");
+    moving
+        .args(["-c", "mv data/pg_wal wal && ln -s $PWD/wal/pg_wal data"])
+        .current_dir(&node.dir);
+    assert!(as_database_user(&mut moving).status().unwrap().success());
+    node.start();
+    ctl(node, &ALONE).unwrap();
+    wait_until("the copy has settled", TIMEOUT * 2, || {
+        superuser(
+            node,
+            "SELECT current_setting('max_logical_replication_workers'), txid_current() > 0",
+        )
+        .as_deref()
+            == Ok("4|t")
+    });
+    renamed
+}
+
+/// Has a presumed copy write this many segments and then replace its original. Returns whether the archive has got the first of them.
+fn replaces_after(segments: usize, check: impl Fn(&Node)) -> bool {
+    let dir = crate::backups::repository();
+    let cluster = presumed_copy(dir.path());
+    let node = &cluster.nodes[0];
+    let switch = || {
+        superuser(
+            node,
+            "SELECT pg_walfile_name(pg_switch_wal()) FROM pg_create_restore_point('filler')",
+        )
+        .unwrap()
+    };
+    let is_archived = |name: &str| {
+        crate::backups::files(dir.path())
+            .iter()
+            .any(|it| it.to_string_lossy().contains(name))
+    };
+    let written: Vec<String> = (0..segments).map(|_| switch()).collect();
+    check(node);
+    superuser(node, "CHECKPOINT").unwrap();
+    assert!(!is_archived(&written[0]));
+    ctl(node, &["continue-alone", "--replaces", "--force"]).unwrap();
+    node.await_log("no other cluster has answered");
+    let next = switch();
+    wait_until("archiving goes on", TIMEOUT, || is_archived(&next));
+    let is_whole = is_archived(&written[0]);
+    wait_until(
+        "a gap, and only a gap, is followed by a full backup",
+        TIMEOUT * 2,
+        || {
+            ctl(node, &["backup", "list", "-f", "tsv"])
+                .is_ok_and(|it| it.matches("\tfull").count() == 2 - usize::from(is_whole))
+        },
+    );
+    is_whole
+}
+
+#[test]
+fn a_presumed_copy_keeps_its_wal_for_the_archive() {
+    assert!(replaces_after(1, |node| node
+        .await_log("is not archived: this cluster is a copy")));
+}
+
+#[test]
+fn a_presumed_copy_discards_its_wal_at_a_tenth_of_the_volume() {
+    assert!(!replaces_after(7, |node| {
+        node.await_log("discards its unarchived WAL for good");
+        wait_until("no WAL waits", TIMEOUT, || {
+            superuser(
+                node,
+                "SELECT count(*) FROM pg_ls_archive_statusdir() WHERE name LIKE '%.ready'",
+            )
+            .as_deref()
+                == Ok("0")
+        });
+    }));
 }

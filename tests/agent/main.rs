@@ -48,6 +48,7 @@ mod lone;
 mod lost;
 mod maintenance;
 mod official;
+mod old_repositories;
 mod operations;
 mod other_store;
 mod owners;

@@ -10,9 +10,9 @@ use crate::cluster::{Cluster, Node, TIMEOUT, as_database_user, give, wait_until}
 use crate::copies::{archive_everything, copy_of};
 use crate::releases::Release;
 
-const WORDS: &str = "SELECT string_agg(word, ' ' ORDER BY word) FROM words";
+pub(crate) const WORDS: &str = "SELECT string_agg(word, ' ' ORDER BY word) FROM words";
 
-fn write(node: &Node, word: &str) {
+pub(crate) fn write(node: &Node, word: &str) {
     node.query(&format!(
         "CREATE TABLE IF NOT EXISTS words (word text); INSERT INTO words VALUES ('{word}')"
     ));
@@ -20,7 +20,7 @@ fn write(node: &Node, word: &str) {
 }
 
 /// The words of a new cluster from the backups, or its log if it is refused.
-fn restored(dir: &Path, variables: &[(&str, &str)]) -> Result<String, String> {
+pub(crate) fn restored(dir: &Path, variables: &[(&str, &str)]) -> Result<String, String> {
     let own = repository();
     let mut copy = copy_of(dir, "copy", &[variables, &[at(own.path())]].concat());
     let node = &mut copy.nodes[0];
@@ -55,7 +55,7 @@ fn clone_of(of: &Node, dir: &Path) -> Cluster {
     clone
 }
 
-fn start_as(cluster: &mut Cluster, release: &Release) {
+pub(crate) fn start_as(cluster: &mut Cluster, release: &Release) {
     let node = &mut cluster.nodes[0];
     node.environment = node.variables();
     node.program = Some(vec![release.program()]);
@@ -63,7 +63,7 @@ fn start_as(cluster: &mut Cluster, release: &Release) {
     await_writes(node);
 }
 
-fn await_writes(node: &Node) {
+pub(crate) fn await_writes(node: &Node) {
     wait_until("the member takes writes", TIMEOUT, || {
         node.is_primary() && node.sql("SELECT txid_current()").is_ok()
     });

@@ -13,7 +13,7 @@ use crate::ask::{Checked, backups, look, rows, run, within};
 use crate::cluster::{Cluster, Node, as_database_user, give};
 use crate::history::{CopyStore, RepositoryFault, Step};
 use crate::repository::New;
-use crate::site::{Site, small};
+use crate::site::{Site, keep_backups, small};
 use crate::template::copy;
 
 /// What another writer does to the data. No history writes that many rows.
@@ -67,7 +67,7 @@ impl Site {
         });
         let node = &mut staging.nodes[0];
         // A store that was copied while it had a leader would lead the copy to its original.
-        let stops = store == CopyStore::Copied;
+        let stops = matches!(store, CopyStore::Copied | CopyStore::MountedLate);
         if stops {
             self.cluster.nodes[0].stop();
         }
@@ -80,8 +80,12 @@ impl Site {
         (node.environment).extend(shared.filter(|(name, _)| !name.starts_with("PATRONI_RAFT")));
         "copy".clone_into(&mut node.name);
         small(node);
+        let mount_points: Vec<PathBuf> = (0..self.repositories.len())
+            .map(|it| node.dir.join(format!("share{it}")))
+            .collect();
         match store {
             CopyStore::Copied => {}
+            CopyStore::MountedLate => keep_backups(node, &mount_points),
             CopyStore::New => {
                 fs::remove_dir_all(node.dir.join("howdah.raft")).unwrap();
                 fs::write(node.data().join("standby.signal"), "").unwrap();
@@ -102,6 +106,9 @@ impl Site {
         node.start();
         let with_log = |late| format!("{late}\n{}", node.log());
         within(self.time_limit, "the copy takes writes", || rows(node)).map_err(with_log)?;
+        if store == CopyStore::MountedLate {
+            self.mount_late(node, &mount_points).map_err(with_log)?;
+        }
         self.take(Step::Write(1))?;
         run(node, &SPOIL)?;
         within(
@@ -115,6 +122,24 @@ impl Site {
         .map_err(with_log)?;
         self.say(&format!("has had a copy whose store is {store:?}"));
         self.is_all_restored()
+    }
+
+    /// Puts the repositories in the place of those that the copy has begun, and waits until it has seen them.
+    fn mount_late(&self, copy: &Node, mount_points: &[PathBuf]) -> Checked<()> {
+        within(self.time_limit, "the copy has its own backups", || {
+            let told = backups(copy);
+            (told["backups"].as_array()?.len() == mount_points.len()
+                && told["running"].is_null()
+                && run(copy, &[WAITING]).ok()? == "0")
+                .then_some(())
+        })?;
+        for (mount_point, repository) in mount_points.iter().zip(&self.repositories) {
+            fs::rename(mount_point, mount_point.with_extension("hidden")).unwrap();
+            std::os::unix::fs::symlink(&repository.dir, mount_point).unwrap();
+        }
+        within(self.time_limit, "the copy is refused the stanza", || {
+            (backups(copy)["contested"] == true).then_some(())
+        })
     }
 
     /// Promotes the standby behind its agent's back, which notices only after the server has tried to archive.
@@ -267,5 +292,10 @@ mod tests {
     #[test]
     fn reverted_hosts_that_have_written_leave_their_timeline() {
         keeps_the_rules(Step::Revert { is_blind: true }, true);
+    }
+
+    #[test]
+    fn a_copy_that_gets_the_repository_late_leaves_the_archive_alone() {
+        keeps_the_rules(Step::CopyDisk(CopyStore::MountedLate), false);
     }
 }

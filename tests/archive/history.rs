@@ -37,6 +37,10 @@ pub(crate) enum Step {
     Restore(u64),
     /// Undoes the last restore.
     Undo,
+    /// Keeps a backup until everything around it has expired, restores it in place, and undoes that.
+    ReturnToKept,
+    /// Restores in place, and then replaces the repositories with copies that have none of their times.
+    CopyRepositories(u64),
     /// A major upgrade that passes its check.
     Upgrade(Upgrade),
     /// Injects a fault into a repository.
@@ -53,6 +57,8 @@ pub(crate) enum Step {
 pub(crate) enum CopyStore {
     /// It is a single server's, and needs no command.
     Copied,
+    /// The same, and the copy has empty directories until the repositories are mounted there.
+    MountedLate,
     ContinuedAlone,
     /// It is empty, as another etcd would be.
     New,
@@ -90,6 +96,8 @@ pub(crate) struct History {
     pub(crate) keep: Option<usize>,
     /// How many repositories the cluster has.
     pub(crate) repositories: usize,
+    /// Whether it has one more, with another cluster's stanza of the same name.
+    pub(crate) has_unrelated: bool,
     /// Whether pgBackRest pushes and fetches WAL asynchronously, in its own background processes.
     pub(crate) asynchronous: bool,
     /// Whether a second member streams from the leader.
@@ -174,8 +182,24 @@ pub(crate) fn of(seed: u64, may_upgrade: bool) -> History {
         };
         insert(&mut steps, &mut members, step);
     }
+    let mut aging = Rng::new(seed ^ 0xA6E);
+    if keep.is_some() && aging.per_mille(400) {
+        insert(&mut steps, &mut aging, Step::ReturnToKept);
+    }
+    if !has_standby && aging.per_mille(200) {
+        insert(
+            &mut steps,
+            &mut aging,
+            Step::CopyDisk(CopyStore::MountedLate),
+        );
+    }
+    if aging.per_mille(150) {
+        let step = Step::CopyRepositories(aging.next());
+        insert(&mut steps, &mut aging, step);
+    }
     History {
         has_standby,
+        has_unrelated: aging.per_mille(200),
         keep,
         repositories,
         asynchronous: rng.per_mille(100),

@@ -17,6 +17,7 @@
 #[path = "../sim/rng.rs"]
 mod rng;
 
+mod aging;
 mod ask;
 mod copies;
 mod foreign;

@@ -20,6 +20,7 @@ pub(crate) fn history(fault: Option<Fault>, steps: &[Step], time_limit: Duration
         repositories: 1,
         asynchronous: false,
         has_standby: false,
+        has_unrelated: false,
         steps: steps.to_vec(),
         fault,
         time_limit,

@@ -23,6 +23,8 @@ pub(crate) enum New {
 pub(crate) struct Repository {
     pub(crate) dir: PathBuf,
     known: Vec<String>,
+    /// The backup that does not expire.
+    exempt: Option<String>,
     fault: Option<RepositoryFault>,
     /// The file that was made unreadable.
     hidden: Option<PathBuf>,
@@ -34,6 +36,7 @@ impl Repository {
         Repository {
             dir,
             known,
+            exempt: None,
             fault: None,
             hidden: None,
         }
@@ -42,6 +45,13 @@ impl Repository {
     /// The backups that existed at the last check.
     pub(crate) fn known(&self) -> &[String] {
         &self.known
+    }
+
+    /// Expects the last backup never to expire, and returns its label.
+    pub(crate) fn keep_last(&mut self) -> String {
+        self.exempt
+            .insert(self.known.last().unwrap().clone())
+            .clone()
     }
 
     pub(crate) fn is_healthy(&self) -> bool {
@@ -126,10 +136,11 @@ impl Repository {
         let fulls: Vec<&String> = there.iter().filter(|it| it.ends_with('F')).collect();
         let expired = keep.and_then(|keep| fulls.len().checked_sub(keep));
         let first = expired.map_or("", |expired| fulls[expired].as_str());
-        let mut kept = self.known.iter().filter(|it| it.as_str() >= first);
+        let stays = |it: &String| it.as_str() >= first || Some(it) == self.exempt.as_ref();
+        let mut kept = self.known.iter().filter(|it| stays(it));
         let lost = kept.find(|it| !there.contains(it));
         let is_as_expected = match new {
-            New::Exactly(count) => self.news() == count && there[0].as_str() >= first,
+            New::Exactly(count) => self.news() == count && there.iter().all(stays),
             New::Any => true,
         };
         let name = self.dir.file_name().unwrap().display();

@@ -100,9 +100,14 @@ impl Site {
         self.go_back(&restore_spec, target, &rows)
     }
 
-    fn go_back(&mut self, restore_spec: &Value, target: usize, expected: &Rows) -> Checked<()> {
+    pub(crate) fn go_back(
+        &mut self,
+        restore_spec: &Value,
+        target: usize,
+        expected: &Rows,
+    ) -> Checked<()> {
         self.say(&format!("is asked for {restore_spec}"));
-        let is_healthy = self.is_healthy();
+        let (is_healthy, left) = (self.is_healthy(), self.model.last().seen.timeline);
         let asked = self
             .node()
             .ask("POST", "/restore", &restore_spec.to_string());
@@ -132,6 +137,12 @@ impl Site {
         let kept = end["kept"].as_str().unwrap();
         fs::remove_dir_all(kept).map_err(|error| format!("{kept}: {error}"))?;
         let seen = look(self.node(), &[])?;
+        if seen.timeline <= left {
+            return Err(format!(
+                "the restore went from timeline {left} to {}",
+                seen.timeline
+            ));
+        }
         self.is_back(target, seen);
         self.say("is back");
         // A backup must follow the restore. Without it, later restores would have to replay WAL from before this one.

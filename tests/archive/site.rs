@@ -116,6 +116,9 @@ impl Site {
         let (seen, dirs) = template.copy_to(node, history.repositories);
         small(node);
         keep_backups(node, &dirs);
+        if history.has_unrelated {
+            crate::aging::add_unrelated_repository(node);
+        }
         if history.has_upgrades() {
             crate::upgrades::install(node);
         }
@@ -270,6 +273,8 @@ impl Site {
             Step::StrayPartial => self.archive_a_partial()?,
             Step::Restore(choice) => self.restore_in_place(choice)?,
             Step::Undo => self.undo()?,
+            Step::ReturnToKept => self.return_to_kept_backup()?,
+            Step::CopyRepositories(choice) => self.copy_repositories(choice)?,
             Step::Upgrade(end) => self.upgrade(end)?,
             Step::RepositoryFault { repository, harm } => {
                 self.repositories[repository].harm(harm);

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use crate::cluster::Unarchived;
 use crate::postgres::wal::content::LocalWal;
-use crate::types::{Lsn, WallTime};
+use crate::types::{Lsn, Segment, WallTime};
 
 use crate::inventory::{BackupInfo, Part};
 use crate::timelines::{Cause, Gap, Incarnation};
@@ -60,17 +60,23 @@ pub fn find(
     }
     let (mut gaps, mut last_arrival) = (Vec::new(), None);
     for (start, arrival) in present.split_off(&next) {
-        // Only the WAL that it needs itself is kept with a backup that is exempt from expiry.
-        let has_expired = backups
-            .iter()
-            .any(|made| made.is_kept && wal.segment_before(made.end).0 + size == next.0)
-            && backups.iter().any(|made| segment_of(made.start) == start);
+        // Only the WAL that it needs itself is kept with a backup that is exempt from expiry. If a timeline begins in its last segment, that
+        // one's file of the segment has expired too.
+        let kept = backups.iter().find(|made| {
+            let last = wal.segment_before(made.end);
+            let own = Segment::at(made.timeline, last, size).to_string();
+            made.is_kept
+                && (last.0 + size == next.0
+                    || (last == next && !is_barred(last) && segments.contains_key(&own)))
+        });
+        let has_expired =
+            kept.is_some() && backups.iter().any(|made| segment_of(made.start) == start);
         // With larger segments than assumed, the names jump at every 4 GB.
         let may_be_whole = part.segment_bytes.is_none() && start.0.is_multiple_of(1 << 32);
         if start > next && !may_be_whole {
             gaps.push(Gap {
                 segment: wal.name(next),
-                start: next,
+                start: kept.map_or(next, |made| made.end.max(next)),
                 end: start,
                 last_arrival,
                 last_commit: None,
@@ -90,6 +96,25 @@ pub fn find(
         last_arrival = last_arrival.max(arrival);
     }
     gaps
+}
+
+/// The gap at the end of an incarnation that a restore has left, if that end has expired. A restore archives more WAL after the last backup, so
+/// only expiry leaves a backup's segment as the last.
+#[must_use]
+pub(crate) fn expired_end(part: &Part, incarnation: &Incarnation) -> Option<Gap> {
+    let wal = wal_of(part, incarnation, PathBuf::new());
+    let made = part.backups.iter().rfind(|made| made.is_in(incarnation))?;
+    let last = wal.segment_before(made.end);
+    let next = Lsn(last.0 + wal.segment_bytes());
+    let mut starts = part.segments.keys().filter_map(|name| wal.locate(name));
+    starts.all(|(_, start)| start <= last).then(|| Gap {
+        segment: wal.name(next),
+        start: next,
+        end: Lsn(u64::MAX),
+        last_arrival: Some(made.ended),
+        last_commit: None,
+        cause: Cause::Expired,
+    })
 }
 
 #[cfg(test)]

@@ -22,6 +22,8 @@ pub struct Histories {
     listings: BTreeMap<(u32, String), (Listing, Moment)>,
     /// By repository and archive directory.
     commits: BTreeMap<(u32, String), BTreeMap<Segment, LastCommit>>,
+    /// The first commit in a segment after a time, by archive directory.
+    pub(super) first_commits: BTreeMap<(String, Segment, WallTime), Option<WallTime>>,
 }
 
 /// The segments of an archive.

@@ -2,22 +2,25 @@
 
 use std::collections::BTreeMap;
 
-use super::gaps;
 use super::history_cache::{self, Histories};
 use super::wal_archive::{self, WalArchive};
+use super::{gaps, restore_dates};
 use crate::clock;
 use crate::cluster::Unarchived;
-use crate::inventory::{Inventory, Part};
+use crate::inventory::{Inventory, Part, Repository};
 use crate::options::Address;
 use crate::pgbackrest::{self, ProgramError};
 use crate::stanza::Record;
 use crate::target_timeline::{self, Archive, Missing};
+use crate::timelines::Incarnation;
 use crate::types::{SystemId, Timeline};
 
 /// What a running cluster knows better than its archive.
 #[derive(Debug, Clone, Default)]
 pub struct ClusterFacts {
     pub system_id: Option<SystemId>,
+    /// The data before its last upgrade, which a stanza has until it is upgraded too.
+    pub predecessor: Option<SystemId>,
     /// No higher timeline can be the cluster's. A primary gives its own.
     pub timeline: Option<Timeline>,
     /// What the primary has published about its archiving.
@@ -34,6 +37,15 @@ pub async fn read_inventory(
     cluster_facts: &ClusterFacts,
 ) -> Result<Inventory, ProgramError> {
     let mut inventory = pgbackrest::info(address).await?;
+    let ours = match &cluster_facts.system_id {
+        Some(ours) => [ours]
+            .into_iter()
+            .chain(&cluster_facts.predecessor)
+            .cloned()
+            .collect(),
+        None => intended_data(address, &inventory).await?,
+    };
+    inventory.leave_out_unrelated(&ours);
     let (mut failure, unknown) = (None, ClusterFacts::default());
     for repository in inventory
         .repositories
@@ -71,6 +83,36 @@ pub async fn read_inventory(
     }
 }
 
+/// The data that a member without any means by the stanza's name: that of the first repository which no other's owner has found to be unrelated.
+async fn intended_data(
+    address: &Address,
+    inventory: &Inventory,
+) -> Result<Vec<SystemId>, ProgramError> {
+    let used = || {
+        inventory
+            .repositories
+            .iter()
+            .filter(|it| !it.parts.is_empty())
+    };
+    let mut unrelated = Vec::new();
+    for repository in used() {
+        if used().any(|other| {
+            !other
+                .owners()
+                .any(|id| repository.owners().any(|it| it == id))
+        }) {
+            let record = wal_archive::read_record(address, repository).await?;
+            unrelated.extend(record.into_iter().flat_map(|it| it.unrelated));
+        }
+    }
+    let intended = used().min_by_key(|it| it.owners().any(|id| unrelated.contains(id)));
+    Ok(intended
+        .into_iter()
+        .flat_map(Repository::owners)
+        .cloned()
+        .collect())
+}
+
 /// Fills in what the archive shows about a part.
 async fn read(
     archive: &WalArchive<'_>,
@@ -93,6 +135,7 @@ async fn read(
         }
     };
     part.segments = listing.segments;
+    part.timelines = tree.timelines().collect();
     let mut read = Archive {
         tree: &tree,
         branch: record.and_then(|it| it.branches.get(archive.id)),
@@ -119,8 +162,17 @@ async fn read(
         std::mem::take(&mut part.incarnations),
         listing.unarchived.as_ref(),
     );
+    let mut next: Option<&Incarnation> = None;
     for incarnation in incarnations.iter_mut().rev() {
+        incarnation.since = restore_dates::since(archive, part, incarnation, known).await;
+        incarnation.until = next.and_then(Incarnation::end_of_previous);
         incarnation.gaps = gaps::find(part, incarnation, &part.segments, unarchived.take());
+        if next.is_some() {
+            incarnation
+                .gaps
+                .extend(gaps::expired_end(part, incarnation));
+        }
+        next = Some(incarnation);
     }
     part.incarnations = incarnations;
     Ok(())

@@ -100,7 +100,7 @@ impl MissingRepositories {
         }
     }
 
-    /// Whether this member is still waiting for any directory. If so, no stanza may be created, because that acts on all repositories at once.
+    /// Whether this member is still waiting for any directory. If so, no stanza is created.
     pub(crate) fn is_any(&self) -> bool {
         let now = clock::now();
         self.0

@@ -163,29 +163,36 @@ impl<'a> WalArchive<'a> {
         Ok(all.iter().filter_map(|(name, _)| name.parse().ok()).max())
     }
 
+    /// The times of the commits in a segment.
+    pub(crate) async fn commits(
+        &self,
+        segment: Segment,
+        part: &Part,
+    ) -> anyhow::Result<Vec<WallTime>> {
+        let directory = tempfile::Builder::new()
+            .prefix("wal-")
+            .tempdir_in(self.address.directory())?;
+        self.download(segment, directory.path()).await?;
+        let wal = LocalWal::fetched(
+            directory.path().to_owned(),
+            part.segment_size(),
+            Lineage::new(&[], segment.timeline),
+        );
+        let (major, start) = (part.major.zip(segment.start(wal.segment_bytes())))
+            .context("its format is not known")?;
+        let all =
+            tokio::task::spawn_blocking(move || commits::Reader::new(major).segment(&wal, start))
+                .await?;
+        Ok(all
+            .context("it is damaged")?
+            .iter()
+            .map(|it| WallTime(it.at.0 / 1000))
+            .collect())
+    }
+
     pub(crate) async fn last_commit(&self, segment: Segment, part: &Part) -> LastCommit {
-        let reading = async {
-            let directory = tempfile::Builder::new()
-                .prefix("wal-")
-                .tempdir_in(self.address.directory())?;
-            self.download(segment, directory.path()).await?;
-            let wal = LocalWal::fetched(
-                directory.path().to_owned(),
-                part.segment_size(),
-                Lineage::new(&[], segment.timeline),
-            );
-            let (major, start) = (part.major.zip(segment.start(wal.segment_bytes())))
-                .context("its format is not known")?;
-            let all = tokio::task::spawn_blocking(move || {
-                commits::Reader::new(major).segment(&wal, start)
-            })
-            .await?;
-            all.context("it is damaged")
-        };
-        match reading.await {
-            Ok(all) => (all.last()).map_or(LastCommit::None, |it| {
-                LastCommit::At(WallTime(it.at.0 / 1000))
-            }),
+        match self.commits(segment, part).await {
+            Ok(all) => all.last().copied().map_or(LastCommit::None, LastCommit::At),
             Err(error) => {
                 tracing::warn!(
                     "cannot tell when the archived segment {segment} was written: {error:#}"

@@ -3,6 +3,7 @@
 use crate::config::Backup;
 use crate::config::restore::{Restore, Target, TargetTimeline};
 use crate::inventory::{BackupInfo, Inventory, Part};
+use crate::misnumbered::Misnumbered;
 use crate::target_timeline::NoTimeline;
 use crate::timelines::{Gap, Incarnation, after};
 use crate::timestamps::{self, iso_utc};
@@ -80,6 +81,8 @@ pub enum Unreachable {
         "the archive has no restore to undo: there was none, or the backups from before it have expired"
     )]
     NotRestored,
+    #[error("this restore cannot be undone with --undo. {0}")]
+    Misnumbered(Misnumbered),
     /// The target is before the first backup, or after the last WAL.
     #[error("{target} cannot be restored: the restorable range is {range}")]
     Outside {
@@ -95,6 +98,7 @@ impl From<NoTimeline> for Unreachable {
         match reason {
             NoTimeline::Ambiguous { choices } => Unreachable::Ambiguous { choices },
             NoTimeline::NotRestored => Unreachable::NotRestored,
+            NoTimeline::Misnumbered(past) => Unreachable::Misnumbered(past),
         }
     }
 }
@@ -593,6 +597,7 @@ mod tests {
             ..Part::default()
         };
         let inventory = Inventory {
+            unrelated: Default::default(),
             repositories: vec![Repository {
                 parts: vec![part],
                 ..Repository::default()

@@ -76,7 +76,7 @@ pub(crate) async fn has_missed(settings: &Settings, target: &Target) -> anyhow::
 }
 
 /// Where the recovery left the last timeline, and the size of a segment.
-async fn end(settings: &Settings) -> anyhow::Result<(HistoryEntry, u32)> {
+pub(super) async fn end(settings: &Settings) -> anyhow::Result<(HistoryEntry, u32)> {
     let segment_size = control::read(settings).await?.wal_segment_size;
     let version = directory::major_version(&settings.data_dir);
     let version = version.context("the data directory has no version")?;

@@ -175,6 +175,9 @@ impl Recovery<'_> {
                 let reached = end_of_archive::check(&scratch.settings, newest).await;
                 reached.map_err(|error| self.not_reached(&causes::line(&error)))?;
             }
+            if let Some(undo) = found.undoes.as_ref().filter(|_| *restore == found.restore) {
+                undo.check(self.settings, &scratch.settings).await?;
+            }
             let result = work(&scratch.settings).await?;
             anyhow::Ok(Attempt::Done(
                 result,

@@ -1,12 +1,17 @@
 //! Chooses the backup for a restore, from any repository that has one from which the target can be reached.
 
-use crate::config::restore::{Restore, Target};
+use std::collections::BTreeSet;
+
+use super::undo::Undo;
+use crate::config::restore::{Restore, Target, TargetTimeline};
 use crate::inventory::{BackupInfo, Inventory, Part, Repository};
 use crate::options::Address;
+use crate::repository::restore_dates;
 use crate::restore::choice::{self, Unreachable};
 use crate::stanza::branch::Foreign;
 use crate::timelines::{Gap, NewestSegment};
-use crate::types::{PgVersion, SystemId};
+use crate::types::history::HistoryEntry;
+use crate::types::{PgVersion, SystemId, Timeline};
 
 use crate::pgbackrest::ProgramError;
 use crate::repository::history_cache::Histories;
@@ -27,6 +32,12 @@ pub struct Found {
     pub newest: Option<NewestSegment>,
     /// The segments that the recovery must not get.
     pub barred: Vec<Foreign>,
+    /// The timelines that lead to the one which the recovery follows.
+    pub(crate) ancestors: Vec<HistoryEntry>,
+    /// The timelines that any repository has of this data.
+    pub(crate) archived: BTreeSet<Timeline>,
+    /// The restore that this one undoes.
+    pub(crate) undoes: Option<Undo>,
     /// The range that can be restored, as text for users.
     pub(crate) range: String,
     /// The dynamic configuration that is recorded for the target.
@@ -170,9 +181,11 @@ async fn find_of(
 ) -> Result<Found, SourceError> {
     let mut found: Option<Found> = None;
     let mut failure: Option<SourceError> = None;
+    let mut archived = BTreeSet::new();
     for repository in inventory.usable() {
         let part = parts(repository).find(|(its, _)| its == upgrade_period);
         let part = part.map(|(_, part)| part.clone()).unwrap_or_default();
+        archived.extend(&part.timelines);
         match find_in(restore, address, repository.number, &part).await {
             Ok(next) => {
                 let is_better = found
@@ -194,7 +207,11 @@ async fn find_of(
         }
     }
     let nothing = || choice::nothing(restore).into();
-    found.ok_or_else(|| failure.unwrap_or_else(nothing))
+    let mut found = found.ok_or_else(|| failure.unwrap_or_else(nothing))?;
+    found
+        .warnings
+        .extend(inventory.left_out().map(|(_, text)| text));
+    Ok(Found { archived, ..found })
 }
 
 /// Whether `one` is a better start than `other`. The later backup leaves less WAL to replay. If the target's position is unknown, the earlier backup
@@ -225,6 +242,8 @@ async fn find_in(
             as_named = part.as_named(&incarnation);
             part = &as_named;
             incarnation.bar(&part.foreign);
+            incarnation.since =
+                restore_dates::since(archive, part, &incarnation, &mut Histories::default()).await;
             incarnation.gaps =
                 crate::repository::gaps::find(part, &incarnation, &part.segments, None);
             Some(incarnation)
@@ -256,6 +275,15 @@ async fn find_in(
             configuration: saved_configuration::load(address, part, last.unwrap_or(backup)).await?,
             barred: incarnation.map_or(&part.foreign, |it| &it.barred).clone(),
             warnings: warnings(backup, gap),
+            ancestors: incarnation
+                .map(|it| it.ancestors.clone())
+                .unwrap_or_default(),
+            archived: part.timelines.clone(),
+            undoes: part
+                .incarnations
+                .last()
+                .and_then(Undo::of)
+                .filter(|_| restore.timeline == TargetTimeline::Abandoned),
             restore: target_timeline::with_pinned_timeline(restore, backup, incarnation),
             backup: backup.clone(),
             major: part.major,

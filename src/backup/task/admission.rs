@@ -37,16 +37,17 @@ impl BackupWorker {
             backup.stanza.as_str(),
         );
         let owners = || inventory.usable().map(|it| it.present()?.owner.as_ref());
-        // `stanza-upgrade` and `stanza-create` act on all repositories at once, and change nothing in those that do not need it.
+        // `stanza-upgrade` would take over another cluster's stanza, so it gets only the repositories that have been judged.
+        let judged = || inventory.usable().map(|it| it.number).collect();
         let is_older = owners().flatten().any(|theirs| theirs != ours);
         if is_older {
-            pgbackrest::change_stanza(&address, settings, StanzaChange::Upgrade).await?;
+            pgbackrest::change_stanza(&address, settings, StanzaChange::Upgrade, judged()).await?;
             tracing::info!("backups: {stanza} continues with another major version");
         }
-        // While a repository's directory is missing, `stanza-create` would make a new stanza in its place too.
+        // A new stanza would make a copy its owner while the original's directory is not mounted.
         let is_new = owners().any(|it| it.is_none()) && !self.away.is_any();
         if is_new {
-            pgbackrest::change_stanza(&address, settings, StanzaChange::Create).await?;
+            pgbackrest::change_stanza(&address, settings, StanzaChange::Create, judged()).await?;
             tracing::info!(
                 "backups: {stanza} has a place in {}",
                 backup.repository.place

@@ -43,7 +43,7 @@ pub(super) enum BackupError {
     },
     #[error(
         "this cluster is a copy, and {0} belongs to its original, so it is not archived or backed up: give it its own PATRONI_BACKUP_STANZA, or run \
-         `patronictl backup take` if it replaces the original"
+         `patronictl continue-alone --replaces` if it replaces the original"
     )]
     Copy(String),
     #[error(

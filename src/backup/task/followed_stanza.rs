@@ -90,6 +90,7 @@ impl Source {
                 .inventory
                 .insert((pgbackrest::info(address).await?, now)),
         };
+        inventory.leave_out_unrelated(std::slice::from_ref(ours));
         let again = "so this standby cluster gets no more changes: recreate it from the archive";
         if let Some(part) = inventory
             .present()
@@ -145,7 +146,7 @@ impl Source {
         let cluster_facts = ClusterFacts {
             system_id: Some(ours.clone()),
             timeline: newest,
-            unarchived: None,
+            ..ClusterFacts::default()
         };
         let inventory = read_inventory(address, &mut Histories::default(), &cluster_facts).await?;
         self.outcome = inventory.present().find_map(|part| {

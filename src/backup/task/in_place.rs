@@ -2,8 +2,6 @@
 //! scratch server. It stops its own server only once the target is reached. So an unreachable target costs no downtime, and a successful restore
 //! costs as much as a restart.
 
-use std::fs;
-use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
 use anyhow::{Context as _, anyhow, bail};
@@ -30,10 +28,13 @@ use howdah_member::task::update_report;
 
 use super::BackupWorker;
 use super::role;
+use crate::cluster::Primaries;
 use crate::repository::scan::ClusterFacts;
+use crate::restore::new_timeline::{NewTimeline, edit_history};
 use crate::restore::recovery::{self, ARCHIVE_POLL_INTERVAL, ARCHIVE_WAIT_TIMEOUT, Recovery};
 use crate::restore::source;
 use crate::support::threads::spawn_blocking_with;
+use howdah_member::dcs::Freshness;
 
 /// Proof that the restored files are beside the data directory and have been recovered to the target.
 #[derive(Debug)]
@@ -98,10 +99,33 @@ impl BackupWorker {
             });
         });
         let busy = RequestOutcome::Trouble("the cluster is being restored".to_owned());
-        match self
-            .run_while_answering(prepare(backup, settings, &task), &busy)
-            .await
-        {
+        let (context, store) = (self.context.clone(), self.store.clone());
+        let preparing = async {
+            let view = context.view.get();
+            let cluster = store
+                .load(Freshness::Latest)
+                .await
+                .context("cannot read the store")?;
+            let (data, own) = view
+                .system_id()
+                .zip(view.timeline())
+                .context("PostgreSQL is not running")?;
+            let new =
+                NewTimeline::plan(settings, &task.found, own, cluster.next_timeline(data, own))?;
+            let done = prepare(backup, settings, &task, &new).await?;
+            let taken = new.finish(&Address::of(backup, &settings.data_dir)).await?;
+            let reserve = |it: &mut Primaries| match it.timelines.insert(data.clone(), taken) {
+                last if last >= Some(taken)
+                    && last.as_ref() != cluster.primaries.timelines.get(data) =>
+                {
+                    bail!("timeline {taken} was taken during the recovery: run the command again")
+                }
+                _ => Ok(()),
+            };
+            role::change_primaries(&context, &*store, reserve).await?;
+            anyhow::Ok(done)
+        };
+        match self.run_while_answering(preparing, &busy).await {
             Ok((disabled, warnings)) => {
                 for warning in &warnings {
                     tracing::warn!("{warning}");
@@ -150,6 +174,9 @@ impl BackupWorker {
         }
         let kept_as = kept.display();
         if outcome == Some(RestartOutcome::Done) {
+            if let Err(error) = mark_first_commit(settings).await {
+                tracing::debug!("a later commit will date the restore: {error:#}");
+            }
             // Once the history is archived, every target time maps to either the restored cluster or the timeline that it has left.
             await_history(settings).await;
             let address = Address::of(backup, &settings.data_dir);
@@ -202,6 +229,11 @@ async fn mark_last_commit(settings: &Settings) -> anyhow::Result<()> {
         crate::postgres::wal::directory_of(&Replacement::Restore.staging_path(&settings.data_dir));
     let note = move || edit_history(&wal, |text| Some(timelines::with_last_commit(text, at)));
     Ok(spawn_blocking(note).await??)
+}
+
+/// Commits once on the new timeline, whose WAL then dates the restore ([`crate::repository::restore_dates`]).
+async fn mark_first_commit(settings: &Settings) -> anyhow::Result<()> {
+    Ok(archiver::mark_time(&Target::local(settings).connect().await?).await?)
 }
 
 /// Waits until the history file of the timeline that the restore began has been archived.
@@ -299,6 +331,7 @@ async fn prepare(
     backup: &Backup,
     settings: &Settings,
     task: &Task,
+    new: &NewTimeline<'_>,
 ) -> anyhow::Result<(Vec<String>, Vec<String>)> {
     let dir = Replacement::Restore.staging_path(&settings.data_dir);
     let work_dir = place(&settings.data_dir);
@@ -313,9 +346,12 @@ async fn prepare(
         work_dir: &work_dir,
         options: [&task.shared[..], &keeps_wal].concat(),
     };
-    let done = recovery
-        .run(|| Ok(Replacement::Restore.check_inside(&dir)?), finish)
-        .await?;
+    let before = || {
+        Replacement::Restore.check_inside(&dir)?;
+        new.prepare()
+            .context("write the history files of the earlier timelines")
+    };
+    let done = recovery.run(before, finish).await?;
     let wal = crate::postgres::wal::directory_of(&dir);
     // Mark the history, so that a timeline begun by this restore can be distinguished in the archive from one begun by a failover.
     spawn_blocking(move || {
@@ -325,22 +361,6 @@ async fn prepare(
     .await??;
     spawn_blocking(move || directory::remove(&work_dir, Removal::Scratch)).await??;
     Ok(done)
-}
-
-/// Replaces the newest timeline history in one step, unless `edit` returns `None`.
-fn edit_history(wal: &Path, edit: impl Fn(&str) -> Option<String>) -> std::io::Result<()> {
-    let files = fs::read_dir(wal)?.collect::<Result<Vec<_>, _>>()?;
-    let histories = files.iter().map(fs::DirEntry::path);
-    let histories = histories.filter(|path| path.extension().is_some_and(|it| it == "history"));
-    let Some(newest) = histories.max() else {
-        return Ok(());
-    };
-    if let Some(text) = edit(&fs::read_to_string(&newest)?) {
-        let edited = wal.join("history.edited");
-        let mode = fs::metadata(&newest)?.permissions().mode();
-        crate::support::durable::replace(&newest, &edited, mode, text.as_bytes())?;
-    }
-    Ok(())
 }
 
 /// Gives the member's own roles their current passwords on the scratch server.

@@ -5,27 +5,29 @@
 mod local;
 mod reading;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail};
-use howdah_member::dcs::{Dcs, Document, Expect, Freshness, Write};
+use howdah_member::dcs::Dcs;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use super::error::BackupError;
 use super::role::{self, responsibility_ended};
 use crate::clock;
-use crate::cluster::{Primaries, wire};
+use crate::cluster::Primaries;
 use crate::config::Backup;
 use crate::context::Context;
 use crate::gate::{self, Action};
 use crate::ha::decision::Data;
 use crate::inventory::Inventory;
 use crate::options::{Address, WorkDirectory};
+use crate::pgbackrest::selection::LeftOut;
 use crate::postgres::Settings;
 use crate::report::{Report, RequestOutcome};
 use crate::repository::wal_archive;
+use crate::stanza::agents::SeenAgents;
 use crate::stanza::ownership::{self, Leader, MAX_INTERVAL, Memory, Plan, Standing, Stanza};
 use crate::stanza::{Token, Trust};
 use crate::support::causes;
@@ -76,6 +78,8 @@ pub(super) fn start(
         report,
         standing: sender,
         memory: Memory::default(),
+        seen: SeenAgents::default(),
+        unrelated: BTreeSet::new(),
         primaries: None,
         repositories: Repositories::default(),
         logged: LogDedup::default(),
@@ -91,6 +95,9 @@ struct Task {
     report: watch::Sender<Arc<Report>>,
     standing: watch::Sender<Known>,
     memory: Memory,
+    seen: SeenAgents,
+    /// The repositories that the backup task has last left out.
+    unrelated: BTreeSet<u32>,
     /// The document as last read or written. The owner goes on answering claims while the store is away.
     primaries: Option<Primaries>,
     repositories: Repositories,
@@ -142,6 +149,7 @@ impl Task {
             );
             if let Some(cluster) = view.current_cluster(clock::now()) {
                 self.primaries = Some(cluster.primaries.clone());
+                self.seen.note(cluster);
             }
             if last.replace((duty.clone(), backup.clone())) != last {
                 self.repositories = Repositories::default();
@@ -149,6 +157,7 @@ impl Task {
             }
             let (inventory, checked) = check.take().unzip();
             if let Some(inventory) = inventory {
+                self.unrelated = inventory.unrelated.keys().copied().collect();
                 self.repositories.take_in(inventory);
             }
             let mut pause = None;
@@ -166,8 +175,8 @@ impl Task {
                     }
                     pause = Some(self.pause(&*view));
                 }
-                (Some(_), _) => {
-                    if let Err(error) = self.stand_by(&settings, &*view, &duty).await {
+                (Some(backup), _) => {
+                    if let Err(error) = self.stand_by(backup, &settings, &*view, &duty).await {
                         self.warn(&format!(
                             "cannot note which archived WAL is this cluster's: {}",
                             causes::line(&error)
@@ -178,13 +187,20 @@ impl Task {
             }
             drop(checked);
             let _gone = take.take().map(|reply| reply.send(outcome));
-            let trust = role::trust(&*view);
+            let basis = |it: &dyn MemberView| {
+                let fork = it.last_cluster().map(|it| it.primaries.fork.clone());
+                (role::trust(it), fork, it.system_id().cloned())
+            };
+            let has_news = |it: &dyn MemberView| {
+                it.last_cluster().inspect(|cluster| self.seen.note(cluster));
+                Duty::of(it) != duty || basis(it) != basis(&*view)
+            };
             tokio::select! {
                 biased;
                 Some(request) = checks.recv() => check = Some(request),
                 Some(request) = takes.recv() => take = Some(request),
                 changed = self.backup_config.changed() => if changed.is_err() { return },
-                changed = self.context.view.wait_for(|it| Duty::of(it) != duty || role::trust(it) != trust || it.system_id() != view.system_id()) => {
+                changed = self.context.view.wait_for(has_news) => {
                     if changed.is_err() {
                         return;
                     }
@@ -219,15 +235,22 @@ impl Task {
 
     async fn stand_by(
         &mut self,
+        backup: &Backup,
         settings: &Settings,
         view: &dyn MemberView,
         duty: &Duty,
     ) -> anyhow::Result<()> {
         if *duty == Duty::Follow {
-            self.memory.note_following();
+            self.memory = Memory::default();
             for name in [gate::RUNNING, gate::STOPPED] {
                 local::set(settings, name, None).await?;
             }
+            // A standby archives too with `archive_mode = always`.
+            let left_out = LeftOut {
+                unrelated: self.unrelated.clone(),
+                ..LeftOut::default()
+            };
+            local::leave_out(&Address::of(backup, &settings.data_dir), settings, left_out).await?;
         }
         if *duty == Duty::LeadStandbys {
             self.memory = Memory::default();
@@ -257,6 +280,10 @@ impl Task {
     ) -> Result<(), String> {
         let address = Address::of(backup, &settings.data_dir);
         let leading = async {
+            // A repository that hangs must not keep this WAL on the disk.
+            if self.has_dropped_wal() {
+                local::set_action(settings, Some(&Action::Discard), timeline).await?;
+            }
             let plan = self
                 .judge(&address, settings, (system_id, timeline), is_told)
                 .await?;
@@ -266,10 +293,19 @@ impl Task {
                 (Standing::Owner | Standing::Forked, _) => {
                     Some(Action::Archive(plan.barred.clone()))
                 }
+                (Standing::Copy, Some(refusal))
+                    if self.primaries.as_ref().is_some_and(Primaries::keeps_wal) =>
+                {
+                    Some(Action::Hold(refusal.clone()))
+                }
                 (Standing::Copy | Standing::Unrelated { .. }, _) => Some(Action::Discard),
+                _ if self.has_dropped_wal() => Some(Action::Discard),
                 (_, refusal) => refusal.clone().map(Action::Hold),
             };
             bar_standby(settings, &plan.identity.trust, Some(system_id)).await?;
+            if !plan.owned.is_empty() {
+                local::leave_out(&address, settings, self.repositories.left_out(&plan)).await?;
+            }
             local::set_action(settings, action.as_ref(), timeline).await?;
             if plan.standing == Standing::Owner {
                 self.repositories.supply_histories(settings).await?;
@@ -318,6 +354,15 @@ impl Task {
         refusal.filter(|_| !is_owner).map_or(Ok(()), Err)
     }
 
+    /// Whether this is a copy that has given up its WAL, and has no stanza for it.
+    fn has_dropped_wal(&self) -> bool {
+        let copy = self
+            .primaries
+            .as_ref()
+            .and_then(Primaries::copy_without_stanza);
+        copy.is_some_and(|it| it.has_dropped_wal)
+    }
+
     /// Decides, and writes what the plan says to the store and the repositories.
     async fn judge(
         &mut self,
@@ -350,6 +395,9 @@ impl Task {
                 system_id,
                 wal: &wal,
                 disk,
+                instance: view.instance(),
+                seen: &self.seen,
+                unrelated: self.repositories.unrelated().into_values().collect(),
                 interval: interval(&*view),
                 random: Token(rand::random()),
                 read_at,
@@ -425,37 +473,15 @@ impl Task {
 
     /// Changes `primaries`, if the store's latest state has this member as the leader.
     async fn change_store(&mut self, change: impl Fn(&mut Primaries)) -> anyhow::Result<()> {
-        let cluster = self
-            .store
-            .load(Freshness::Latest)
-            .await
-            .context("cannot read the store")?;
-        if cluster
-            .leader
-            .is_none_or(|it| it.name != *self.context.view.get().name())
-        {
-            bail!("this member is no longer the leader");
-        }
         let run = |it: &Primaries| it.fork.as_ref().map(|it| it.id.clone());
-        if self.primaries.as_ref().and_then(run) != run(&cluster.primaries) {
-            bail!("the cluster has just continued alone");
-        }
-        let mut primaries = cluster.primaries.clone();
-        change(&mut primaries);
-        if primaries != cluster.primaries {
-            let (text, expect) = (
-                wire::primaries_text(&primaries),
-                Expect::unchanged(primaries.revision),
-            );
-            if !matches!(
-                self.store.put(Document::Primaries, &text, expect).await,
-                Write::Done(_)
-            ) {
-                bail!("the store has not taken this cluster's name for the stanza");
+        let checked = |it: &mut Primaries| {
+            if self.primaries.as_ref().and_then(run) != run(it) {
+                bail!("the cluster has just continued alone");
             }
-            self.context.host.wake();
-        }
-        self.primaries = Some(primaries);
+            change(it);
+            Ok(())
+        };
+        self.primaries = Some(role::change_primaries(&self.context, &*self.store, checked).await?);
         Ok(())
     }
 

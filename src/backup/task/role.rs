@@ -1,6 +1,11 @@
 //! Which member does what for the backups, and when that changes.
 
+use anyhow::{Context as _, bail};
+use howdah_member::dcs::{Dcs, Document, Expect, Freshness, Write};
+
 use crate::clock;
+use crate::cluster::{Primaries, wire};
+use crate::context::Context;
 use crate::repository::scan::ClusterFacts;
 use crate::stanza::{Trust, ownership};
 use crate::types::{Moment, PgState, Timeline};
@@ -32,6 +37,7 @@ pub fn trust(view: &dyn MemberView) -> Option<Trust> {
 pub(super) fn cluster_facts(view: &dyn MemberView) -> ClusterFacts {
     ClusterFacts {
         system_id: view.system_id().cloned(),
+        predecessor: None,
         timeline: primary_timeline(view),
         unarchived: (view.current_cluster(clock::now()))
             .and_then(|it| it.status.unarchived.clone()),
@@ -76,4 +82,38 @@ pub(super) async fn responsibility_ended(mut view: ViewReceiver) {
             () = tokio::time::sleep(now.until(until)) => {}
         }
     }
+}
+
+/// Changes `primaries`, if the store's latest state has this member as the leader. Returns the new document.
+pub(super) async fn change_primaries(
+    context: &Context,
+    store: &dyn Dcs,
+    change: impl FnOnce(&mut Primaries) -> anyhow::Result<()>,
+) -> anyhow::Result<Primaries> {
+    let cluster = store
+        .load(Freshness::Latest)
+        .await
+        .context("cannot read the store")?;
+    if cluster
+        .leader
+        .is_none_or(|it| it.name != *context.view.get().name())
+    {
+        bail!("this member is no longer the leader");
+    }
+    let mut primaries = cluster.primaries.clone();
+    change(&mut primaries)?;
+    if primaries != cluster.primaries {
+        let (text, expect) = (
+            wire::primaries_text(&primaries),
+            Expect::unchanged(primaries.revision),
+        );
+        if !matches!(
+            store.put(Document::Primaries, &text, expect).await,
+            Write::Done(_)
+        ) {
+            bail!("the store has not confirmed the leader's write");
+        }
+        context.host.wake();
+    }
+    Ok(primaries)
 }

@@ -166,6 +166,7 @@ mod tests {
             ..Part::default()
         };
         let ours = Inventory {
+            unrelated: Default::default(),
             repositories: vec![Repository {
                 parts: vec![part],
                 ..Repository::default()

@@ -63,16 +63,28 @@ pub(super) fn expires_singly(there: &Repository) -> bool {
 /// Expires all but the last `kept` full backups and those that are exempt.
 pub(super) async fn expire(
     address: &Address,
-    repository: u32,
+    before: &Repository,
     kept: u32,
 ) -> Result<(), ProgramError> {
-    let inventory = pgbackrest::info(address).await?;
-    let there = inventory
+    let (mut inventory, repository) = (pgbackrest::info(address).await?, before.number);
+    let mut there = inventory
         .repositories
-        .iter()
+        .iter_mut()
         .find(|it| it.number == repository);
+    // No annotation shows what is exempt as the cluster's misnumbered past.
+    let mut wal_of = kept;
+    for made in there
+        .iter_mut()
+        .flat_map(|it| &mut it.parts)
+        .flat_map(|it| &mut it.backups)
+    {
+        let mut strays = before.parts.iter().flat_map(|it| &it.strays);
+        if !made.is_kept && strays.any(|it| it.is_kept && it.label == made.label) {
+            (made.is_kept, wal_of) = (true, pgbackrest::KEEP_ALL);
+        }
+    }
     match there.and_then(|there| planning::expired(there, kept)) {
-        Some(expired) => pgbackrest::expire(address, repository, &expired, kept).await,
+        Some(expired) => pgbackrest::expire(address, repository, &expired, wal_of).await,
         None => Ok(()),
     }
 }

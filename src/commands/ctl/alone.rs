@@ -55,7 +55,9 @@ impl Session<'_> {
         let (stored, cluster) = disk.peek(keys.prefix()).map_err(|cause| {
             Failure::Error(format!("cannot read this member's Raft directory: {cause}"))
         })?;
-        if arguments.replaces && cluster.is_copy() && self.replace_original(&arguments).await? {
+        let is_presumed = (cluster.primaries.fork.as_ref()).is_some_and(|it| it.is_presumed);
+        let settles = arguments.replaces || (arguments.copy && is_presumed);
+        if settles && cluster.is_copy() && self.settle_copy(&arguments).await? {
             return Ok(());
         }
         let has_data = directory::major_version(&config.postgresql.data_dir).is_some();
@@ -70,7 +72,7 @@ impl Session<'_> {
                 if (has_data || cluster.system_id().is_some())
                     && !disk.shares_host_with(&it.voters).await =>
             {
-                Intent::Copy
+                Intent::PresumedCopy
             }
             Some(_) | None => Intent::Survive,
         };
@@ -82,7 +84,7 @@ impl Session<'_> {
             Some(WalEnd::Pending | WalEnd::Unknown) | None => String::new(),
         };
         self.screen.line(&match intent {
-            Intent::Copy => describe_copy(&position, dynamic.as_ref()),
+            Intent::Copy | Intent::PresumedCopy => describe_copy(&position, dynamic.as_ref()),
             _ if !has_data => "No member has a database. The store will continue with this member as its only voter.".to_owned(),
             Intent::Survive | Intent::Replace => format!(
                 "The cluster will continue with this member's data{position}, and keeps its settings.\n\
@@ -92,6 +94,11 @@ impl Session<'_> {
                  For a drill or for staging, use --copy instead."
             ),
         })?;
+        if intent == Intent::PresumedCopy {
+            self.screen.line(
+                "Until you pass --replaces or --copy, it keeps the WAL that it does not archive, up to a tenth of the volume.",
+            )?;
+        }
         if intent == Intent::Survive && cluster.is_copy() {
             self.screen.line(
                 "This cluster was made as a copy, and stays one unless you pass --replaces.",
@@ -99,7 +106,7 @@ impl Session<'_> {
         }
         if !arguments.force {
             let question = match intent {
-                Intent::Copy => "Make this member a copy?",
+                Intent::Copy | Intent::PresumedCopy => "Make this member a copy?",
                 Intent::Survive | Intent::Replace => "Are the other members lost for good?",
             };
             self.screen.confirm_or(question, "Nothing was changed")?;
@@ -117,8 +124,8 @@ impl Session<'_> {
         })
     }
 
-    /// Turns a running copy into the original's successor. Returns `false` if its store does not answer.
-    async fn replace_original(&mut self, arguments: &ContinueAlone) -> Result<bool, Failure> {
+    /// Turns a running copy into the original's successor, or confirms that it is a copy. Returns `false` if its store does not answer.
+    async fn settle_copy(&mut self, arguments: &ContinueAlone) -> Result<bool, Failure> {
         let (cluster, group) = (None, None);
         let store = self
             .open_default(&ClusterArgument { cluster, group })
@@ -127,16 +134,32 @@ impl Session<'_> {
         let Ok(mut cluster) = store.load(Freshness::Latest).await else {
             return Ok(false);
         };
-        self.screen.line(
-            "This copy will take the original's place, and keeps its members. It resumes the original's subscriptions, pg_cron jobs, archiving \
-             and backups. If the original still runs, both do all of that.",
-        )?;
+        let (effect, question) = match arguments.replaces {
+            true => (
+                "This copy will take the original's place, and keeps its members. It resumes the original's subscriptions, pg_cron jobs, archiving \
+                 and backups. If the original still runs, both do all of that.",
+                "Is the original lost for good?",
+            ),
+            false => (
+                "This cluster will stay a copy, and discards the WAL that it has kept for the original's archive.",
+                "Is this a copy?",
+            ),
+        };
+        self.screen.line(effect)?;
         if !arguments.force {
-            self.screen
-                .confirm_or("Is the original lost for good?", "Nothing was changed")?;
+            self.screen.confirm_or(question, "Nothing was changed")?;
         }
+        let outcome = match (arguments.replaces, cluster.primaries.keeps_wal()) {
+            (true, true) => {
+                "This cluster has taken the original's place, and archives the WAL that it has kept."
+            }
+            (true, false) => {
+                "This cluster has taken the original's place. Take a backup, because the archive may lack the WAL that it wrote as a copy."
+            }
+            (false, _) => "This cluster is a copy.",
+        };
         let mut writes = Vec::new();
-        if let Some(mut config) = cluster.config
+        if let Some(mut config) = cluster.config.filter(|_| arguments.replaces)
             && config.data.shift_remove(inherited::KEY).is_some()
         {
             writes.push((
@@ -147,7 +170,10 @@ impl Session<'_> {
         }
         // The kind changes last, so that an interrupted command can be repeated.
         if let Some(fork) = &mut cluster.primaries.fork {
-            fork.kind = ForkKind::Successor;
+            match arguments.replaces {
+                true => fork.kind = ForkKind::Successor,
+                false => (fork.is_presumed, fork.has_dropped_wal) = (false, true),
+            }
         }
         writes.push((
             Document::Primaries,
@@ -164,7 +190,7 @@ impl Session<'_> {
                 return error("the store has not confirmed the change; run the command again");
             }
         }
-        self.screen.line("This cluster has taken the original's place. Take a backup, because the archive may lack the WAL that it wrote as a copy.")?;
+        self.screen.line(outcome)?;
         Ok(true)
     }
 }
@@ -194,8 +220,9 @@ fn changed_configuration(
     match intent {
         Intent::Survive => return None,
         Intent::Replace => drop(dynamic.shift_remove(inherited::KEY)?),
-        Intent::Copy => {
+        Intent::Copy | Intent::PresumedCopy => {
             Inherited::list_all(config, &mut dynamic);
+            inherited::keep_wal(&mut dynamic, intent == Intent::PresumedCopy);
             // Nobody would start the server of a paused cluster.
             dynamic.shift_remove("pause");
         }

@@ -540,7 +540,13 @@ fn remarks(reported: &Backups) -> Vec<String> {
             Some(reason) => format!("The trial restore on {at} failed: {reason}"),
         });
     }
-    lines.extend(reported.warnings.iter().map(warning));
+    lines.extend(
+        reported
+            .left_out
+            .iter()
+            .chain(&reported.warnings)
+            .map(warning),
+    );
     if let Some(trouble) = &reported.trouble {
         lines.push(format!("Trouble: {trouble}"));
     }

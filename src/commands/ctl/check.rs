@@ -75,6 +75,7 @@ impl Session<'_> {
             .into_iter()
             .chain(voters)
             .chain(findings::of_slots(&view.cluster))
+            .chain(findings::of_presumed_copy(&view.cluster))
             .chain(backups);
         found.extend(of_cluster.map(|finding| (finding, Vec::new())));
         if arguments.format == Format::Pretty {

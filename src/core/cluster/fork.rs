@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use super::stanza::Trust;
 use super::{Cluster, Primaries, Status};
 use crate::types::{SystemId, Timeline};
 
@@ -11,6 +12,10 @@ pub struct Fork {
     /// Random text that is new at each run of the command.
     pub id: String,
     pub kind: ForkKind,
+    /// Only its hosts' names have made the cluster a copy, and no operator has confirmed that.
+    pub is_presumed: bool,
+    /// It has given up the WAL that it had kept as a presumed copy.
+    pub has_dropped_wal: bool,
     /// The data, and the highest timeline that the old store knew. Other hosts may still write on that one or an earlier one.
     pub after: Option<(SystemId, Timeline)>,
     /// The identities of the stores that this one was made as a copy of. It replaces them if it is a successor nevertheless.
@@ -45,15 +50,51 @@ pub enum Intent {
     #[default]
     Survive,
     Copy,
+    /// Probably a copy, because no host has one of the original's names.
+    PresumedCopy,
     /// To take the original's place, whatever the hosts are called.
     Replace,
+}
+
+impl Intent {
+    #[must_use]
+    pub fn is_copy(self) -> bool {
+        matches!(self, Intent::Copy | Intent::PresumedCopy)
+    }
+}
+
+impl Primaries {
+    /// See [`Cluster::is_copy`].
+    #[must_use]
+    pub fn is_copy(&self) -> bool {
+        (self.fork.as_ref()).is_some_and(|it| it.kind == ForkKind::Copy)
+    }
+
+    /// The fork of a copy that has no stanza of its own.
+    #[must_use]
+    pub fn copy_without_stanza(&self) -> Option<&Fork> {
+        let has_none = (self.stanza.as_ref()).is_none_or(|it| it.trust == Trust::Nothing);
+        self.fork.as_ref().filter(|_| self.is_copy() && has_none)
+    }
+
+    /// The fork of a cluster that archives nothing because it is taken for a copy, although it may be the original.
+    #[must_use]
+    pub fn presumed_copy(&self) -> Option<&Fork> {
+        self.copy_without_stanza().filter(|it| it.is_presumed)
+    }
+
+    /// Whether a presumed copy still keeps its WAL for the original's archive.
+    #[must_use]
+    pub fn keeps_wal(&self) -> bool {
+        self.presumed_copy().is_some_and(|it| !it.has_dropped_wal)
+    }
 }
 
 impl Cluster {
     /// Whether `continue-alone` has made this cluster as a copy of one that may still run.
     #[must_use]
     pub fn is_copy(&self) -> bool {
-        (self.primaries.fork.as_ref()).is_some_and(|it| it.kind == ForkKind::Copy)
+        self.primaries.is_copy()
     }
 
     /// Whether servers must run without subscriptions and scheduled jobs, because the original's are still enabled in the data.
@@ -67,7 +108,7 @@ impl Cluster {
     #[must_use]
     pub fn forked(&self, id: String, intent: Intent, ancestors: &[String]) -> (Primaries, Status) {
         let kind = match intent {
-            Intent::Copy => ForkKind::Copy,
+            Intent::Copy | Intent::PresumedCopy => ForkKind::Copy,
             Intent::Survive if self.is_copy() => ForkKind::Copy,
             Intent::Survive | Intent::Replace => ForkKind::Successor,
         };
@@ -83,7 +124,9 @@ impl Cluster {
             ..self.primaries.fork.clone().unwrap_or_default()
         };
         let mut primaries = self.primaries.clone();
-        if intent == Intent::Copy {
+        fork.has_dropped_wal &= self.primaries.copy_without_stanza().is_some();
+        if intent.is_copy() {
+            fork.is_presumed = intent == Intent::PresumedCopy;
             // A copy must neither wait for the original's primary nor ask it to stop.
             primaries.unleased.clear();
             primaries.stanza = None;

@@ -197,6 +197,15 @@ impl Branch {
                 next.add(Foreign::whole(theirs));
             }
         }
+        // An operator has restored this cluster in place from these timelines. The archive has the very WAL that was replayed.
+        let is_adopted = |other: Timeline| {
+            !is_heir
+                && other < timeline
+                && last.is_some_and(|it| !it.lineage.has(other) && !it.leads_to(lineage))
+                && (listing.histories.get(&other)).is_some_and(|it| lineage.shares(it, other))
+        };
+        next.foreign
+            .retain(|it| !(it.is_whole() && is_adopted(it.timeline())));
         let recorded = last.map(|it| it.lineage.timeline());
         for &other in &listing.timelines {
             let is_unseen = match is_heir || last.is_none() {

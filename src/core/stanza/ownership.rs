@@ -1,18 +1,19 @@
 //! Decides whether a primary may write to its stanza.
 //!
 //! A repository has no locks, and a copy of a cluster has everything that the original has. What tells them apart is that the original still runs.
-//! So a leader goes on at once only if it has seen its predecessor's end. Any other adds a *claim* to the record and waits. An owner that runs
+//! So a leader goes on at once only if it has seen the recorded leader's end. Any other adds a *claim* to the record and waits. An owner that runs
 //! refuses the claim for good. If none does, a claimant that continues the recorded history takes the stanza.
 
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use super::agents::SeenAgents;
 use super::branch::{Branch, Foreign, Listing, OwnWal};
 use super::{Holder, Identity, Owner, Previous, Record, Token, Trust};
-use crate::cluster::{ForkKind, Primaries};
+use crate::cluster::Primaries;
 use crate::types::{MemberName, Moment, SystemId, Timeline, WallTime};
 
 /// The longest time between two readings of the record by its owner.
@@ -31,6 +32,11 @@ pub struct Leader<'a> {
     pub wal: &'a OwnWal,
     /// See [`Holder::disk`].
     pub disk: Token,
+    /// See [`Holder::instance`].
+    pub instance: &'a str,
+    pub seen: &'a SeenAgents,
+    /// See [`Record::unrelated`].
+    pub unrelated: Vec<SystemId>,
     /// See [`Record::interval`].
     pub interval: Duration,
     /// A number that has not been used.
@@ -59,13 +65,11 @@ pub enum Contents {
     Archive(Listing),
 }
 
-/// What a member remembers until its agent ends.
+/// What a leader remembers until it follows another, or its agent ends.
 #[derive(Debug, Clone, Default)]
 pub struct Memory {
     /// The identity under which it leads. The store loses that when it is wiped, or when an older release writes to it.
     identity: Option<Identity>,
-    /// It has been the owner's leader, or has streamed from its predecessor.
-    is_continuous: bool,
     /// Since when each repository has shown this cluster's claim.
     claimed: BTreeMap<u32, Moment>,
     /// Whom each repository's record has last named, in case it is damaged or deleted.
@@ -85,9 +89,9 @@ pub enum Standing {
     Claiming { until: Moment },
     /// It keeps its WAL until an operator has decided. `leader` is the owner's.
     Contested { leader: String, has_answered: bool },
-    /// It is a copy of the owner, and discards its WAL.
+    /// It is a copy of the owner, and discards its WAL unless that [is only presumed](Primaries::keeps_wal).
     Copy,
-    /// The repository will never accept its WAL, which it discards.
+    /// No repository will ever accept its WAL, which it discards.
     Unrelated { repository: u32, theirs: SystemId },
 }
 
@@ -104,6 +108,8 @@ pub struct Plan {
     pub records: BTreeMap<u32, Record>,
     /// The segments that must not go to the archive.
     pub barred: Vec<Foreign>,
+    /// The repositories whose archive is this cluster's.
+    pub owned: BTreeSet<u32>,
     pub standing: Standing,
 }
 
@@ -115,18 +121,9 @@ enum Right {
 }
 
 impl Memory {
-    /// Notes that this member streams from another leader.
-    pub fn note_following(&mut self) {
-        *self = Memory {
-            is_continuous: true,
-            ..Memory::default()
-        };
-    }
-
     /// Notes that the store has the plan's identity.
     pub fn note(&mut self, plan: &Plan) {
         self.identity = Some(plan.identity.clone());
-        self.is_continuous |= plan.standing.is_owner();
     }
 }
 
@@ -179,10 +176,6 @@ impl Stanza {
     }
 }
 
-fn is_copy(primaries: &Primaries) -> bool {
-    (primaries.fork.as_ref()).is_some_and(|it| it.kind == ForkKind::Copy)
-}
-
 fn is_of_store(identity: &Identity, primaries: &Primaries) -> bool {
     (primaries.fork.as_ref()).is_none_or(|it| identity.fork.as_ref() == Some(&it.id))
 }
@@ -192,7 +185,7 @@ fn is_of_store(identity: &Identity, primaries: &Primaries) -> bool {
 pub fn trust(primaries: &Primaries) -> Trust {
     match &primaries.stanza {
         Some(identity) => identity.trust.clone(),
-        None if is_copy(primaries) => Trust::Nothing,
+        None if primaries.is_copy() => Trust::Nothing,
         None => Trust::All,
     }
 }
@@ -237,6 +230,8 @@ pub fn decide(leader: &Leader<'_>, stanzas: &BTreeMap<u32, Stanza>, memory: &mut
     let timelines = barred.iter().map(Foreign::timeline);
     identity.trust = match standing {
         Standing::Claiming { .. } => identity.trust,
+        // The original's stanza looks absent until its share is mounted.
+        Standing::Unprepared if leader.primaries.is_copy() => identity.trust,
         Standing::Contested { .. } | Standing::Copy | Standing::Unrelated { .. } => Trust::Nothing,
         Standing::Owner | Standing::Unprepared | Standing::Forked => {
             let shared = timelines
@@ -258,8 +253,12 @@ pub fn decide(leader: &Leader<'_>, stanzas: &BTreeMap<u32, Stanza>, memory: &mut
     records.retain(|number, record| {
         stanzas[number].record.as_ref() != Some(record) && !is_doubtful(number)
     });
+    let owned = stanzas
+        .iter()
+        .filter(|(_, it)| standing.is_owner() && it.listing().is_some());
     Plan {
         identity,
+        owned: owned.map(|(number, _)| *number).collect(),
         taken: timelines.max(),
         needs_confirmation,
         records,
@@ -287,7 +286,9 @@ fn identity(leader: &Leader<'_>, stanzas: &BTreeMap<u32, Stanza>, memory: &Memor
         holder
             .filter(|it| it.owner == identity.owner)
             .is_some_and(|holder| {
-                !(memory.is_continuous || holder.disk == leader.disk)
+                let is_succeeded = |it: &str| it == leader.instance || leader.seen.contains(it);
+                !(holder.instance.as_deref().is_some_and(is_succeeded)
+                    || holder.disk == leader.disk)
                     || stanza
                         .branch()
                         .is_some_and(|it| it.is_beyond(&leader.wal.layout.lineage))
@@ -329,7 +330,7 @@ fn right(
     // A copy may have a stanza of its own, which its survivor claims like any other.
     let was_own = (stanza.record.as_ref())
         .is_some_and(|it| Some(it.holder.owner.family) == identity.succeeds);
-    if is_copy(leader.primaries) && !is_family && !was_own {
+    if leader.primaries.is_copy() && !is_family && !was_own {
         return Right::Lacks(Standing::Copy);
     }
     let Some(holder) = memory.holders.get(&repository).filter(|it| it.owner != me) else {
@@ -387,10 +388,10 @@ fn was_replaced(leader: &Leader<'_>, me: Owner, record: &Record) -> bool {
         })
 }
 
-fn list(tokens: &mut Vec<Token>, token: Token) {
-    if !tokens.contains(&token) {
-        tokens.push(token);
-        tokens.drain(..tokens.len().saturating_sub(MAX_LISTED));
+fn list<T: PartialEq>(all: &mut Vec<T>, item: T) {
+    if !all.contains(&item) {
+        all.push(item);
+        all.drain(..all.len().saturating_sub(MAX_LISTED));
     }
 }
 
@@ -415,6 +416,7 @@ fn as_owner(leader: &Leader<'_>, me: Owner, stanza: &Stanza) -> Option<Record> {
         owner: me,
         leader: leader.name.to_string(),
         disk: leader.disk,
+        instance: Some(leader.instance.to_owned()),
     };
     let mut record = stanza.record.clone().unwrap_or_else(|| Record {
         holder: holder.clone(),
@@ -423,10 +425,14 @@ fn as_owner(leader: &Leader<'_>, me: Owner, stanza: &Stanza) -> Option<Record> {
         refused: Vec::new(),
         previous: None,
         branches: BTreeMap::new(),
+        unrelated: Vec::new(),
     });
     let last = std::mem::replace(&mut record.holder, holder);
     let is_heir = last.owner.family != me.family;
     record.interval = leader.interval;
+    for theirs in &leader.unrelated {
+        list(&mut record.unrelated, theirs.clone());
+    }
     for claim in std::mem::take(&mut record.claims) {
         list(&mut record.refused, claim);
     }

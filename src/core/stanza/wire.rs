@@ -18,6 +18,7 @@ fn holder(value: &Value) -> Option<Holder> {
         owner: owner(value)?,
         leader: value["leader"].as_str()?.replace(char::is_control, " "),
         disk: token(&value["disk"])?,
+        instance: value["instance"].as_str().map(str::to_owned),
     })
 }
 
@@ -25,6 +26,7 @@ fn holder_value(holder: &Holder) -> Value {
     let mut value = owner_value(&holder.owner);
     value["leader"] = holder.leader.as_str().into();
     value["disk"] = token_value(&holder.disk);
+    value["instance"] = holder.instance.as_deref().into();
     value
 }
 
@@ -66,6 +68,7 @@ pub fn parse_record(text: &str) -> Option<Record> {
         interval: Duration::from_secs(value["interval"].as_u64()?),
         claims: all(&value["claims"], token)?,
         refused: all(&value["refused"], token)?,
+        unrelated: all(&value["unrelated"], |it| it.as_str()?.parse().ok()).unwrap_or_default(),
         previous: holder(previous).map(|holder| Previous {
             holder,
             end: (previous["archive"].as_str().map(str::to_owned))
@@ -95,6 +98,7 @@ pub fn record_text(record: &Record) -> String {
         "claims": record.claims.iter().map(token_value).collect::<Value>(),
         "refused": record.refused.iter().map(token_value).collect::<Value>(),
         "previous": previous,
+        "unrelated": record.unrelated.iter().map(|it| it.as_str()).collect::<Value>(),
         "archives": archives.collect::<Map<_, _>>(),
     });
     format!("{value}\n")

@@ -147,7 +147,8 @@ impl Effective {
                     .get("archive_command")
                     .is_none_or(str::is_empty)
                 {
-                    self.parameters.set("archive_command", "true");
+                    self.parameters
+                        .set("archive_command", inherited.substitute());
                 }
             }
         }

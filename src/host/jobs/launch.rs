@@ -395,7 +395,7 @@ impl JobContext {
         reporter.send_if_modified(|report| !std::mem::replace(&mut report.is_prepared, true));
         let exchanged = match data {
             Data::Present => Ok(()),
-            Data::Restored => self.take_restored_files(),
+            Data::Restored => self.take_restored_files().await,
             Data::Upgraded => self.upgrade().await,
             Data::OnNewTimeline => self.turn_into_standby().await,
         };

@@ -8,6 +8,7 @@ use serde_json::{Map, Value};
 
 use super::JobContext;
 use crate::backup::restore::new_cluster::{self, NewCluster, Recovered, Restored};
+use crate::backup::restore::undo;
 use crate::config::dynamic::{self, Dynamic};
 use crate::config::restore::Restore;
 use crate::ha::observation::JobEnd;
@@ -29,7 +30,8 @@ pub(super) enum DataOrigin<'a> {
 impl JobContext {
     /// Replaces the data directory with the files that were restored beside it. The current dynamic configuration is copied over, because a member
     /// that starts without its store relies on it.
-    pub(super) fn take_restored_files(&self) -> anyhow::Result<()> {
+    pub(super) async fn take_restored_files(&self) -> anyhow::Result<()> {
+        undo::note_end(self.settings()).await?;
         // Without the lease, another leader continues with the full history, and this member must follow it with its present data.
         if self.clearance.has_lost_lease() {
             bail!("the leader key is not ours any more; the restored files are not used");

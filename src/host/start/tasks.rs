@@ -61,6 +61,10 @@ pub(super) async fn start(
         spawn_local(tasks::replication_role::provide(context.clone()));
     }
     spawn_local(tasks::copy::switch_effects(context.clone(), store.clone()));
+    spawn_local(tasks::presumed_copy::limit_wal(
+        context.clone(),
+        store.clone(),
+    ));
     spawn_local(crate::clients::router::loopback::confirm_reloads(
         Arc::new(config.clone()),
         context.settings.clone(),

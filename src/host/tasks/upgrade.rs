@@ -142,14 +142,17 @@ impl UpgradeWorker {
             "upgrading the cluster to PostgreSQL {}: writes are briefly unavailable",
             to.major()
         );
-        let context = self.context.clone();
+        let (context, report) = (self.context.clone(), self.report.clone());
         let upgrading = async {
             if backup {
                 backup::make(&context.view).await.map_err(|reason| {
                     format!("the backup before the upgrade failed (--no-backup skips it): {reason}")
                 })?;
             }
-            let without = upgrade_now(&context, to).await?;
+            update_report(&report, |it| it.awaits_archive = true);
+            let upgraded = upgrade_now(&context, to).await;
+            update_report(&report, |it| it.awaits_archive = false);
+            let without = upgraded?;
             let settings = context.settings();
             Ok::<_, String>((without, finish::update_extensions(&settings).await))
         };

@@ -19,7 +19,7 @@ pub(crate) const LIMIT_FILE: &str = "howdah.newest_history";
 #[must_use]
 pub fn limited(restore_command: &str) -> String {
     format!(
-        r#"trap '[ $? -le 125 ] || exit 1' EXIT; case %f in *.history) if [ -r {LIMIT_FILE} ] && read -r newest <{LIMIT_FILE} && [ %f ">" "$newest" ]; then exit 1; fi;; esac; {restore_command}"#
+        r#"trap '[ $? -le 125 ] || exit 1' EXIT; case %f in *.history) if [ -r {LIMIT_FILE} ] && read -r newest <{LIMIT_FILE} && (LC_ALL=C; [ %f ">" "$newest" ]); then exit 1; fi;; esac; {restore_command}"#
     )
 }
 

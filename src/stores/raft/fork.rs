@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::state::{Change, REPLACED_PREFIX, Record, State};
-use crate::cluster::{Cluster, ForkKind, Initialize, Intent, wire};
+use crate::cluster::{Cluster, ForkKind, Initialize, wire};
 use crate::member_state::StoreCopy;
 use crate::types::Revision;
 use crate::{AloneRequest, Document};
@@ -59,7 +59,7 @@ impl State {
         let mut ancestors = ancestry(&self.records).replaces;
         ancestors.extend(self.identity.replace(identity.to_owned()));
         let mut changes = Vec::new();
-        if request.intent != Intent::Copy {
+        if !request.intent.is_copy() {
             changes.extend(
                 (ancestors.iter())
                     .map(|it| Change::permanent(format!("{REPLACED_PREFIX}{it}"), "")),

@@ -262,6 +262,22 @@ pub fn of_slots(cluster: &Cluster) -> Vec<Finding> {
     lost.map(of_slot).collect()
 }
 
+/// The finding about a cluster that only its hosts' names have made a copy.
+#[must_use]
+pub fn of_presumed_copy(cluster: &Cluster) -> Option<Finding> {
+    let wal = match cluster.primaries.presumed_copy()?.has_dropped_wal {
+        true => "It has discarded its WAL",
+        false => "It keeps its WAL, up to a tenth of the volume",
+    };
+    Some(finding(
+        "presumed-copy",
+        format!(
+            "nothing is backed up to the original's archive, because continue-alone has taken this cluster for a copy by its hosts' names. {wal}"
+        ),
+        "If this is the original, run `patronictl continue-alone --replaces`. If it is a copy, run `patronictl continue-alone --copy`.",
+    ))
+}
+
 /// The finding about the number of members.
 #[must_use]
 pub fn of_members(count: usize) -> Option<Finding> {
@@ -355,6 +371,13 @@ pub fn of_backups(report: Option<&Backups>) -> Vec<Finding> {
             "backup",
             "there is no backup yet",
             "Run `patronictl backup now`.",
+        ));
+    }
+    for text in &report.left_out {
+        found.push(finding(
+            "backup",
+            text,
+            "Give that repository another path, or move the other cluster's stanza out of it. Then run `patronictl backup now`.",
         ));
     }
     for Gap { text, .. } in report.gaps.iter().filter(|it| it.needs_backup) {

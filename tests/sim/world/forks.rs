@@ -31,7 +31,7 @@ impl World {
             ..StoreCopy::default()
         };
         match intent {
-            Intent::Copy => store.about.copied_from = ancestors,
+            Intent::Copy | Intent::PresumedCopy => store.about.copied_from = ancestors,
             Intent::Survive | Intent::Replace => store.about.replaces = ancestors,
         }
         store.notes.served_at = Some(self.nodes[node].clock.wall(self.now));

@@ -11,6 +11,7 @@ use sha2::{Digest as _, Sha256};
 
 use crate::gate::{self, Action};
 use crate::options::{Address, WorkDirectory};
+use crate::pgbackrest::selection::LeftOut;
 use crate::pgbackrest::{self, ProgramError};
 use crate::postgres::sql::Target;
 use crate::postgres::wal::content::LocalWal;
@@ -69,21 +70,29 @@ pub(super) async fn set_action(
     set(settings, gate::STOPPED, text).await.map(drop)
 }
 
-/// Has the archiver fail with this reason instead of waiting. What the leader leaves on this timeline may be archived once it follows another.
+/// Tells the archiver which repositories get no WAL.
+pub(super) async fn leave_out(
+    address: &Address,
+    settings: &Settings,
+    left_out: LeftOut,
+) -> io::Result<()> {
+    let text = spawn_blocking_with(address, move |it| left_out.text(it)).await?;
+    match set(settings, gate::SELECTION, text).await? {
+        true => wake(settings).await,
+        false => Ok(()),
+    }
+}
+
+/// Has the archiver fail with this reason instead of waiting. This server may be a copy, so it does not archive once it has stopped either. Its
+/// successor has custody of that WAL.
 pub(super) async fn hold_unless_decided(
     settings: &Settings,
     reason: &str,
     timeline: Timeline,
 ) -> io::Result<()> {
     let work = WorkDirectory::of(&settings.data_dir);
-    let actions = [
-        (gate::RUNNING, Action::Hold(reason.to_owned())),
-        (gate::STOPPED, Action::Archive(Vec::new())),
-    ];
-    for (name, action) in actions {
-        if !tokio::fs::try_exists(work.dir().join(name)).await? {
-            set(settings, name, Some(action.text(timeline))).await?;
-        }
+    if !tokio::fs::try_exists(work.dir().join(gate::RUNNING)).await? {
+        set_action(settings, Some(&Action::Hold(reason.to_owned())), timeline).await?;
     }
     Ok(())
 }

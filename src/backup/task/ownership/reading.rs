@@ -9,6 +9,7 @@ use super::{LISTING_INTERVAL, local};
 use crate::clock;
 use crate::inventory::{Inventory, Repository};
 use crate::options::Address;
+use crate::pgbackrest::selection::LeftOut;
 use crate::pgbackrest::{self, ProgramError};
 use crate::postgres::Settings;
 use crate::postgres::upgrade::marks;
@@ -18,7 +19,7 @@ use crate::repository::history_cache::Histories;
 use crate::repository::wal_archive::{self, WalArchive};
 use crate::stanza::Record;
 use crate::stanza::branch::{Branch, Foreign, Listing, OwnWal};
-use crate::stanza::ownership::{Contents, Stanza};
+use crate::stanza::ownership::{Contents, Plan, Stanza};
 use crate::support::threads::spawn_blocking_with;
 use crate::types::{Moment, SystemId, Timeline};
 
@@ -34,11 +35,35 @@ pub(super) struct Repositories {
     histories: Histories,
     /// The timelines of this history whose history file an archive lacks, or has with other content.
     lacked: BTreeSet<Timeline>,
+    /// The repositories whose archive was this cluster's when they could last be read.
+    owned: BTreeSet<u32>,
 }
 
 impl Repositories {
     pub(super) fn take_in(&mut self, inventory: Inventory) {
         (self.inventory, self.is_fresh, self.listed) = (Some(inventory), true, None);
+    }
+
+    /// The data in the repositories that are left out.
+    pub(super) fn unrelated(&self) -> BTreeMap<u32, SystemId> {
+        self.inventory
+            .iter()
+            .flat_map(|it| it.unrelated.clone())
+            .collect()
+    }
+
+    /// The repositories that get no WAL under this plan. One that this primary has never read may be its original's.
+    pub(super) fn left_out(&mut self, plan: &Plan) -> LeftOut {
+        let unrelated: BTreeSet<u32> = self.unrelated().into_keys().collect();
+        self.owned
+            .retain(|it| !self.stanzas.contains_key(it) && !unrelated.contains(it));
+        self.owned.extend(&plan.owned);
+        let all = self.inventory.iter().flat_map(|it| &it.repositories);
+        let is_unchecked = |it: &u32| !self.owned.contains(it);
+        LeftOut {
+            unrelated,
+            unchecked: all.map(|it| it.number).filter(is_unchecked).collect(),
+        }
     }
 
     pub(super) fn note_written(&mut self, repository: u32, record: &Record) {
@@ -67,17 +92,25 @@ impl Repositories {
         {
             return Ok((self.stanzas.clone(), wal.clone()));
         }
-        let is_whole = |it: &Inventory| is_fresh || it.usable().count() == it.repositories.len();
+        let is_whole = |it: &Inventory| {
+            is_fresh
+                || it
+                    .repositories
+                    .iter()
+                    .all(|it| it.trouble.is_none() && !it.parts.is_empty())
+        };
         self.listed = None;
         // A cluster that archives elsewhere or not at all has no claim.
         archiver_status::check_settings(settings).await?;
-        let inventory = match self.inventory.take().filter(|it| is_same && is_whole(it)) {
+        let mut inventory = match self.inventory.take().filter(|it| is_same && is_whole(it)) {
             Some(inventory) => inventory,
             None => pgbackrest::info(address).await?,
         };
         let wal = local::wal(settings, timeline).await?;
         let predecessor =
             spawn_blocking_with(&settings.data_dir, |it| Ok(marks::predecessor(it))).await?;
+        let ours = [system_id].into_iter().chain(&predecessor);
+        inventory.leave_out_unrelated(&ours.cloned().collect::<Vec<_>>());
         let mut failure = inventory.failure().map(|(_, reason)| anyhow!(reason));
         // A history file that still waits may arrive just after the listing, and must not be sent twice.
         let waits = move |it: &Spool| Ok(it.waits_since(&timeline.history_name()).is_some());

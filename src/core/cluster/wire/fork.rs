@@ -23,6 +23,8 @@ pub(super) fn parse(value: &Value) -> Option<Fork> {
         copied_from: items("copied_from")
             .filter_map(|it| Some(it.as_str()?.to_owned()))
             .collect(),
+        is_presumed: value["presumed"] == true,
+        has_dropped_wal: value["dropped_wal"] == true,
         has_inherited_effects: value["inherited_effects"] == true,
         disabled: items("disabled").filter_map(parse_effect).collect(),
     })
@@ -38,6 +40,8 @@ pub(super) fn value(fork: &Fork) -> Value {
         "system_id": fork.after.as_ref().map(|(id, _)| id.as_str()),
         "timeline": fork.after.as_ref().map(|(_, timeline)| timeline.0),
         "copied_from": fork.copied_from,
+        "presumed": fork.is_presumed,
+        "dropped_wal": fork.has_dropped_wal,
         "inherited_effects": fork.has_inherited_effects,
         "disabled": fork.disabled.iter().map(effect_value).collect::<Value>(),
     })

@@ -7,13 +7,26 @@ use crate::cluster::{Cluster, Primaries};
 use crate::ha::decision::{Step, Why, Write};
 use crate::ha::observation::Outcome;
 use crate::ha::turn::{Choice, PASS, Turn};
-use crate::types::Timeline;
+use crate::types::{SystemId, Timeline};
 
 use super::causes;
 
 const RETRY_DELAY_MILLIS: u64 = 100;
 /// A number further ahead than this is not from the data's history. Each skipped number costs a file.
 pub(super) const MAX_SKIPPED: u32 = 10_000;
+
+impl Cluster {
+    /// The number that a promotion or a restore in place reserves for data that is on `own`.
+    #[must_use]
+    pub fn next_timeline(&self, data: &SystemId, own: Timeline) -> Timeline {
+        // Patroni's members and released versions reserve nothing, and show their timelines in the history.
+        let known = [self.primaries.timelines.get(data).copied(), self.timeline()]
+            .into_iter()
+            .flatten();
+        let known = known.filter(|number| number.0.saturating_sub(own.0) < MAX_SKIPPED);
+        Timeline(known.fold(own, Timeline::max).0 + 1)
+    }
+}
 
 /// The highest number that was reserved for this member's data.
 pub(in crate::ha) fn reserved(turn: &Turn<'_>, cluster: &Cluster) -> Option<Timeline> {
@@ -55,10 +68,7 @@ pub(in crate::ha) fn reserve(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     {
         return PASS;
     }
-    // Patroni's members and released versions reserve nothing, and show their timelines in the history.
-    let known = [taken, cluster.timeline()].into_iter().flatten();
-    let known = known.filter(|number| number.0.saturating_sub(mine.0) < MAX_SKIPPED);
-    let timeline = Timeline(known.fold(mine, Timeline::max).0 + 1);
+    let timeline = cluster.next_timeline(system_id, mine);
     let why = Why::ReservingTimeline { timeline };
     if turn.writes_fail() {
         turn.wake_in(RETRY_DELAY_MILLIS);

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::*;
-use crate::cluster::{Fork, wire as store};
+use crate::cluster::{Fork, ForkKind, wire as store};
 use crate::stanza::wire;
 use crate::types::{Lsn, Revision, Segment};
 use crate::wal::history::{Layout, Lineage};
@@ -23,6 +23,7 @@ struct Repository {
 struct Primary {
     store: Primaries,
     memory: Memory,
+    seen: SeenAgents,
     disk: u64,
     lineage: Lineage,
     /// The segment that it writes.
@@ -36,6 +37,7 @@ fn production() -> (Primary, Repository) {
     let mut primary = Primary {
         store: Primaries::default(),
         memory: Memory::default(),
+        seen: SeenAgents::default(),
         disk: 1,
         lineage: Lineage::new(&[], Timeline(1)),
         at: 1,
@@ -63,8 +65,23 @@ impl Primary {
     fn on_disk(&self, disk: u64) -> Primary {
         Primary {
             memory: Memory::default(),
+            seen: SeenAgents::default(),
             disk,
             ..self.clone()
+        }
+    }
+
+    /// Reads the document of the agent on `disk` once for each of these LSNs.
+    fn sees(&mut self, disk: u64, lsns: &[u64]) {
+        for lsn in lsns {
+            let value = &format!(r#"{{"instance": "{disk}", "xlog_location": {lsn}}}"#);
+            let (key, revision, session) = ("members/db1", Revision(1), None);
+            self.seen.note(&store::assemble([store::Entry {
+                key,
+                value,
+                revision,
+                session,
+            }]));
         }
     }
 
@@ -79,7 +96,7 @@ impl Primary {
 
     fn alone(&self, kind: ForkKind) -> Primary {
         let mut alone = self.on_disk(9).promoted(2);
-        alone.memory.note_following();
+        alone.sees(self.disk, &[1, 2]);
         alone.store.stanza.take_if(|_| kind == ForkKind::Copy);
         alone.store.fork = Some(Fork {
             id: "new".to_owned(),
@@ -122,6 +139,9 @@ impl Primary {
                 conflict: None,
             },
             disk: Token(self.disk),
+            instance: &self.disk.to_string(),
+            seen: &self.seen,
+            unrelated: Vec::new(),
             interval: MAX_INTERVAL,
             random: Token(repository.tokens),
             read_at: Moment(Duration::from_secs(repository.seconds)),
@@ -180,7 +200,7 @@ fn is_contested(standing: &Standing) -> bool {
 fn a_failover_a_restart_and_a_wiped_store_cost_no_wait() {
     let (first, mut repository) = production();
     let mut second = first.on_disk(2).promoted(2);
-    second.memory.note_following();
+    second.sees(first.disk, &[1, 2]);
     second.archive(&mut repository);
     let mut restarted = second.on_disk(2);
     restarted.archive(&mut repository);
@@ -372,4 +392,21 @@ fn a_copy_that_an_older_release_has_made_does_not_become_the_owner_by_its_update
         &staging.settle(&mut repository, Some(&mut real))
     ));
     assert_eq!(repository.foreign(), ["timeline 2"]);
+}
+
+#[test]
+fn a_chain_of_leaders_counts_only_from_the_recorded_one() {
+    for is_clone in [true, false] {
+        let (mut owner, mut repository) = production();
+        // The first leader after the start finds an empty directory in the repository's place.
+        let mut first = owner.on_disk(2);
+        first.archive(&mut Repository::default());
+        let mut second = first.on_disk(3).promoted(2);
+        second.sees(owner.disk, &[1, 1]);
+        second.sees(first.disk, &[1, 2]);
+        for leader in [&mut first, &mut second] {
+            let standing = leader.settle(&mut repository, is_clone.then_some(&mut owner));
+            assert_eq!(standing.is_owner(), !is_clone);
+        }
+    }
 }

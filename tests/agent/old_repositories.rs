@@ -1,0 +1,225 @@
+//! Repositories that have lost history files, WAL or their files' times, or that another cluster has used.
+
+use std::fs;
+use std::path::Path;
+
+use serde_json::json;
+
+use crate::backups::{at, files, repository};
+use crate::cluster::{Cluster, Node, TIMEOUT, give, wait_until};
+use crate::releases::Release;
+use crate::restore::ctl;
+use crate::stanzas::{WORDS, await_writes, restored, start_as, write};
+
+const FEW: [(&str, &str); 2] = [
+    ("PATRONI_BACKUP_KEEP", "1"),
+    ("PATRONI_BACKUP_KEEP_DAYS", "0"),
+];
+
+fn restore(node: &Node, target: &[&str]) -> Result<String, String> {
+    ctl(node, &[&["restore", "--force"], target].concat())?;
+    fs::remove_dir_all(node.dir.join("data.before-restore")).unwrap();
+    await_writes(node);
+    Ok(node.query(WORDS))
+}
+
+fn released(dir: &Path, release: &Release, variables: &[(&str, &str)]) -> Cluster {
+    let mut cluster = Cluster::prepare(1);
+    for (name, value) in [&[at(dir), ("PATRONI_BACKUP_SCHEDULE", "off")], variables].concat() {
+        cluster.nodes[0]
+            .environment
+            .insert(name.to_owned(), value.to_owned());
+    }
+    start_as(&mut cluster, release);
+    cluster
+}
+
+fn restart_as(node: &mut Node, release: Option<&Release>) {
+    node.stop();
+    node.program = release.map(|it| vec![it.program()]);
+    node.start();
+    await_writes(node);
+}
+
+/// Keeps a backup with the word `old`, and lets everything expire up to one on timeline 3 with `new` too. Returns their labels.
+fn outlive_a_backup(node: &mut Node) -> (String, String) {
+    write(node, "old");
+    let kept = node.back_up();
+    ctl(node, &["backup", "keep", &kept]).unwrap();
+    for _ in 0..2 {
+        node.stop();
+        fs::write(node.data().join("standby.signal"), "").unwrap();
+        give(&node.data().join("standby.signal"));
+        node.start();
+        await_writes(node);
+    }
+    write(node, "new");
+    (kept, node.back_up())
+}
+
+#[test]
+fn a_cluster_that_a_release_has_taken_to_a_lower_timeline_keeps_its_backups_and_is_told() {
+    let (dir, release) = (repository(), Release::unpack("8a725f0b"));
+    let mut cluster = released(dir.path(), &release, &FEW);
+    let node = &mut cluster.nodes[0];
+    let (kept, later) = outlive_a_backup(node);
+    assert_eq!(restore(node, &["--to-backup", &kept]).unwrap(), "old");
+    restart_as(node, None);
+    node.back_up();
+    node.back_up();
+    assert!(dir.path().join("backup/demo").join(&later).exists());
+    assert!(ctl(node, &["backup", "list"]).unwrap().contains(&later));
+    let refusal = restore(node, &["--undo"]).unwrap_err();
+    let remedy: Vec<&str> = refusal
+        .split('`')
+        .nth(1)
+        .expect(&refusal)
+        .split(' ')
+        .collect();
+    assert_eq!(restore(node, &remedy).unwrap(), "new old");
+    write(node, "again");
+    assert_eq!(restored(dir.path(), &[]).unwrap(), "again new old");
+}
+
+#[test]
+fn a_kept_backup_outlives_its_own_restore_and_the_release_goes_on_from_there() {
+    let (dir, release) = (repository(), Release::unpack("8a725f0b"));
+    let mut cluster = released(dir.path(), &release, &FEW);
+    let node = &mut cluster.nodes[0];
+    let (kept, _) = outlive_a_backup(node);
+    restart_as(node, None);
+    assert_eq!(restore(node, &["--to-backup", &kept]).unwrap(), "old");
+    write(node, "between");
+    node.back_up();
+    assert_eq!(node.backups()["gaps"], json!([]));
+    assert_eq!(node.backups()["ranges"].as_array().unwrap().len(), 1);
+    assert!(
+        restore(node, &["--undo"])
+            .unwrap_err()
+            .contains("have expired")
+    );
+    assert_eq!(restore(node, &["--to-backup", &kept]).unwrap(), "old");
+    restart_as(node, Some(&release));
+    write(node, "released");
+    assert_eq!(restore(node, &["--undo"]).unwrap(), "between old");
+}
+
+#[test]
+fn an_undo_changes_nothing_unless_it_reaches_the_end() {
+    let (dir, release) = (repository(), Release::unpack("8a725f0b"));
+    let mut cluster = released(dir.path(), &release, &[]);
+    let node = &mut cluster.nodes[0];
+    write(node, "a");
+    let label = node.back_up();
+    write(node, "b");
+    // The first restore is the release's.
+    for word in ["c", "d"] {
+        write(node, "filler");
+        let lost = node.query("SELECT pg_walfile_name(pg_create_restore_point('lost'))");
+        write(node, word);
+        let before = node.query(WORDS);
+        assert_eq!(restore(node, &["--to-backup", &label]).unwrap(), "a");
+        restart_as(node, None);
+        let mut end = files(&dir.path().join("archive"));
+        end.retain(|it| {
+            it.file_name()
+                .unwrap()
+                .to_str()
+                .is_some_and(|name| name.starts_with(&lost[..8]) && *name >= *lost)
+        });
+        let hidden = |it: &Path| dir.path().join(it.file_name().unwrap());
+        end.iter()
+            .for_each(|it| fs::rename(it, hidden(it)).unwrap());
+        let refusal = restore(node, &["--undo"]).unwrap_err();
+        assert!(refusal.contains("but the archive ends at"), "{refusal}");
+        assert_eq!(node.query(WORDS), "a");
+        end.iter()
+            .for_each(|it| fs::rename(hidden(it), it).unwrap());
+        assert_eq!(restore(node, &["--undo"]).unwrap(), before);
+    }
+}
+
+#[test]
+fn wal_dates_a_restore_whatever_time_its_history_file_has() {
+    let dir = repository();
+    let cluster = Cluster::start_with(1, &[at(dir.path()), ("PATRONI_BACKUP_SCHEDULE", "off")]);
+    let node = &cluster.nodes[0];
+    let a_second_later = || {
+        let then = node.query("SELECT now() + '1 s'");
+        wait_until("the second ends", TIMEOUT, || {
+            node.query(&format!("SELECT now() > '{then}'")) == "t"
+        });
+        then
+    };
+    write(node, "a");
+    let label = node.back_up();
+    write(node, "discarded");
+    let before = a_second_later();
+    restore(node, &["--to-backup", &label]).unwrap();
+    let after = a_second_later();
+    write(node, "later");
+    let history = files(dir.path())
+        .into_iter()
+        .find(|it| it.ends_with("00000002.history"))
+        .unwrap();
+    for (seconds, time, words) in [(4_000_000_000, after, "a"), (1, before, "a discarded")] {
+        let copied = std::time::UNIX_EPOCH + std::time::Duration::from_secs(seconds);
+        fs::File::open(&history)
+            .unwrap()
+            .set_modified(copied)
+            .unwrap();
+        assert_eq!(
+            restored(dir.path(), &[("PATRONI_RESTORE_TARGET_TIME", &time)]).unwrap(),
+            words
+        );
+    }
+}
+
+#[test]
+fn an_unrelated_repository_is_left_out_but_one_that_is_away_holds_the_wal() {
+    let (theirs, own) = (repository(), repository());
+    let other = Cluster::start_with(1, &[at(theirs.path())]);
+    other.nodes[0].await_backups(&["full"]);
+    write(&other.nodes[0], "theirs");
+    drop(other);
+    let untouched = files(theirs.path());
+    let mut cluster = Cluster::start_with(1, &[at(own.path()), ("PGBACKREST_ARCHIVE_ASYNC", "y")]);
+    let node = &mut cluster.nodes[0];
+    node.await_backups(&["full"]);
+    let second = ("PGBACKREST_REPO2_PATH", own.path().to_str().unwrap());
+    for (name, value) in [at(theirs.path()), second] {
+        node.environment.insert(name.to_owned(), value.to_owned());
+    }
+    restart_as(node, None);
+    write(node, "own");
+    node.back_up();
+    assert!(
+        ctl(node, &["backup", "list"])
+            .unwrap()
+            .contains("Repository 1 is left out")
+    );
+
+    for (away, word) in [(&own, "x"), (&theirs, "y")] {
+        let mode = |mode| {
+            fs::set_permissions(away, std::os::unix::fs::PermissionsExt::from_mode(mode)).unwrap()
+        };
+        node.stop();
+        mode(0);
+        node.start();
+        await_writes(node);
+        node.query(&format!(
+            "SELECT pg_stat_reset_shared('archiver'); INSERT INTO words VALUES ('{word}')"
+        ));
+        node.query("SELECT pg_switch_wal()");
+        wait_until("the WAL is held", TIMEOUT, || {
+            node.query("SELECT failed_count > 1 AND archived_count = 0 FROM pg_stat_archiver")
+                == "t"
+        });
+        mode(0o700);
+        node.back_up();
+    }
+    assert_eq!(files(theirs.path()), untouched);
+    let copy = crate::copies::copy_of(theirs.path(), "copy", &[second]);
+    await_writes(&copy.nodes[0]);
+    assert_eq!(copy.nodes[0].query(WORDS), "own x y");
+}

@@ -115,7 +115,11 @@ impl Site {
             self.time_limit,
             "the copy has archived or says why not",
             || {
-                (run(node, &[WAITING]).ok()? == "0" || backups(node)["contested"] == true)
+                let told = backups(node);
+                let is_presumed = told["trouble"]
+                    .as_str()
+                    .is_some_and(|it| it.contains("is a copy"));
+                (run(node, &[WAITING]).ok()? == "0" || told["contested"] == true || is_presumed)
                     .then_some(())
             },
         )

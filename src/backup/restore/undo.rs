@@ -6,7 +6,7 @@
 use anyhow::{Context as _, bail};
 
 use super::end_of_archive;
-use super::new_timeline::edit_history;
+use super::history_file::edit_history;
 use crate::postgres::directory::exchange::Replacement;
 use crate::postgres::sql::Target;
 use crate::postgres::wal::history::history_file;

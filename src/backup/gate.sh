@@ -73,8 +73,11 @@ if { read -r _ verdict variables <"$here/selection.conf"; } 2>/dev/null; then
     program=$1
     shift 2
     set -- "$program" "--config=$here/selection.conf" "$@"
-    # The background process would remember the file as archived.
-    [ "$verdict" = archive ] || export PGBACKREST_ARCHIVE_ASYNC=n
+    if [ "$verdict" != archive ]; then
+        # The background process must not remember these files as archived. It starts, and stores the later files too, only if this one is new to it.
+        export PGBACKREST_SPOOL_PATH="$here/held"
+        rm -f "$here"/held/archive/*/out/"$name.ok"
+    fi
 fi
 
 # The agent offers files too, and two programs that store one file share its temporary file in the repository. The lock is on the WAL itself,

@@ -30,7 +30,8 @@ impl fmt::Display for Misnumbered {
         write!(
             f,
             "A restore in place has taken this cluster from timeline {last} to the lower timeline {}, so restores leave out its earlier backups ({}). \
-             To get the state before that restore, pass `--timeline {last} --to-time {at}` to `patronictl restore` or `patronictl extract`",
+             To get the state before that restore, pass `--timeline {last} --to-time {at}` to `patronictl extract`, or take a full backup \
+             and pass it to `patronictl restore`",
             self.restored,
             self.labels.join(", ")
         )

@@ -205,7 +205,7 @@ fn a_copy_does_nothing_outside_until_it_replaces_the_original() {
 }
 
 /// The only disk of a cluster with backups, on a host with another name and with a WAL volume of 1 GB.
-fn presumed_copy(repository: &std::path::Path) -> Cluster {
+fn renamed(repository: &std::path::Path, command: impl Fn(&Node)) -> Cluster {
     let secret = ClusterSecret::generate();
     let (mut original, mut renamed) = (prepare(&secret), prepare(&secret));
     for node in original.nodes.iter_mut().chain(&mut renamed.nodes) {
@@ -236,7 +236,7 @@ fn presumed_copy(repository: &std::path::Path) -> Cluster {
         .current_dir(&node.dir);
     assert!(as_database_user(&mut moving).status().unwrap().success());
     node.start();
-    ctl(node, &ALONE).unwrap();
+    command(node);
     wait_until("the copy has settled", TIMEOUT * 2, || {
         superuser(
             node,
@@ -251,7 +251,7 @@ fn presumed_copy(repository: &std::path::Path) -> Cluster {
 /// Has a presumed copy write this many segments and then replace its original. Returns whether the archive has got the first of them.
 fn replaces_after(segments: usize, check: impl Fn(&Node)) -> bool {
     let dir = crate::backups::repository();
-    let cluster = presumed_copy(dir.path());
+    let cluster = renamed(dir.path(), |node| drop(ctl(node, &ALONE).unwrap()));
     let node = &cluster.nodes[0];
     let switch = || {
         superuser(
@@ -304,4 +304,21 @@ fn a_presumed_copy_discards_its_wal_at_a_tenth_of_the_volume() {
                 == Ok("0")
         });
     }));
+}
+
+#[test]
+fn a_declared_copy_keeps_no_wal_even_without_its_repository() {
+    let dir = crate::backups::repository();
+    let cluster = renamed(dir.path(), |node| {
+        fs::set_permissions(&dir, std::os::unix::fs::PermissionsExt::from_mode(0o000)).unwrap();
+        ctl(node, &["continue-alone", "--copy", "--force"]).unwrap();
+    });
+    wait_until("the WAL is discarded", TIMEOUT, || {
+        superuser(
+            &cluster.nodes[0],
+            "SELECT last_archived_wal LIKE '000000020%' FROM pg_stat_archiver, pg_switch_wal()",
+        )
+        .as_deref()
+            == Ok("t")
+    });
 }

@@ -67,6 +67,7 @@ fn a_cluster_that_a_release_has_taken_to_a_lower_timeline_keeps_its_backups_and_
     restart_as(node, None);
     node.back_up();
     node.back_up();
+    write(node, "since");
     assert!(dir.path().join("backup/demo").join(&later).exists());
     assert!(ctl(node, &["backup", "list"]).unwrap().contains(&later));
     let refusal = restore(node, &["--undo"]).unwrap_err();
@@ -79,6 +80,7 @@ fn a_cluster_that_a_release_has_taken_to_a_lower_timeline_keeps_its_backups_and_
     assert_eq!(restore(node, &remedy).unwrap(), "new old");
     write(node, "again");
     assert_eq!(restored(dir.path(), &[]).unwrap(), "again new old");
+    assert_eq!(restore(node, &["--undo"]).unwrap(), "old since");
 }
 
 #[test]
@@ -137,6 +139,7 @@ fn an_undo_changes_nothing_unless_it_reaches_the_end() {
             .for_each(|it| fs::rename(hidden(it), it).unwrap());
         assert_eq!(restore(node, &["--undo"]).unwrap(), before);
     }
+    assert!(!node.log().contains("no member has"));
 }
 
 #[test]
@@ -215,6 +218,20 @@ fn an_unrelated_repository_is_left_out_but_one_that_is_away_holds_the_wal() {
             node.query("SELECT failed_count > 1 AND archived_count = 0 FROM pg_stat_archiver")
                 == "t"
         });
+        if word == "y" {
+            let later = node.query(
+                "SELECT pg_walfile_name(pg_switch_wal()) FROM pg_create_restore_point('later')",
+            );
+            wait_until(
+                "the cluster's own repository gets later WAL too",
+                TIMEOUT,
+                || {
+                    files(own.path())
+                        .iter()
+                        .any(|it| it.to_string_lossy().contains(&later))
+                },
+            );
+        }
         mode(0o700);
         node.back_up();
     }

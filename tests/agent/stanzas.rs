@@ -232,6 +232,7 @@ fn two_sites_hand_one_stanza_back_and_forth() {
             |site: &Cluster| site.nodes[0].status_of("/standby-leader") == Some(200);
         wait_until("the standby site streams", TIMEOUT, || {
             leads_standbys(new)
+                && new.nodes[0].status_of("/config") == Some(200)
                 && new.nodes[0].about()["replication_state"] == "streaming"
                 && new.nodes[0].sql(WORDS) == old.nodes[0].sql(WORDS)
         });

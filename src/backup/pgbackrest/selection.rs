@@ -41,7 +41,7 @@ impl LeftOut {
 }
 
 /// The start of a command for the repositories that the archiver uses, and whether WAL has to wait for others.
-pub(crate) async fn as_archiver(address: &Address) -> Result<(Command, bool), ProgramError> {
+pub(super) async fn as_archiver(address: &Address) -> Result<(Command, bool), ProgramError> {
     let path = address.directory().join(gate::SELECTION);
     let Some(text) = if_present(tokio::fs::read_to_string(&path).await).map_err(not_run)? else {
         return Ok((super::command(address), false));

@@ -211,6 +211,17 @@ async fn find_of(
     found
         .warnings
         .extend(inventory.left_out().map(|(_, text)| text));
+    if inventory
+        .repositories
+        .first()
+        .is_some_and(|it| it.parts.is_empty())
+    {
+        let (number, label) = (found.backup.repository, &found.backup.label);
+        found.warnings.push(format!(
+            "the first repository is empty or cannot be read, so the restore starts from the backup {label} in repository {number}: make sure that \
+             the stanza there is the intended cluster's"
+        ));
+    }
     Ok(Found { archived, ..found })
 }
 

@@ -16,7 +16,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use super::error::BackupError;
 use super::role::{self, responsibility_ended};
 use crate::clock;
-use crate::cluster::Primaries;
+use crate::cluster::{Fork, Primaries};
 use crate::config::Backup;
 use crate::context::Context;
 use crate::gate::{self, Action};
@@ -281,7 +281,7 @@ impl Task {
         let address = Address::of(backup, &settings.data_dir);
         let leading = async {
             // A repository that hangs must not keep this WAL on the disk.
-            if self.has_dropped_wal() {
+            if self.discarding_copy().is_some_and(|it| it.has_dropped_wal) {
                 local::set_action(settings, Some(&Action::Discard), timeline).await?;
             }
             let plan = self
@@ -299,7 +299,9 @@ impl Task {
                     Some(Action::Hold(refusal.clone()))
                 }
                 (Standing::Copy | Standing::Unrelated { .. }, _) => Some(Action::Discard),
-                _ if self.has_dropped_wal() => Some(Action::Discard),
+                (Standing::Unprepared, _) if self.discarding_copy().is_some() => {
+                    Some(Action::Discard)
+                }
                 (_, refusal) => refusal.clone().map(Action::Hold),
             };
             bar_standby(settings, &plan.identity.trust, Some(system_id)).await?;
@@ -323,9 +325,13 @@ impl Task {
                         | Standing::Contested { .. }
                         | Standing::Copy))
                 ) {
-                    if let Err(error) =
-                        local::hold_unless_decided(settings, &reason, timeline).await
-                    {
+                    let told = match self.discarding_copy() {
+                        Some(_) => {
+                            local::set_action(settings, Some(&Action::Discard), timeline).await
+                        }
+                        None => local::hold_unless_decided(settings, &reason, timeline).await,
+                    };
+                    if let Err(error) = told {
                         self.warn(&format!("cannot tell the archiver why it waits: {error}"));
                     }
                     self.publish(Some(Err(reason.clone())));
@@ -354,13 +360,12 @@ impl Task {
         refusal.filter(|_| !is_owner).map_or(Ok(()), Err)
     }
 
-    /// Whether this is a copy that has given up its WAL, and has no stanza for it.
-    fn has_dropped_wal(&self) -> bool {
-        let copy = self
-            .primaries
+    /// The fork of a copy that has no stanza for its WAL, and does not keep it.
+    fn discarding_copy(&self) -> Option<&Fork> {
+        self.primaries
             .as_ref()
-            .and_then(Primaries::copy_without_stanza);
-        copy.is_some_and(|it| it.has_dropped_wal)
+            .filter(|it| !it.keeps_wal())?
+            .copy_without_stanza()
     }
 
     /// Decides, and writes what the plan says to the store and the repositories.

@@ -21,11 +21,7 @@ const STUCK_THRESHOLD: Duration = Duration::from_secs(4);
 /// Pushes every stuck WAL file to the repositories that accept it, until the future is dropped.
 pub(super) async fn push(address: &Address, settings: &Settings) -> Infallible {
     // pgBackRest's background process offers the later files itself, and takes no lock on them.
-    let holds = matches!(
-        pgbackrest::selection::as_archiver(address).await,
-        Ok((_, true))
-    );
-    if !holds && pgbackrest::given("archive-async").is_some_and(|it| it == "y") {
+    if pgbackrest::given("archive-async").is_some_and(|it| it == "y") {
         return std::future::pending().await;
     }
     let mut seen = BTreeMap::new();

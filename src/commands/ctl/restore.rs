@@ -153,6 +153,24 @@ impl Session<'_> {
         let leader = Leader::of(&target, "can restore it").await?;
         let name = &leader.name;
         let (request_body, shown) = arguments.moment.request_body();
+        for member in self
+            .load_or_diagnose(&target)
+            .await?
+            .cluster
+            .members
+            .values()
+        {
+            if let Some(problem) = member
+                .data_problem
+                .as_ref()
+                .filter(|it| it.contains(".unrewindable"))
+            {
+                self.screen.complain(&format!(
+                    "Warning: if {} has to be cloned after this restore, it stays stopped until you move its older copy away: {problem}",
+                    member.name
+                ));
+            }
+        }
         if !arguments.force {
             let reported: Backups = ask(&target).await?;
             // No upper limit is shown, because the leader first archives any WAL that is not archived yet.

@@ -73,7 +73,8 @@ impl Primaries {
     /// The fork of a copy that has no stanza of its own.
     #[must_use]
     pub fn copy_without_stanza(&self) -> Option<&Fork> {
-        let has_none = (self.stanza.as_ref()).is_none_or(|it| it.trust == Trust::Nothing);
+        let has_none =
+            (self.stanza.as_ref()).is_none_or(|it| it.trust == Trust::Nothing && !it.is_contested);
         self.fork.as_ref().filter(|_| self.is_copy() && has_none)
     }
 

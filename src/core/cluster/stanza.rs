@@ -24,6 +24,8 @@ pub struct Identity {
     /// The family that the cluster had before that run, unless the run has made it a copy.
     pub succeeds: Option<Token>,
     pub trust: Trust,
+    /// The cluster keeps its WAL for a stanza that another has, even if it is a copy.
+    pub is_contested: bool,
 }
 
 /// Which archived files a cluster's standbys may fetch.

@@ -240,6 +240,9 @@ pub fn decide(leader: &Leader<'_>, stanzas: &BTreeMap<u32, Stanza>, memory: &mut
             (shared.max()).map_or(Trust::All, |it| Trust::After(leader.system_id.clone(), it))
         }
     };
+    if !matches!(standing, Standing::Claiming { .. } | Standing::Unprepared) {
+        identity.is_contested = matches!(standing, Standing::Contested { .. });
+    }
     let needs_confirmation = (branches.iter())
         .any(|(next, last)| next.foreign != last.map_or(&[][..], |it| &it.foreign));
     // A cluster that may have branched off from another archives as an older release does, and leaves the first record to that other.
@@ -280,6 +283,7 @@ fn identity(leader: &Leader<'_>, stanzas: &BTreeMap<u32, Stanza>, memory: &Memor
             fork: primaries.fork.as_ref().map(|it| it.id.clone()),
             succeeds: primaries.stanza.as_ref().map(|it| it.owner.family),
             trust: trust(primaries),
+            is_contested: false,
         });
     let may_be_copy = |stanza: &Stanza| {
         let holder = stanza.record.as_ref().map(|it| &it.holder);

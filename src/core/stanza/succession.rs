@@ -46,9 +46,12 @@ pub fn is_candidate(branch: Option<&Branch>, lineage: &Lineage) -> bool {
             .iter()
             .filter(|it| it.is_whole())
             .map(Foreign::timeline);
-        // An ancestor of the owner's can have the same number as a foreign timeline.
+        // An ancestor of the owner's can have the same number as a foreign timeline. So can one of a timeline that the owner has left by a restore.
+        let is_left = lineage.timeline() < branch.lineage.timeline()
+            && !branch.unproven.contains(&lineage.timeline());
         !foreign.any(|it| {
-            it == lineage.timeline() || (lineage.has(it) && !lineage.shares(&branch.lineage, it))
+            let is_own = lineage.shares(&branch.lineage, it) || (is_left && branch.lineage.has(it));
+            it == lineage.timeline() || (lineage.has(it) && !is_own)
         })
     })
 }

@@ -578,8 +578,12 @@ pub fn inherit(
                 changes.push(Change::Inherit(segment));
             }
         }
-        let missing =
-            (layout.segments(from..layout.lineage.last_begin())).filter(|it| !inventory.has(*it));
+        // A leader that has left its own timeline behind was restored in place, and has replayed this WAL from the archive.
+        let is_restored = last.is_some_and(|it| {
+            is_own(&Segment::first_of(it.timeline)) && !layout.lineage.has(it.timeline)
+        });
+        let missing = (layout.segments(from..layout.lineage.last_begin()))
+            .filter(|it| !is_restored && !inventory.has(*it));
         changes.extend(missing.take(MAX_MISSING).map(Change::Miss));
         // A server archives a history file before the first segment of its timeline.
         let begun = (layout.lineage.begins().skip(1))

@@ -34,6 +34,7 @@ pub(super) fn parse_identity(value: &Value) -> Option<Identity> {
         owner: owner(value)?,
         fork: value["fork"].as_str().map(str::to_owned),
         succeeds: token(&value["succeeds"]),
+        is_contested: value["contested"] == true,
         trust: match trust.as_bool() {
             Some(true) => Trust::All,
             Some(false) => Trust::Nothing,
@@ -49,6 +50,7 @@ pub(super) fn identity_value(identity: &Identity) -> Value {
     let mut value = owner_value(&identity.owner);
     value["fork"] = identity.fork.as_deref().into();
     value["succeeds"] = identity.succeeds.as_ref().map(token_value).into();
+    value["contested"] = identity.is_contested.into();
     value["trust"] = match &identity.trust {
         Trust::All => true.into(),
         Trust::Nothing => false.into(),

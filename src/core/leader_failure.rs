@@ -87,6 +87,8 @@ pub struct FailureReport {
 pub struct FailureReports {
     /// This leader's heartbeats say that it does not serve.
     pub own: Option<FailureReport>,
+    /// A write of this leader's node of the store is slow or has failed. By this time, a trial has shown whether the leader serves.
+    pub trial_until: Option<Moment>,
     /// The heartbeats of this standby's leader say so, and a trial has shown whether the standby is better off.
     pub leader: Option<(MemberName, FailureReport)>,
 }

@@ -133,6 +133,16 @@ pub(super) struct JobContext {
     pub(super) exiting: Vec<crate::postgres::process::Process>,
 }
 
+/// Frees the space that queries have taken on a server that is down, before anything else needs room.
+pub(super) async fn free_temporary_files(settings: &Settings) {
+    let settings = settings.clone();
+    let _has_panicked = tokio::task::spawn_blocking(move || {
+        crate::postgres::directory::temporary::remove_if_down(&settings)
+    })
+    .await
+    .is_err();
+}
+
 impl JobContext {
     /// Runs a job to its end.
     pub(super) async fn run(mut self, job: Job, reporter: Reporter) -> Ended {
@@ -160,6 +170,16 @@ impl JobContext {
                 | Job::StartStandby { .. }
         ) {
             *crate::mutex::lock(&self.last_replayed) = None;
+        }
+        if matches!(
+            job,
+            Job::StartPrimary { .. }
+                | Job::StartStandby { .. }
+                | Job::CheckDivergence { .. }
+                | Job::CrashRecovery
+                | Job::Rewind { .. }
+        ) {
+            free_temporary_files(self.settings()).await;
         }
         let result = match job {
             Job::Bootstrap => self.bootstrap().await,

@@ -202,6 +202,11 @@ async fn take_volume(
         async { Ok(taking.await??) }
     });
     unless_stopped(signals, alone).await??;
+    unless_stopped(
+        signals,
+        super::jobs::free_temporary_files(&as_configured.settings),
+    )
+    .await?;
     let volume = retry_while_transient(|| ready(passwords(config)));
     let origin = unless_stopped(signals, volume).await??;
     tracing::info!("{origin}");

@@ -268,6 +268,18 @@ pub trait Dcs: Send + Sync {
 
     /// Called when this host's disk seems to have failed. A store that this process leads elects another node, before a write has to wait for that.
     fn step_aside(&self) {}
+
+    /// What is wrong with the writes of the store's node in this process, if it has one.
+    fn disk_trouble(&self) -> Option<DiskTrouble> {
+        None
+    }
+}
+
+/// The state of a node's last write to its disk.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum DiskTrouble {
+    IsSlow,
+    Fails,
 }
 
 /// The current timings of one connection.

@@ -13,7 +13,8 @@ use howdah_core::member_state::{AWAY_TIMEOUT, MemberState, RollCall, poll_interv
 use tokio::time::sleep;
 
 use crate::clock;
-use crate::types::{Moment, WallTime};
+use crate::cluster::Cluster;
+use crate::types::{MemberName, Moment, WallTime};
 
 /// How long a member may take to answer.
 pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -51,6 +52,8 @@ pub struct Roll {
     others: Vec<String>,
     /// The last answers of members that are starting. Such a member may be too busy to answer every time.
     starting: RefCell<BTreeMap<String, (Moment, MemberState)>>,
+    /// Since when each host has been asked in vain, or `None` once it has answered.
+    unheard: RefCell<BTreeMap<String, Option<Moment>>>,
 }
 
 impl Roll {
@@ -62,6 +65,7 @@ impl Roll {
             host,
             others,
             starting: RefCell::default(),
+            unheard: RefCell::default(),
         }
     }
 
@@ -72,14 +76,33 @@ impl Roll {
             own: self.members.own().await,
             others: self.others.iter().map(|it| (it.clone(), None)).collect(),
         };
+        let began = clock::now();
         let ask = async |at: usize| (at, self.members.ask(&self.others[at], limit).await);
         let mut answers: FuturesUnordered<_> = (0..self.others.len()).map(ask).collect();
         while !enough(&roll)
             && let Some((at, answer)) = answers.next().await
         {
+            let mut unheard = self.unheard.borrow_mut();
+            unheard
+                .entry(self.others[at].clone())
+                .or_insert(Some(began))
+                .take_if(|_| answer.is_some());
             roll.others[at].1 = self.remember(&self.others[at], answer);
         }
         roll
+    }
+
+    /// See [`crate::ha::Observation::unheard`].
+    pub(crate) fn unheard(&self, cluster: &Cluster) -> BTreeMap<MemberName, Moment> {
+        let unheard = self.unheard.borrow();
+        let since = |url: &str| {
+            let (host, _port) = url.split('/').nth(2)?.rsplit_once(':')?;
+            *unheard.get(host.trim_matches(['[', ']']))?
+        };
+        let members = cluster.members.values();
+        members
+            .filter_map(|it| Some((it.name.clone(), since(it.api_url.as_ref()?)?)))
+            .collect()
     }
 
     fn remember(&self, host: &str, answer: Option<MemberState>) -> Option<MemberState> {

@@ -157,7 +157,8 @@ async fn attempt(
     };
     let target = Target::remote(address, &application.database, &credentials)
         .personal()
-        .named("patronictl check");
+        .named("patronictl check")
+        .held_logins(1);
     let session = target.connect_limit(LOGIN_TIMEOUT).connect().await?;
     Ok(session.simple("SHOW transaction_read_only").await? == [[Some("off".to_owned())]])
 }

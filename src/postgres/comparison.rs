@@ -9,6 +9,7 @@ use crate::types::{Lsn, PgVersion, Timeline};
 use crate::wal::content::{Lineage, LocalWal};
 use crate::wal::history::{history_file, newest_timeline, read_history};
 use crate::wal::records::{self, End};
+use crate::wal::torn_record::Skipped;
 use crate::wal::upstream::UpstreamWal;
 use crate::wal::{recovery, recycled};
 pub use howdah_core::wal::comparison::{Content, LocalPosition, Relation, judge};
@@ -49,6 +50,8 @@ pub struct Compared {
     pub is_segments_behind: bool,
     /// The timelines after this node's own of which it has a history file, and which the leader's history leaves out.
     pub abandoned: Vec<Timeline>,
+    /// What this node needs before it can stream from the leader.
+    pub skipped: Option<Skipped>,
 }
 
 /// Compares this node's history with the leader's (§10.3). It finds where the local history ends, makes sure that the leader is a primary, fetches
@@ -68,6 +71,7 @@ pub async fn check(
         relation: Relation::Undecided { reason },
         is_segments_behind: false,
         abandoned: Vec::new(),
+        skipped: None,
     })
 }
 
@@ -122,6 +126,7 @@ async fn compare(
             content,
         ),
         is_segments_behind: segment(position.lsn) < segment(leader.position),
+        skipped: Skipped::of(&wal, &leaders),
         abandoned: (position.timeline.0 + 1..leader.timeline.0)
             .map(Timeline)
             .filter(|it| history.iter().all(|entry| entry.timeline != *it))

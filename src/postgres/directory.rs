@@ -17,6 +17,7 @@ pub mod receive_stop;
 mod removal;
 pub mod roles;
 mod set_aside;
+pub mod temporary;
 pub mod unusable;
 
 use std::fs;

@@ -60,6 +60,8 @@ pub struct Target {
     personal: bool,
     /// Any database will do ([`Target::any_database`]).
     is_flexible: bool,
+    /// See [`Target::held_logins`].
+    held_logins: usize,
     /// Settings that must be in force during the login.
     at_login: &'static [(&'static str, &'static str)],
 }
@@ -122,7 +124,8 @@ impl Target {
             })
             .collect();
         let database = upstream.dbname.as_deref().unwrap_or(database);
-        Target::new(addresses, database, credentials)
+        // The first may be waiting on a connection that has silently broken.
+        Target::new(addresses, database, credentials).held_logins(2)
     }
 
     fn new(addresses: Vec<Address>, database: &str, credentials: &Credentials) -> Target {
@@ -140,8 +143,16 @@ impl Target {
             system_id: None,
             personal: false,
             is_flexible: false,
+            held_logins: 1,
             at_login: &[],
         }
+    }
+
+    /// Sets how many unfinished logins the server may hold before no other is made ([`blocked`]).
+    #[must_use]
+    pub fn held_logins(mut self, count: usize) -> Target {
+        self.held_logins = count;
+        self
     }
 
     /// Whether a server answers at any of the addresses within `limit`, whatever it says.
@@ -247,32 +258,31 @@ impl Target {
     async fn connect_to_any_address(&self) -> Result<Session, SqlError> {
         let mut last = SqlError::Timeout("connecting");
         for address in &self.addresses {
-            let round_trip = OnceLock::new();
-            let mut attempt = Box::pin(self.connect_to(address, &round_trip));
-            let mut outcome = tokio::time::timeout(self.connect_limit, &mut attempt).await;
-            if outcome.is_err()
-                && let Some(round_trip) = round_trip.get()
-            {
-                let distance = MAX_ROUND_TRIP.min(*round_trip) * ROUND_TRIPS_PER_LOGIN;
-                outcome = tokio::time::timeout(distance, attempt).await;
-            }
-            match outcome {
-                Ok(Ok(session)) => return Ok(session),
-                Ok(Err(error)) => last = error,
-                Err(_) => last = SqlError::Timeout("connecting"),
+            match self.log_in(address).await {
+                Ok(session) => return Ok(session),
+                Err(error) => last = error,
             }
         }
         if let Some(address) = self.detour.as_ref().filter(|_| last.is_refusal())
-            && let Ok(Ok(mut session)) = tokio::time::timeout(
-                self.connect_limit,
-                self.connect_to(address, &OnceLock::new()),
-            )
-            .await
+            && let Ok(mut session) = self.log_in(address).await
         {
             session.refused = Some(last);
             return Ok(session);
         }
         Err(last)
+    }
+
+    async fn log_in(&self, address: &Address) -> Result<Session, SqlError> {
+        let mut login = blocked::Login::begin(self, address).await?;
+        let mut outcome = login.within(self.connect_limit).await;
+        if outcome.is_none()
+            && let Some(round_trip) = login.round_trip.get()
+        {
+            outcome = login
+                .within(MAX_ROUND_TRIP.min(*round_trip) * ROUND_TRIPS_PER_LOGIN)
+                .await;
+        }
+        outcome.unwrap_or(Err(SqlError::Timeout("connecting")))
     }
 
     /// `round_trip` receives the time that the first TCP handshake has taken.

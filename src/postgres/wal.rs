@@ -19,6 +19,7 @@ pub mod silent_archive;
 pub mod slot_copy;
 pub mod slots;
 pub mod spool;
+pub mod torn_record;
 pub mod upstream;
 
 use std::path::{Path, PathBuf};

@@ -45,6 +45,7 @@ impl Address {
             Address::Tcp(host, port) => {
                 let stream = TcpStream::connect((host.as_str(), *port)).await?;
                 stream.set_nodelay(true)?;
+                let _is_unsupported = keep_alive(&stream).is_err();
                 Box::new(stream)
             }
             Address::Unix(directory, port) => {
@@ -53,6 +54,17 @@ impl Address {
             }
         })
     }
+}
+
+/// Ends a wait for an answer as soon as the server's host has restarted. A silent host has ten minutes.
+fn keep_alive(stream: &TcpStream) -> rustix::io::Result<()> {
+    use rustix::net::sockopt;
+    const INTERVAL: std::time::Duration = std::time::Duration::from_secs(5);
+
+    sockopt::set_tcp_keepidle(stream, INTERVAL)?;
+    sockopt::set_tcp_keepintvl(stream, INTERVAL)?;
+    sockopt::set_tcp_keepcnt(stream, 120)?;
+    sockopt::set_socket_keepalive(stream, true)
 }
 
 /// Asks a server whether it would accept a connection, by the rules of libpq's `PQping`: any answer but "cannot connect

@@ -623,6 +623,13 @@ impl Dcs for RaftStore {
         self.timings.set(ttl, retry_timeout);
     }
 
+    fn disk_trouble(&self) -> Option<howdah_member::dcs::DiskTrouble> {
+        match &self.access {
+            Access::Member(running) => running.node.shared().disk_trouble(),
+            _ => None,
+        }
+    }
+
     fn step_aside(&self) {
         if let Access::Member(running) = &self.access {
             running.node.step_aside();

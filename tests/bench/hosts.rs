@@ -29,7 +29,8 @@ pub(crate) const CUT_POWER: Strike = |machines, at| {
 };
 
 /// Each fault's name, and whether it strikes the leader.
-const FAULTS: [(&str, bool, Strike); 6] = [
+const FAULTS: [(&str, bool, Strike); 8] = [
+    ("the leader's container is killed", true, KILL),
     ("the leader's host loses power", true, CUT_POWER),
     ("a standby's host loses power", false, CUT_POWER),
     ("the leader's host freezes", true, |machines, at| {
@@ -40,6 +41,9 @@ const FAULTS: [(&str, bool, Strike); 6] = [
     }),
     ("its disk fills", true, |machines, at| {
         machines.all[at].fill_disk()
+    }),
+    ("its volume turns read-only", true, |machines, at| {
+        machines.all[at].abort_disk()
     }),
     ("its PostgreSQL hangs", true, |machines, at| {
         machines.all[at].signal_postgres("STOP")
@@ -73,32 +77,43 @@ fn outage(image: &str, strikes_leader: bool, strike: Strike) -> Outage {
     )
 }
 
+/// The wait of the first commit, which comes so many seconds after the leader's disk has hung. The phases count from the hang.
+fn quiet_hour(image: &str, seconds: u64) -> Outage {
+    let mut application = Application::on(Machines::start_with(image, |_| Vec::new()));
+    application.fall_quiet();
+    application.machines.all[application.leader()].hang_disk();
+    let began = clock::wall();
+    let waited = application.resume_at(clock::now() + Duration::from_secs(seconds));
+    (
+        waited.as_secs_f64(),
+        phases_since(&application.machines.members(), began, PHASES),
+    )
+}
+
 pub(crate) fn measure(report: &mut Report, runs: usize) {
     let (ours, beside) = (image(), setting("BESIDE"));
-    let pair = |_| {
-        (
-            outage(&ours, true, KILL),
-            beside.as_ref().map(|it| outage(it, true, KILL)),
-        )
+    let mut add = |name: &str, outage: &dyn Fn(&str, usize) -> Outage| {
+        let pair = |run| {
+            (
+                outage(&ours, run),
+                beside.as_ref().map(|it| outage(it, run)),
+            )
+        };
+        let (own, theirs): (Vec<_>, Vec<_>) = (0..runs).map(pair).unzip();
+        report_phases(report, name, PHASES, own);
+        if let Some(beside) = &beside {
+            report_phases(
+                report,
+                &format!("the same with {beside}"),
+                PHASES,
+                theirs.into_iter().flatten().collect(),
+            );
+        }
     };
-    let (kills, theirs): (Vec<_>, Vec<_>) = (0..runs).map(pair).unzip();
-    report_phases(report, "the leader's container is killed", PHASES, kills);
-    if let Some(beside) = &beside {
-        report_phases(
-            report,
-            &format!("the same with {beside}"),
-            PHASES,
-            theirs.into_iter().flatten().collect(),
-        );
-    }
     for (name, strikes_leader, strike) in FAULTS {
-        report_phases(
-            report,
-            name,
-            PHASES,
-            (0..runs)
-                .map(|_| outage(&ours, strikes_leader, strike))
-                .collect(),
-        );
+        add(name, &|image, _| outage(image, strikes_leader, strike));
     }
+    add("its disk hangs in a quiet hour", &|image, run| {
+        quiet_hour(image, [17, 1, 9, 5, 13][run % 5])
+    });
 }

@@ -31,8 +31,8 @@ fn is_replaced(application: &Application, because: &str, fault: fn(&Machine)) {
     application.assert_kept_by((leader + 1) % 3);
 }
 
-fn stall(machines: &[Machine], time: Duration) {
-    machines.iter().for_each(Machine::hang_disk);
+fn stall(machines: &[Machine], how: fn(&Machine), time: Duration) {
+    machines.iter().for_each(how);
     let end = clock::now() + time;
     wait_until("the stall has lasted", time * 2, || clock::now() >= end);
     machines.iter().for_each(Machine::repair_disk);
@@ -53,7 +53,11 @@ fn leave(megabytes: u32) -> String {
 fn a_hung_disk_counts_unless_it_is_brief_or_everywhere() {
     let application = Application::on(Machines::start());
     let (leader, all) = (application.leader(), &application.machines.all);
-    stall(&all[leader..=leader], Duration::from_secs(1));
+    stall(
+        &all[leader..=leader],
+        Machine::hang_disk,
+        Duration::from_secs(1),
+    );
     assert_first_leader_stays(&application, Duration::from_secs(1));
 
     is_replaced(
@@ -66,11 +70,135 @@ fn a_hung_disk_counts_unless_it_is_brief_or_everywhere() {
     application.assert_kept_by(leader);
     // This comes last, because the store stalls too, and the failsafe promises that follow bar a take-over for one `ttl`.
     let timeline = application.await_commit(clock::now());
-    stall(all, Duration::from_secs(10));
+    stall(all, Machine::hang_disk, Duration::from_secs(10));
     assert_eq!(
         application.await_commit(clock::now() + Duration::from_secs(5)),
         timeline
     );
+}
+
+#[test]
+fn a_freeze_for_a_snapshot_counts_only_after_disk_timeout() {
+    let application = Application::on(Machines::start());
+    let (leader, all) = (application.leader(), &application.machines.all);
+    stall(
+        &all[leader..=leader],
+        Machine::freeze_disk,
+        Duration::from_secs(8),
+    );
+    assert_first_leader_stays(&application, Duration::from_secs(2));
+    assert!(!all[leader].member.logs().contains("does not serve"));
+    all[leader].freeze_disk();
+    application.await_timeline_after(1);
+    application.assert_kept_by((leader + 1) % 3);
+}
+
+#[test]
+fn all_volumes_may_freeze_or_hang_for_40_s() {
+    let application = Application::on(Machines::start());
+    for how in [Machine::freeze_disk, Machine::hang_disk] {
+        application.leader();
+        stall(&application.machines.all, how, Duration::from_secs(40));
+        assert_first_leader_stays(&application, Duration::from_secs(12));
+    }
+}
+
+#[test]
+fn a_disk_that_fails_in_a_quiet_hour_counts_too() {
+    for fault in [Machine::hang_disk, Machine::abort_disk] {
+        let mut application = Application::on(Machines::start());
+        application.fall_quiet();
+        fault(&application.machines.all[application.leader()]);
+        let waited = application.resume_at(clock::now() + Duration::from_secs(17));
+        assert!(waited < LIMIT, "{waited:?}");
+    }
+}
+
+/// The file stands for that of a query which neither fails nor ends.
+#[test]
+fn temporary_files_excuse_a_full_disk_briefly_and_keep_no_member_down() {
+    let application = Application::on(Machines::start());
+    let at = application.leader();
+    let leader = application.machines.members()[at];
+    let file = "/var/lib/postgresql/data/base/pgsql_tmp/pgsql_tmp1.0";
+    let spill = |megabytes| {
+        let directory = format!("install -d -o postgres $(dirname {file})");
+        leader
+            .shell(&format!(
+                "{directory}; {}",
+                leave(megabytes).replace("junk", file)
+            ))
+            .unwrap()
+    };
+    spill(14);
+    assert_first_leader_stays(&application, Duration::from_secs(5));
+    leader.exec(&["rm", file]).unwrap();
+    assert_first_leader_stays(&application, Duration::from_secs(8));
+    spill(2);
+    application.await_timeline_after(1);
+    application.leader();
+    application.assert_kept_by(at);
+}
+
+/// A primary flushes each segment as it fills. The former leader always has the start of the load's last record, and the standbys mostly do.
+#[test]
+fn the_members_follow_without_a_crash_when_the_wal_ends_within_a_record() {
+    let application = Application::on(Machines::start());
+    let (at, members) = (application.leader(), application.machines.members());
+    let (load, began) = (
+        "psql -U postgres -c \"SELECT pg_logical_emit_message(true, '', repeat('x', 100000000))\"",
+        clock::now(),
+    );
+    assert!(
+        members[at]
+            .shell(&format!("{}; {load}", leave(40)))
+            .is_err()
+    );
+    application.await_timeline_after(1);
+    application.await_commit(clock::now() + Duration::from_secs(8));
+    assert!(judge::outage(&application.recorder.acks(), began, clock::now()) < LIMIT);
+    members[at].shell("rm /var/lib/postgresql/junk").unwrap();
+    application.leader();
+    application.assert_kept_by(at);
+    let said: String = members.iter().map(|it| it.logs()).collect();
+    assert!(said.contains("ends within a record") && !said.contains("PANIC:  could not open"));
+}
+
+#[test]
+fn a_locked_database_holds_one_login_of_the_agent() {
+    let application = Application::on(Machines::start());
+    let leader = application.machines.members()[application.leader()];
+    for sql in [
+        "ALTER SYSTEM SET autovacuum = off",
+        "SELECT pg_reload_conf()",
+    ] {
+        query(leader, sql).unwrap();
+    }
+    let lock = "BEGIN; LOCK pg_class; SELECT pg_sleep(300)";
+    docker(&[
+        "exec",
+        "-d",
+        &leader.full,
+        "psql",
+        "-U",
+        "postgres",
+        "app",
+        "-c",
+        lock,
+    ]);
+    let logins = "SELECT count(*) FROM pg_locks WHERE NOT granted AND pid NOT IN (SELECT pid FROM pg_stat_activity)";
+    let waiting = || {
+        leader
+            .exec(&["psql", "-U", "postgres", "-Atc", logins])
+            .unwrap()
+            .trim()
+            .parse::<u32>()
+            .unwrap()
+    };
+    wait_until("a login waits", LIMIT, || waiting() > 0);
+    let end = clock::now() + Duration::from_secs(25);
+    wait_until("several checks were due", LIMIT * 3, || clock::now() >= end);
+    assert_eq!(waiting(), 1);
 }
 
 #[test]

@@ -737,6 +737,8 @@ async fn a_lock_on_a_catalog_neither_hides_the_server_nor_uses_up_its_connection
             .await
             .unwrap();
         assert!(observer.session().is_none());
+        let impatient = target().connect_limit(std::time::Duration::from_millis(600));
+        assert!(impatient.connect().await.is_err());
     }
     let waiting = witness
         .simple("SELECT count(*) FROM pg_locks WHERE NOT granted")

@@ -38,6 +38,7 @@ pub(crate) fn plain(
         job: JobView::Idle,
         peers: None,
         listed: howdah::ha::observation::Listed::Nobody,
+        unheard: Default::default(),
         watchdog: WatchdogView {
             is_ready: true,
             usable: true,

@@ -251,3 +251,53 @@ fn the_last_candidate_replaces_a_leader_that_can_send_no_wal() {
         );
     }
 }
+
+/// The longest time in milliseconds for which a disk that hangs in a quiet hour leaves the cluster without a primary.
+fn quiet_hour(planted: Option<Planted>) -> u128 {
+    let time = |seed| {
+        let mut world = World::apart(seed, 3, 0);
+        world.after(60_000 + seed * 700);
+        world.planted = planted;
+        world.production.as_mut().unwrap().is_quiet_hour = true;
+        let (leader, hung) = (world.writer().expect("a leader"), world.now);
+        world.break_host(leader, Lasting::HungDisk);
+        world.next_writer(leader, 120_000);
+        world.now.since(hung).as_millis()
+    };
+    (0..12).map(time).max().unwrap()
+}
+
+#[test]
+fn a_disk_that_hangs_in_a_quiet_hour_is_found_by_the_next_write_to_the_store() {
+    let (sound, planted) = (quiet_hour(None), quiet_hour(Some(Planted::WaitsForACommit)));
+    assert!(
+        sound < 15_000 && planted > 25_000,
+        "{sound} ms and {planted} ms"
+    );
+}
+
+/// Whether the leader goes on writing after its link to the store's leader has broken.
+fn outlasts_broken_link(seed: u64, planted: Option<Planted>) -> bool {
+    let mut world = World::apart(seed, 3, 0);
+    world.after(60_000 + seed * 700);
+    let leader = world.writer().expect("a leader");
+    let other = (leader + 1) % 3;
+    world.planted = planted;
+    world.production.as_mut().unwrap().store_leader = Some(other);
+    world.network.cut.extend([(leader, other), (other, leader)]);
+    (0..90).all(|_| {
+        world.after(1000);
+        world.writer() == Some(leader)
+    })
+}
+
+#[test]
+fn one_broken_link_to_the_stores_leader_replaces_no_leader() {
+    for seed in 0..12 {
+        assert!(outlasts_broken_link(seed, None), "seed {seed}");
+        assert!(
+            !outlasts_broken_link(seed, Some(Planted::StaysBehindABrokenLink)),
+            "seed {seed}"
+        );
+    }
+}

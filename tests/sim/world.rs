@@ -115,6 +115,10 @@ pub(crate) enum Planted {
     HeartbeatIsATimer,
     /// The store's nodes follow a leader whose heartbeats arrive, although they cannot call it.
     FollowsAnUnreachableNode,
+    /// The store's leader stays although a node that is alive cannot talk to it.
+    StaysBehindABrokenLink,
+    /// A slow write of the store's node starts no trial of the disk.
+    WaitsForACommit,
 }
 
 /// What the settings of a run allow.

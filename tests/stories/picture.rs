@@ -208,6 +208,7 @@ impl Picture {
             job: JobView::Idle,
             peers: None,
             listed: howdah_core::ha::observation::Listed::Nobody,
+            unheard: Default::default(),
             watchdog: WatchdogView {
                 is_ready: true,
                 usable: true,
@@ -427,7 +428,7 @@ impl Picture {
                     _ => None,
                 }
             }
-            "malfunction" | "ails" | "crash" | "stalled" => {
+            "malfunction" | "ails" | "trial" | "unheard" | "crash" | "stalled" => {
                 availability::change(&mut self.obs, &words)?
             }
             "stopping" => self.obs.stopping = true,

@@ -1,5 +1,6 @@
 //! The whole input of the core: what this node knows at one moment. What it remembers of earlier turns is in `memory`.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -42,6 +43,8 @@ pub struct Observation {
     /// The answers of peers, or `None` if they have not been asked in this turn.
     pub peers: Option<Vec<Peer>>,
     pub listed: Listed,
+    /// The members whose hosts have answered none of this agent's roll calls, each with the start of the first.
+    pub unheard: BTreeMap<MemberName, Moment>,
     pub former_store: Option<FormerStore>,
     pub watchdog: WatchdogView,
     /// Local requests (REST) that wait for a decision, oldest first.

@@ -124,12 +124,16 @@ fn probe_disks(data_dir: &Path) {
 }
 
 pub(super) fn probe_directory(place: &Path) -> io::Result<()> {
+    write_probe(place)?.sync_all()
+}
+
+pub(super) fn write_probe(place: &Path) -> io::Result<File> {
     let path = place.join(PROBE_FILE);
     let mut file = File::create(&path)?;
     // Nothing is left behind if the write hangs. Another trial may have removed the name already.
     crate::postgres::wal::if_present(fs::remove_file(&path))?;
     file.write_all(b"\n")?;
-    file.sync_all()
+    Ok(file)
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@
 
 mod database;
 mod device;
+mod trial;
 mod volumes;
 mod wal_progress;
 
@@ -14,6 +15,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use howdah_member::agent::leadership::stall_monitor::{Finding, Probe};
+use howdah_member::dcs::DiskTrouble;
 
 use super::plan::Plan;
 use crate::host::blocking_worker::BlockingWorker;
@@ -66,17 +68,23 @@ impl LocalProbe {
 
 #[async_trait(?Send)]
 impl Probe for LocalProbe {
-    async fn look(&self) -> Finding {
+    async fn look(&self, of_store: Option<DiskTrouble>) -> Finding {
         let Some(subject) = self.subject() else {
             return Finding::Idle;
         };
         let (mut wal_progress, mut volumes, mut database) = self.kept.take();
         let beat = wal_progress.take(&subject).await;
         let refusal = volumes
-            .refusal(&subject)
+            .refusal(&subject, of_store == Some(DiskTrouble::Fails))
             .await
             .or(database.failure(&subject));
-        let stall = stall(beat, &subject, &mut wal_progress, &mut volumes);
+        volumes.read_counters();
+        // In a quiet hour, only the store waits for the disk.
+        let unnoticed = of_store
+            .filter(|_| !matches!(beat, Beat::Moves))
+            .and_then(|_| volumes.stall());
+        let stall =
+            unnoticed.unwrap_or_else(|| stall(beat, &subject, &mut wal_progress, &mut volumes));
         self.disk_hangs_since.set(volumes.trial_since());
         self.disks_wrote_at.set(volumes.wrote_at());
         self.kept.set((wal_progress, volumes, database));
@@ -107,7 +115,6 @@ fn stall(
     wal_progress: &mut WalProgress,
     volumes: &mut Volumes,
 ) -> Finding {
-    volumes.read_counters();
     let (suspects, is_wal_awaited, is_silent) = match beat {
         Beat::Unknown => return Finding::Idle,
         Beat::Moves => return Finding::Busy,
@@ -134,10 +141,7 @@ fn stall(
         states.push(state);
     }
     if states.contains('D') {
-        return match volumes.is_any_hung() {
-            true => Finding::Ails(LeaderFailure::DiskHangs),
-            false => Finding::Busy,
-        };
+        return volumes.stall().unwrap_or(Finding::Busy);
     }
     if is_silent {
         wal_progress.ask_on_another_session(subject);

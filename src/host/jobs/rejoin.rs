@@ -72,6 +72,14 @@ impl JobContext {
         if agrees {
             directory::left_behind::unmark(&self.settings().data_dir)?;
         }
+        if let Some(skipped) = compared.skipped.as_ref().filter(|_| agrees) {
+            skipped.check_room(self.settings())?;
+            if let Err(error) = skipped.fetch(self.settings(), self.version, &address).await {
+                tracing::warn!(
+                    "cannot copy the first WAL segment of the leader's timeline, so PostgreSQL may restart once before it follows: {error:#}"
+                );
+            }
+        }
         if agrees && !running {
             // The server would take the newest of them for its target.
             for timeline in &compared.abandoned {

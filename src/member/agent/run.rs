@@ -371,6 +371,7 @@ impl Agent {
             obs.silence = self.monitors.leader.silence();
             obs.failure_reports = FailureReports {
                 own: self.monitors.stall.failure_report(),
+                trial_until: self.monitors.stall.trial_until(),
                 leader: self.monitors.leader.failure_report(),
             };
             obs.death = self.monitors.lifeline.death();
@@ -521,6 +522,12 @@ impl Agent {
             job,
             job_stalled_since: check_results.job_stalled_since,
             peers: None,
+            unheard: self
+                .roll
+                .as_ref()
+                .zip(self.last_cluster.as_ref())
+                .map(|(roll, cluster)| roll.unheard(cluster))
+                .unwrap_or_default(),
             listed: match self.roll {
                 Some(_) => Listed::NotAsked,
                 None => Listed::Nobody,

@@ -41,6 +41,8 @@ pub enum Removal {
     CopyOfOwnFile,
     /// These hard links kept the member's WAL through a rewind, which has ended.
     LinksToOwnWal,
+    /// A query has left these, and every process of the server has ended.
+    TemporaryFiles,
 }
 
 /// Deletes `path`, which may be missing. Only `OwnUnfinished`, `Reinitialise` and `Configured` follow the links to the WAL directory and the
@@ -64,7 +66,8 @@ pub fn remove(path: &Path, why: Removal) -> Result<(), FileError> {
         | Removal::OrphanedAndReinitialised
         | Removal::OlderRemains
         | Removal::CopyOfOwnFile
-        | Removal::LinksToOwnWal => disk::remove_all(path),
+        | Removal::LinksToOwnWal
+        | Removal::TemporaryFiles => disk::remove_all(path),
         Removal::SlotsOfRewindSource => empty_directory(path),
     }
 }

@@ -1,76 +1,141 @@
 //! Works around a database in which a lock on a catalog keeps every new session waiting, as a VACUUM FULL does behind a forgotten transaction.
 //!
 //! The server and its other databases are healthy then. A login that waits for such a lock has no timeout and does not notice that its client has
-//! gone, so each attempt would use up a connection. One attempt is therefore kept until it ends, and no other is made meanwhile.
+//! gone, so each attempt would use up a connection, in the end those that are reserved for the operator. A login whose caller has given up is
+//! therefore kept until the server ends it, and no other is made meanwhile.
 
-use std::sync::Mutex;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
+use tokio::runtime::Handle;
 use tokio::time::{sleep, timeout};
 
-use super::{Session, SqlError, Target};
+use super::{Address, Session, SqlError, Target};
+use crate::clock;
 use crate::mutex::lock;
+use crate::types::Moment;
 
 const OTHER_DATABASE: &str = "template1";
-/// How long a login may take before the other database is tried too.
+/// How long a login may take before it counts as held, and the other database is tried too.
 const HEAD_START: Duration = Duration::from_millis(500);
-/// The attempt is given up after this time, in case its connection has silently broken.
-const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3600);
+/// A login is given up after this time, in case its connection has silently broken.
+const REMOTE_TIMEOUT: Duration = Duration::from_secs(3600);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The databases in which an attempt waits, each with its server's addresses.
-static BLOCKED: Mutex<Vec<String>> = Mutex::new(Vec::new());
+/// The kept logins: the server, the database and the role, and when each began.
+static KEPT: Mutex<Vec<(String, Moment)>> = Mutex::new(Vec::new());
 
-/// An entry of [`BLOCKED`], which is removed however its attempt ends.
-struct Entry(String);
+/// An entry of [`KEPT`], which is removed however its login ends.
+struct Entry((String, Moment));
 
 impl Drop for Entry {
     fn drop(&mut self) {
-        let mut blocked = lock(&BLOCKED);
-        if let Some(at) = blocked.iter().position(|it| *it == self.0) {
-            blocked.swap_remove(at);
+        let mut kept = lock(&KEPT);
+        if let Some(at) = kept.iter().position(|it| *it == self.0) {
+            kept.swap_remove(at);
+        }
+    }
+}
+
+fn key(target: &Target, address: &Address) -> String {
+    format!(
+        "{address:?} {} {:?}",
+        target.database, target.credentials.username
+    )
+}
+
+fn is_blocked(target: &Target, address: &Address) -> bool {
+    let key = key(target, address);
+    let is_held =
+        |(its, began): &&(String, Moment)| *its == key && clock::now().since(*began) >= HEAD_START;
+    !target.replication && lock(&KEPT).iter().filter(is_held).count() >= target.held_logins
+}
+
+type Attempt = Pin<Box<dyn Future<Output = Result<Session, SqlError>> + Send>>;
+
+/// A login at one address, which goes on in the background if it is dropped after it has reached the server.
+pub(super) struct Login {
+    attempt: Option<Attempt>,
+    /// The time that the first TCP handshake has taken.
+    pub(super) round_trip: Arc<OnceLock<Duration>>,
+    /// `None` for a replication connection, which opens no database.
+    entry: Option<(String, Moment)>,
+    is_local: bool,
+}
+
+impl Login {
+    /// Waits until the server holds few enough earlier logins.
+    pub(super) async fn begin(target: &Target, address: &Address) -> Result<Login, SqlError> {
+        let unblocked = async {
+            while is_blocked(target, address) {
+                sleep(POLL_INTERVAL).await;
+            }
+        };
+        let waited = timeout(target.connect_limit, unblocked).await;
+        waited.map_err(|_| SqlError::Timeout("an earlier login still waits, as it does when a lock keeps new sessions out of the database"))?;
+        let round_trip = Arc::new(OnceLock::new());
+        let own = (target.clone(), address.clone(), round_trip.clone());
+        Ok(Login {
+            attempt: Some(Box::pin(
+                async move { own.0.connect_to(&own.1, &own.2).await },
+            )),
+            round_trip,
+            entry: (!target.replication).then(|| (key(target, address), clock::now())),
+            is_local: target.detour.is_some() || matches!(address, Address::Unix(..)),
+        })
+    }
+
+    /// The result, or `None` if there is none within `limit`.
+    pub(super) async fn within(&mut self, limit: Duration) -> Option<Result<Session, SqlError>> {
+        let result = timeout(limit, self.attempt.as_mut()?).await.ok()?;
+        self.attempt = None;
+        Some(result)
+    }
+}
+
+impl Drop for Login {
+    fn drop(&mut self) {
+        let attempt = self
+            .attempt
+            .take()
+            .filter(|_| self.round_trip.get().is_some());
+        if let (Some(attempt), Some(entry), Ok(runtime)) =
+            (attempt, self.entry.take(), Handle::try_current())
+        {
+            lock(&KEPT).push(entry.clone());
+            let (entry, limit) = (
+                Entry(entry),
+                if self.is_local {
+                    Duration::MAX
+                } else {
+                    REMOTE_TIMEOUT
+                },
+            );
+            runtime.spawn(async move {
+                let _entry = entry;
+                let _ = timeout(limit, attempt).await;
+            });
         }
     }
 }
 
 pub(super) async fn connect(target: &Target) -> Result<Session, SqlError> {
-    let key = format!("{:?} {}", target.addresses, target.database);
-    let is_blocked = || !target.replication && lock(&BLOCKED).contains(&key);
-    if target.is_flexible && is_blocked() {
-        return stopgap(target).await;
-    }
-    let unblocked = async {
-        while is_blocked() {
-            sleep(POLL_INTERVAL).await;
-        }
-    };
-    let waited = timeout(target.connect_limit, unblocked).await;
-    waited.map_err(|_| SqlError::Timeout("a lock keeps new sessions out of the database"))?;
     if !target.is_flexible {
         return target.connect_to_any_address().await;
     }
-    let patient = target.clone().connect_limit(ATTEMPT_TIMEOUT);
-    let mut attempt = Box::pin(async move { patient.connect_to_any_address().await });
+    if target.addresses.iter().all(|it| is_blocked(target, it)) {
+        return stopgap(target).await;
+    }
     let other = async {
         sleep(HEAD_START).await;
-        match stopgap(target).await {
-            Ok(session) => session,
-            Err(_) => std::future::pending().await,
-        }
+        stopgap(target).await
     };
-    let session = tokio::select! {
+    tokio::select! {
         biased;
-        connected = &mut attempt => return connected,
-        session = other => session,
-        () = sleep(target.connect_limit) => return Err(SqlError::Timeout("connecting")),
-    };
-    lock(&BLOCKED).push(key.clone());
-    let entry = Entry(key);
-    tokio::spawn(async move {
-        let _entry = entry;
-        let _ = attempt.await;
-    });
-    Ok(session)
+        connected = target.connect_to_any_address() => connected,
+        Ok(session) = other => Ok(session),
+    }
 }
 
 async fn stopgap(target: &Target) -> Result<Session, SqlError> {

@@ -79,7 +79,7 @@ fn is_gone(names: &[String], next: u64, size: u32) -> bool {
 }
 
 /// The number of the first segment, from this position on, that is not complete in the local WAL directory.
-fn next_segment(wal: &Path, timeline: Timeline, at: Lsn, size: u32) -> u64 {
+pub(super) fn next_segment(wal: &Path, timeline: Timeline, at: Lsn, size: u32) -> u64 {
     let size_of = u64::from(size);
     let mut number = at.0 / size_of;
     while is_whole(

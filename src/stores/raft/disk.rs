@@ -430,6 +430,7 @@ async fn write_log(
         }
         let held = Arc::clone(&directory);
         let began = (shared.clock)();
+        *lock(&shared.last_write) = machine::LastWrite::Began(began);
         #[cfg(test)]
         let lag = *lock(&shared.lag);
         let result = blocking(move || {
@@ -453,6 +454,10 @@ async fn write_log(
             Ok(file)
         })
         .await;
+        *lock(&shared.last_write) = match result {
+            Ok(_) => machine::LastWrite::Done,
+            Err(_) => machine::LastWrite::Failed,
+        };
         let failure = match result {
             Ok(file) => {
                 idle = Some(file);

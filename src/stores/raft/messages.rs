@@ -36,9 +36,18 @@ pub(crate) enum Request {
         /// Whether another node has already forwarded this request.
         forwarded: bool,
     },
-    /// Asks the receiver to stand for election, because the sender leads in `term` and is stopping.
+    /// Asks the receiver to stand for election, because the sender leads in `term` and gives that up.
     Stand {
         term: u64,
+    },
+    /// Asks a follower to lead, because `node` cannot talk to the leader. It needs [`Status::mends_links`].
+    LeadFor {
+        node: NodeId,
+    },
+    /// Asks the leader to make way for the voter `to`, which `reaches` these voters. It needs [`Status::mends_links`].
+    HandOver {
+        to: NodeId,
+        reaches: std::collections::BTreeSet<NodeId>,
     },
     /// Asks for the log index that a node must have applied to read the latest state.
     ReadIndex,
@@ -129,6 +138,9 @@ pub(crate) struct Status {
     /// The leader that the node hears and cannot call. A released version does not say.
     #[serde(default)]
     pub(crate) cannot_reach: Option<NodeId>,
+    /// The node knows [`Request::LeadFor`] and [`Request::HandOver`]. Release 0.2.0 would close the connection.
+    #[serde(default)]
+    pub(crate) mends_links: bool,
 }
 
 /// What a node answers.

@@ -5,6 +5,7 @@
 
 mod alone;
 mod answers;
+mod broken_link;
 mod departure;
 mod formation;
 mod network;
@@ -122,8 +123,12 @@ pub(crate) struct Node {
     admission: tokio::sync::Mutex<()>,
     /// Held while this node stands for election to replace a leader that is gone.
     succession: tokio::sync::Mutex<()>,
-    /// Set by [`Node::depart`]. The node then accepts no more requests as the leader.
+    /// This node stops. It accepts no more requests as the leader.
     departing: AtomicBool,
+    /// The same until [`Node::hand_over`] returns.
+    is_handing_over: AtomicBool,
+    /// When this node last took part in a change of leader for a broken link.
+    moved_for_link: Mutex<Option<Moment>>,
     stepping_aside: Notify,
     /// This leader sends no heartbeats, so that its lease ends.
     is_quiet: AtomicBool,
@@ -205,6 +210,8 @@ pub(crate) async fn start(settings: Settings, clock: fn() -> Moment) -> anyhow::
         admission: tokio::sync::Mutex::default(),
         succession: tokio::sync::Mutex::default(),
         departing: AtomicBool::new(false),
+        is_handing_over: AtomicBool::new(false),
+        moved_for_link: Mutex::default(),
         stepping_aside: Notify::new(),
         is_quiet: AtomicBool::new(false),
         has_seen_longer_log: AtomicBool::new(false),
@@ -321,6 +328,7 @@ impl Node {
                         never = self.stand_when_due(&raft) => match never {},
                         never = self.keep_connections(&raft) => match never {},
                         never = self.check_reachability(&raft) => match never {},
+                        never = self.ask_for_reachable_leader(&raft) => match never {},
                         () = self.retire(&raft) => false,
                         () = self.forget_removed(&raft) => false,
                         () = self.election_timeout_outdated(&raft, time_limit) => true,

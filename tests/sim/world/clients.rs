@@ -109,6 +109,7 @@ impl World {
         let Some(mut clients) = self
             .production
             .as_mut()
+            .filter(|it| !it.is_quiet_hour)
             .map(|it| std::mem::take(&mut it.clients))
         else {
             return;

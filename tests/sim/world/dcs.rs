@@ -7,7 +7,9 @@ use std::time::Duration;
 use async_trait::async_trait;
 use howdah::cluster::{Cluster, Leader, Member, wire};
 use howdah::types::{Moment, Revision};
-use member::dcs::{Dcs, DcsError, Document, Expect, Freshness, Lease, LeaseToken, Refusal, Write};
+use member::dcs::{
+    Dcs, DcsError, DiskTrouble, Document, Expect, Freshness, Lease, LeaseToken, Refusal, Write,
+};
 use tokio::sync::{oneshot, watch};
 
 use super::process::Host;
@@ -76,6 +78,7 @@ impl Host {
         self,
         apply: impl FnOnce(&mut World, &Client) -> Option<T> + Send + 'static,
     ) -> Write<T> {
+        with(World::append_to_logs);
         let (process, ttl) = self.process(|it| (it.pid, it.ttl));
         let client = Client {
             name: self.node(|n| n.name.clone()),
@@ -172,6 +175,10 @@ impl Host {
 impl Dcs for Host {
     fn store(&self) -> &'static str {
         "simulated"
+    }
+
+    fn disk_trouble(&self) -> Option<DiskTrouble> {
+        with(|world| world.is_log_slow(self.0)).then_some(DiskTrouble::IsSlow)
     }
 
     async fn load(&self, freshness: Freshness) -> Result<Cluster, DcsError> {

@@ -32,6 +32,14 @@ pub(crate) struct Production {
     bandwidth: u64,
     /// Nothing is written but the clients' few commits.
     pub(crate) is_idle: bool,
+    /// No client commits, so no process of PostgreSQL waits for a hung disk.
+    pub(crate) is_quiet_hour: bool,
+    /// The store's nodes that wait for a write to their log, and since when.
+    stalled_logs: BTreeMap<usize, Moment>,
+    /// Since when a node that is alive has been unable to talk to the store's leader.
+    link_broken_since: Option<Moment>,
+    /// When the store's leader last changed for that reason.
+    moved_for_link: Option<Moment>,
     /// The postmaster that runs a bulk load, and until when.
     bulk_load: Option<(u64, Moment)>,
     /// The hosts with a fault that does not heal, and since when they have it.
@@ -40,7 +48,7 @@ pub(crate) struct Production {
     pub(crate) hides_failures: bool,
     /// Since when the other nodes have been unable to call the store's leader.
     store_unreachable_since: Option<Moment>,
-    store_leader: Option<usize>,
+    pub(crate) store_leader: Option<usize>,
     /// When the store's nodes will have elected a leader, if a majority of them can.
     store_election: Option<Moment>,
     /// One for each host.
@@ -299,8 +307,60 @@ impl World {
             && since.is_some_and(|it| (7..14).contains(&self.now.since(it).as_secs()))
     }
 
+    /// Each node writes every change to its own log.
+    pub(super) fn append_to_logs(&mut self) {
+        let Some(production) = &mut self.production else {
+            return;
+        };
+        for (index, node) in self.nodes.iter().enumerate() {
+            let since = production.stalled_logs.remove(&index).unwrap_or(self.now);
+            if node.disk_hangs(self.now) {
+                production.stalled_logs.insert(index, since);
+            }
+        }
+    }
+
+    pub(super) fn is_log_slow(&self, node: usize) -> bool {
+        let since = self
+            .production
+            .as_ref()
+            .and_then(|it| it.stalled_logs.get(&node));
+        self.planted != Some(Planted::WaitsForACommit)
+            && self.nodes[node].disk_hangs(self.now)
+            && since.is_some_and(|it| self.now.since(*it).as_millis() > 200)
+    }
+
+    /// A node that talks to every node that the leader does, and to one more.
+    fn better_linked(&self, leader: usize) -> Option<usize> {
+        let talks = |a, b| self.are_store_nodes_linked(a, b) && self.are_store_nodes_linked(b, a);
+        let all = || 0..self.nodes.len();
+        let cut_off = all().find(|it| self.runs_store_node(*it) && !talks(leader, *it))?;
+        all().find(|it| {
+            talks(*it, cut_off)
+                && talks(*it, leader)
+                && all().all(|other| talks(*it, other) || !talks(leader, other))
+        })
+    }
+
+    /// Follows the rule and the longest times of `stores::raft::node::broken_link`.
+    fn mend_link(&mut self) -> Option<()> {
+        let better = self.better_linked(self.production.as_ref()?.store_leader?);
+        let (production, now) = (self.production.as_mut()?, self.now);
+        production.link_broken_since = better.map(|_| production.link_broken_since.unwrap_or(now));
+        let is_due = now.since(production.link_broken_since?).as_secs() >= 7
+            && production
+                .moved_for_link
+                .is_none_or(|it| now.since(it).as_secs() >= 60);
+        if is_due && self.planted != Some(Planted::StaysBehindABrokenLink) {
+            (production.store_leader, production.moved_for_link) = (better, Some(now));
+            self.notify_all();
+        }
+        Some(())
+    }
+
     /// Replaces a leader of the store that has lost its majority.
     pub(super) fn tend_store(&mut self) {
+        self.mend_link();
         let shuns = self.shuns_closed_nodes();
         let may_lead =
             |it| self.could_lead_store(it) && !(shuns && self.is_closed(it, Port::Store));

@@ -3,6 +3,7 @@
 use async_trait::async_trait;
 use howdah::leader_failure::LeaderFailure;
 use member::agent::leadership::stall_monitor::{Finding, Probe};
+use member::dcs::DiskTrouble;
 
 use super::process::Host;
 use super::scheduler::{pause, with};
@@ -20,13 +21,12 @@ impl World {
 
 #[async_trait(?Send)]
 impl Probe for Host {
-    async fn look(&self) -> Finding {
+    async fn look(&self, of_store: Option<DiskTrouble>) -> Finding {
         with(|world| {
             let is_blind = world.planted == Some(Planted::HeartbeatIsATimer)
-                || world
-                    .production
-                    .as_ref()
-                    .is_some_and(|it| it.hides_failures);
+                || world.production.as_ref().is_some_and(|it| {
+                    it.hides_failures || (it.is_quiet_hour && of_store.is_none())
+                });
             world
                 .failure(self.0)
                 .filter(|_| !is_blind)

@@ -8,7 +8,7 @@ use super::{name, secs};
 
 /// Parses "malfunction logins", "malfunction commits", "malfunction replay", "malfunction none", "crash" (at the current time) and "stalled since 100"
 /// (the running job). "ails b disk-hangs" is the failure report on a leader from the current time on, and "ails b no" ends it. With "here too",
-/// this standby is no better off.
+/// this standby is no better off. "trial until 112" is a trial of this leader's disk, and "unheard b since 80" a host that has answered no roll call.
 pub(crate) fn change(obs: &mut Observation, words: &[&str]) -> Result<(), String> {
     match words {
         ["malfunction", kind] => {
@@ -32,6 +32,8 @@ pub(crate) fn change(obs: &mut Observation, words: &[&str]) -> Result<(), String
                 false => obs.failure_reports.leader = failure_report.map(|it| (name(who), it)),
             }
         }
+        ["trial", "until", time] => obs.failure_reports.trial_until = Some(Moment(secs(time)?)),
+        ["unheard", who, "since", time] => drop(obs.unheard.insert(name(who), Moment(secs(time)?))),
         ["crash"] => obs.postgres.crashed_at = Some(obs.now),
         ["crash", "with", megabytes, "MB"] => {
             obs.postgres.wal_to_recover = Some(super::number(megabytes)? << 20)

@@ -10,7 +10,7 @@ use std::time::Duration;
 use crate::cluster::Member;
 use crate::ha::decision::{PeerTarget, Step, Why};
 use crate::ha::facts::upstream;
-use crate::ha::observation::{PeerAnswer, Received, Upstream};
+use crate::ha::observation::{PeerAnswer, Position, Received, Upstream};
 use crate::ha::turn::{Choice, PASS, Turn};
 use crate::types::{MemberName, PgState};
 
@@ -59,7 +59,12 @@ pub(in crate::ha) fn compare(turn: &mut Turn<'_>, leader: &Member, upstream: &Up
         return PASS;
     };
     let is_known = is_continued_by(turn, &leader.name);
-    if is_known || !is_its_standby || !reloads || histories::is_ready(leader) {
+    if is_known
+        || !is_its_standby
+        || !reloads
+        || histories::is_ready(leader)
+        || may_end_in_torn_record(turn)
+    {
         return PASS;
     }
     // WAL that is still arriving may put this standby ahead of the new leader.
@@ -94,4 +99,24 @@ pub(in crate::ha) fn compare(turn: &mut Turn<'_>, leader: &Member, upstream: &Up
 pub(in crate::ha) fn is_continued_by(turn: &Turn<'_>, name: &MemberName) -> bool {
     let known = turn.memory.history.continued_by.as_ref();
     known.is_some_and(|(mine, names)| *mine == turn.my_lsn() && names.contains(name))
+        && !may_end_in_torn_record(turn)
+}
+
+/// Whether the received WAL may end within a record that began in an earlier segment. Such a standby needs the comparison, which fetches the new
+/// timeline's first segment (`postgres::wal::torn_record`).
+fn may_end_in_torn_record(turn: &Turn<'_>) -> bool {
+    const PAGE_BYTES: u64 = 8192;
+    const MIN_SEGMENT_BYTES: u64 = 1 << 20;
+    const USUAL_SEGMENT_BYTES: u64 = 16 << 20;
+
+    let Some(Position::Standby {
+        received, replayed, ..
+    }) = turn.obs.postgres.position
+    else {
+        return false;
+    };
+    let start = received.0 - received.0 % MIN_SEGMENT_BYTES;
+    replayed.0 < start
+        && received.0.is_multiple_of(PAGE_BYTES)
+        && (received.0 == start || start.is_multiple_of(USUAL_SEGMENT_BYTES))
 }

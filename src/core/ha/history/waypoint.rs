@@ -188,7 +188,7 @@ pub(in crate::ha) fn awaits_others(
 /// Waits for the synchronous standbys to vouch for the commits after the waypoint, which the last leader's disk may have lost.
 ///
 /// A standby is awaited while it is in the store, for at most one `ttl`. Nothing else tells such a disk from a sound one, so a longer wait would
-/// keep a healthy majority from serving.
+/// keep a healthy majority from serving. For a host that has answered nothing, that time counts from the start of the roll call.
 pub(in crate::ha) fn await_voters(
     turn: &mut Turn<'_>,
     cluster: &Cluster,
@@ -208,10 +208,20 @@ pub(in crate::ha) fn await_voters(
     if u32::try_from(heard.len()).is_ok_and(|it| it > electorate.quorum()) {
         return PASS;
     }
-    let peer = (cluster.members.keys())
-        .find(|name| electorate.votes(name) && !heard.contains(name))?
-        .clone();
-    let until = *turn.memory.history.voters_awaited.get_or_insert(obs.now) + obs.settings.ttl;
+    let awaited = cluster
+        .members
+        .keys()
+        .filter(|name| electorate.votes(name) && !heard.contains(name));
+    let since = |name: &MemberName| {
+        let own = *turn.memory.history.voters_awaited.get_or_insert(obs.now);
+        let unheard = obs
+            .unheard
+            .get(name)
+            .filter(|_| answers.iter().all(|(it, _)| it != name));
+        (name.clone(), unheard.map_or(own, |it| own.min(*it)))
+    };
+    let (peer, since) = awaited.rev().map(since).max_by_key(|(_, since)| *since)?;
+    let until = since + obs.settings.ttl;
     (obs.now < until).then(|| {
         turn.wake_in(POLL_MILLIS);
         (Step::Rest, Why::AwaitingVoter { peer, until })

@@ -159,8 +159,15 @@ pub(in crate::ha) fn ask(turn: &mut Turn<'_>) -> Choice {
         return PASS;
     }
     // A standby would promise while the store elects a new leader of its own, and could then not take over for one `ttl`.
-    let asks_at = before(turn.deadline()?, LEASE_RESERVE);
-    if turn.obs.failure_reports.own.is_some() && turn.obs.now < asks_at {
+    let (reserve, reports) = (
+        before(turn.deadline()?, LEASE_RESERVE),
+        &turn.obs.failure_reports,
+    );
+    let asks_at = reports.own.map(|_| reserve).or(reports.trial_until);
+    if let Some(asks_at) = asks_at
+        .map(|it| it.min(reserve))
+        .filter(|it| turn.obs.now < *it)
+    {
         turn.wake_by(asks_at);
         return PASS;
     }

@@ -88,6 +88,16 @@ impl Device {
         }
     }
 
+    /// Whether the device had no request in flight at the last look.
+    pub(super) fn is_idle(&self) -> bool {
+        self.counters.is_some_and(|it| it.in_flight == 0)
+    }
+
+    /// Notes that the write has not waited for this device, so the pause says nothing about its rate.
+    pub(super) fn forget_wait(&mut self) {
+        self.awaited_since = None;
+    }
+
     /// Whether a write that waits for this still device has waited longer than its rate explains. `limit` is the configured rate.
     pub(super) fn is_overdue(&mut self, limit: Option<f64>, now: Moment) -> bool {
         let waited = now

@@ -5,16 +5,19 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use howdah_member::agent::leadership::stall_monitor::Finding;
 use rustix::fs::{Dev, StatVfsMountFlags};
 use rustix::io::Errno;
 
 use super::Subject;
 use super::device::{Device, write_limit};
+use super::trial::Trial;
 use crate::clock;
 use crate::host::blocking_worker::BlockingWorker;
 use crate::host::instance::disk::probe_directory;
 use crate::host::instance::serving_checks::{MIN_FREE_INODES, directories};
 use crate::leader_failure::{LeaderFailure, OFFER_TIME};
+use crate::postgres::directory::{self, temporary};
 use crate::types::Moment;
 
 const PROBE_INTERVAL: Duration = Duration::from_millis(600);
@@ -24,8 +27,13 @@ const FULL_BYTES: u64 = 16 << 20;
 /// A standby needs this much room to replace a full leader. Equal volumes fill together.
 const ROOMY_BYTES: u64 = 8 * FULL_BYTES;
 
+/// For how long temporary files excuse a full volume. Their query fails and frees them, as it does on any server.
+const SPILL_TIME: Duration = Duration::from_secs(10);
+
 #[derive(Default)]
 pub(super) struct Volumes {
+    /// Since when a volume has been full.
+    full_since: Option<Moment>,
     all: BTreeMap<Dev, Volume>,
     prober: BlockingWorker,
     probed: Option<Moment>,
@@ -36,12 +44,16 @@ pub(super) struct Volumes {
 struct Volume {
     directory: PathBuf,
     device: Device,
-    trial: BlockingWorker,
+    trial: Trial,
 }
 
 impl Volumes {
-    /// Returns why a volume refuses writes, if one does.
-    pub(super) async fn refusal(&mut self, subject: &Subject) -> Option<LeaderFailure> {
+    /// Returns why a volume refuses writes, if one does. `has_failed` says that a write of the store has.
+    pub(super) async fn refusal(
+        &mut self,
+        subject: &Subject,
+        has_failed: bool,
+    ) -> Option<LeaderFailure> {
         if self
             .probed
             .is_some_and(|at| clock::now().since(at) < PROBE_INTERVAL)
@@ -52,17 +64,36 @@ impl Volumes {
             subject.plan.effective.settings.data_dir.clone(),
             subject.free_space,
         );
-        // A file system that has given up after an error may show no flag. PostgreSQL crashes on it.
-        let is_down = subject.postmaster.is_none();
+        let is_down = !subject.postmaster.as_ref().is_some_and(|it| it.is_alive());
         let probing = self.prober.run(PROBE_TIMEOUT, move || {
+            // A file system that has given up after an error may show no flag, but opens no file for writing. PostgreSQL crashes on it.
+            let tries = is_down
+                || has_failed
+                || std::fs::File::options()
+                    .write(true)
+                    .open(data_dir.join("PG_VERSION"))
+                    .is_err();
             let refusal = free_space.and_then(|it| {
-                directories(&data_dir).find_map(|path| refusal(&path, it.min(FULL_BYTES), is_down))
+                let all = directories(&data_dir).filter_map(|path| {
+                    let failure = refusal(&path, it.min(FULL_BYTES), tries)?;
+                    Some((
+                        failure,
+                        failure == LeaderFailure::VolumeFull
+                            && !is_down
+                            && has_spilled(&data_dir, &path),
+                    ))
+                });
+                all.min_by_key(|(_, has_spilled)| *has_spilled)
             });
             (by_device(&data_dir), refusal)
         });
-        let probed = probing.await.ok();
-        (self.probed, self.refusal) = (Some(clock::now()), None);
+        let (probed, now) = (probing.await.ok(), clock::now());
+        (self.probed, self.refusal) = (Some(now), None);
         let (devices, refusal) = probed?;
+        self.full_since = refusal.map(|_| self.full_since.unwrap_or(now));
+        let is_brief = self.full_since.is_some_and(|it| now.since(it) < SPILL_TIME);
+        let refusal = refusal
+            .and_then(|(failure, has_spilled)| (!(has_spilled && is_brief)).then_some(failure));
         self.all.retain(|device, _| devices.contains_key(device));
         for (device, directory) in devices {
             self.all.entry(device).or_default().directory = directory;
@@ -77,18 +108,25 @@ impl Volumes {
         }
     }
 
-    /// Whether a device completes nothing although a trial write waits for it. Starts that trial, because a still device may only be unused.
-    pub(super) fn is_any_hung(&mut self) -> bool {
-        let mut is_hung = false;
+    /// Reports a device that completes nothing although a trial write waits for it. Starts that trial, because a still device may only be unused.
+    pub(super) fn stall(&mut self) -> Option<Finding> {
+        let mut found = None;
         for (id, volume) in self.all.iter_mut().filter(|(_, it)| it.device.is_still) {
-            is_hung |= volume.trial.busy_since().is_some()
-                && volume.device.is_overdue(write_limit(*id), clock::now());
-            let directory = volume.directory.clone();
-            volume
-                .trial
-                .begin(move || drop(probe_directory(&directory)));
+            let Volume {
+                directory,
+                device,
+                trial,
+            } = volume;
+            if trial.since().is_none() {
+                trial.write(directory);
+            } else if device.is_idle() && trial.is_frozen(directory) {
+                device.forget_wait();
+                found = found.or(Some(Finding::Frozen));
+            } else if device.is_overdue(write_limit(*id), clock::now()) {
+                found = Some(Finding::Ails(LeaderFailure::DiskHangs));
+            }
         }
-        is_hung
+        found
     }
 
     /// The last time since which every device has completed a write.
@@ -100,7 +138,7 @@ impl Volumes {
         self.all
             .values()
             .filter(|it| it.device.is_still)
-            .filter_map(|it| it.trial.busy_since())
+            .filter_map(|it| it.trial.since())
             .min()
     }
 }
@@ -119,6 +157,17 @@ pub(super) async fn take_writes(
             .all(|it| refusal(it, room, true).is_none())
     };
     worker.run(OFFER_TIME, trial).await.unwrap_or(false)
+}
+
+/// Whether the volume of `place` would have room without the temporary files of queries.
+fn has_spilled(data_dir: &Path, place: &Path) -> bool {
+    let device = |path: &Path| path.metadata().ok().map(|it| it.dev());
+    let all = temporary::directories(data_dir);
+    all.iter()
+        .filter(|it| device(it) == device(place))
+        .map(|it| directory::size(it))
+        .sum::<u64>()
+        >= FULL_BYTES
 }
 
 /// One of the server's directories on each of its volumes.

@@ -103,7 +103,9 @@ async fn ask(line: Option<Line>, plan: Arc<Plan>) -> Result<(Line, Beat), SqlErr
     let mut line = match line {
         Some(line) => line,
         None => {
-            let target = Target::local(&plan.effective.settings).named("Patroni pulse");
+            let target = Target::local(&plan.effective.settings)
+                .named("Patroni pulse")
+                .held_logins(2);
             let session = target.statement_limit(None).connect().await?;
             session.simple(SETTINGS_SQL).await?;
             let statement = session.client().prepare(PROGRESS_SQL).await?;

@@ -1,5 +1,6 @@
 //! Finds out beside the loop whether this leader serves ([`crate::leader_failure`]). The loop cannot, because it waits for the same disk and server.
 
+use std::cell::Cell;
 use std::convert::Infallible;
 use std::rc::Rc;
 use std::time::Duration;
@@ -10,9 +11,10 @@ use tokio::time::sleep;
 
 use super::update;
 use crate::clock;
-use crate::dcs::Store;
+use crate::dcs::{DiskTrouble, Store};
 use crate::leader_failure::{FailureReport, LeaderFailure, OFFER_TIME};
 use crate::node::OwnFailureReport;
+use crate::types::Moment;
 
 const IDLE_INTERVAL: Duration = Duration::from_millis(512);
 const BUSY_INTERVAL: Duration = Duration::from_millis(200);
@@ -25,8 +27,8 @@ const OFFER_INTERVAL: Duration = Duration::from_secs(60);
 /// Examines the local server and its volumes.
 #[async_trait(?Send)]
 pub trait Probe {
-    /// Returns within a fraction of a second, whatever hangs.
-    async fn look(&self) -> Finding;
+    /// Returns within a fraction of a second, whatever hangs. With trouble of the store's node, it tries the disk even if PostgreSQL does not wait.
+    async fn look(&self, of_store: Option<DiskTrouble>) -> Finding;
     /// Frees what the looks have kept.
     fn rest(&self);
     /// Tries whether this standby is free of its leader's failure. It writes to the disk, and waits for as long as that takes.
@@ -39,6 +41,8 @@ pub enum Finding {
     Idle,
     /// It has made progress, or waits for a processor or a device that works.
     Busy,
+    /// A file system is frozen, as for a snapshot. Only `disk_timeout` limits that.
+    Frozen,
     Ails(LeaderFailure),
 }
 
@@ -46,6 +50,7 @@ pub enum Finding {
 pub(crate) struct StallMonitor {
     limit: watch::Sender<Option<Duration>>,
     failure_report: watch::Receiver<Option<FailureReport>>,
+    trial_until: Rc<Cell<Option<Moment>>>,
 }
 
 impl StallMonitor {
@@ -55,7 +60,9 @@ impl StallMonitor {
         failure_report: OwnFailureReport,
     ) -> Self {
         let (limit, mut wanted) = watch::channel(None);
+        let trial_until = Rc::new(Cell::new(None));
         let monitor = StallMonitor {
+            trial_until: trial_until.clone(),
             limit,
             failure_report: failure_report.subscribe(),
         };
@@ -64,9 +71,10 @@ impl StallMonitor {
                 let changed = tokio::select! {
                     biased;
                     changed = wanted.changed() => changed,
-                    never = judge(&*probe, &store, limit, &failure_report) => match never {},
+                    never = judge(&*probe, &store, limit, &failure_report, &trial_until) => match never {},
                 };
                 probe.rest();
+                trial_until.set(None);
                 failure_report.set(None);
                 if changed.is_err() {
                     return;
@@ -83,6 +91,11 @@ impl StallMonitor {
 
     pub(crate) fn failure_report(&self) -> Option<FailureReport> {
         *self.failure_report.borrow()
+    }
+
+    /// See [`crate::leader_failure::FailureReports::trial_until`].
+    pub(crate) fn trial_until(&self) -> Option<Moment> {
+        self.trial_until.get()
     }
 
     /// Resolves as soon as there is a failure report.
@@ -111,16 +124,32 @@ async fn judge(
     store: &Store,
     limit: Duration,
     published: &OwnFailureReport,
+    trial_until: &Cell<Option<Moment>>,
 ) -> Infallible {
     let mut idle = clock::beats_every(IDLE_INTERVAL);
-    let (mut ailing_since, mut looked) = (None, clock::now());
+    let (mut ailing_since, mut unwritable_since, mut looked) = (None, None, clock::now());
     loop {
-        let (finding, now) = (probe.look().await, clock::now());
+        let of_store = store.disk_trouble();
+        trial_until.set(of_store.map(|_| trial_until.get().unwrap_or(clock::now() + limit * 2)));
+        let (finding, now) = (probe.look(of_store).await, clock::now());
         let before = std::mem::replace(&mut looked, now);
-        let since = ailing_since
-            .take()
-            .filter(|_| now.since(before) < LONGEST_GAP)
-            .unwrap_or(now);
+        let unbroken = |since: Option<Moment>| {
+            since
+                .filter(|_| now.since(before) < LONGEST_GAP)
+                .unwrap_or(now)
+        };
+        let since = unbroken(ailing_since.take());
+        let is_of_volume = !matches!(
+            finding,
+            Finding::Idle
+                | Finding::Busy
+                | Finding::Ails(LeaderFailure::ServerHangs | LeaderFailure::DatabaseBroken)
+        );
+        unwritable_since = is_of_volume.then(|| unbroken(unwritable_since));
+        // The embedded store may be on the same volume. The other members need it, above all when one of them takes the key.
+        if unwritable_since.is_some_and(|it| (before..now).contains(&(it + limit / 4))) {
+            store.step_aside();
+        }
         let mut failure_report = None;
         if let Finding::Ails(failure) = finding {
             ailing_since = Some(since);
@@ -136,14 +165,6 @@ async fn judge(
                     since,
                     is_shared: true,
                 });
-            // The embedded store may be on the same volume, and must work by the time that a standby takes the key.
-            let is_of_volume = !matches!(
-                failure,
-                LeaderFailure::ServerHangs | LeaderFailure::DatabaseBroken
-            );
-            if is_of_volume && (before..now).contains(&(since + limit / 4)) {
-                store.step_aside();
-            }
         }
         if published.set(failure_report)
             && let Some(FailureReport { failure, .. }) = failure_report
@@ -153,11 +174,13 @@ async fn judge(
             );
         }
         match finding {
-            Finding::Idle => drop(idle.tick().await),
+            Finding::Idle if of_store.is_none() => drop(idle.tick().await),
             Finding::Ails(_) if now.since(since) < limit + OFFER_TIME => {
                 sleep(AILING_INTERVAL).await
             }
-            Finding::Busy | Finding::Ails(_) => sleep(BUSY_INTERVAL).await,
+            Finding::Idle | Finding::Busy | Finding::Frozen | Finding::Ails(_) => {
+                sleep(BUSY_INTERVAL).await
+            }
         }
     }
 }

@@ -5,6 +5,7 @@ use std::io::{self, Cursor};
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 
+use howdah_member::dcs::DiskTrouble;
 use openraft::storage::RaftStateMachine;
 use openraft::{
     EntryPayload, ErrorSubject, ErrorVerb, LogId, RaftSnapshotBuilder, Snapshot, SnapshotMeta,
@@ -37,9 +38,18 @@ pub(crate) struct Shared {
     pub index: watch::Sender<u64>,
     /// How long the recent flushes of the log took.
     pub(crate) flush_latency: watch::Sender<FlushLatency>,
+    pub(super) last_write: Mutex<LastWrite>,
     /// An artificial delay for each write to the log.
     #[cfg(test)]
     pub lag: Mutex<std::time::Duration>,
+}
+
+/// The last write to the log.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum LastWrite {
+    Began(Moment),
+    Done,
+    Failed,
 }
 
 /// The applied state and its position in the log.
@@ -119,9 +129,20 @@ impl Shared {
             changes: watch::Sender::new(0),
             index: watch::Sender::new(0),
             flush_latency: watch::Sender::default(),
+            last_write: Mutex::new(LastWrite::Done),
             #[cfg(test)]
             lag: Mutex::default(),
         })
+    }
+
+    pub(crate) fn disk_trouble(&self) -> Option<DiskTrouble> {
+        const SLOW: std::time::Duration = std::time::Duration::from_millis(200);
+
+        match *lock(&self.last_write) {
+            LastWrite::Began(at) if (self.clock)().since(at) > SLOW => Some(DiskTrouble::IsSlow),
+            LastWrite::Failed => Some(DiskTrouble::Fails),
+            LastWrite::Began(_) | LastWrite::Done => None,
+        }
     }
 
     /// Calls `look` with the state locked, so `look` must be quick.

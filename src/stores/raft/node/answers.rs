@@ -25,6 +25,7 @@ impl Node {
                     hears_leader: false,
                     cannot_reach: None,
                     configured: self.settings().configured(),
+                    mends_links: true,
                 }),
                 _ => Reply::Failed("this node is not running yet".to_owned()),
             };
@@ -94,6 +95,7 @@ impl Node {
                         Stage::Founding
                     },
                     configured: self.settings().configured(),
+                    mends_links: true,
                 })
             }
             Request::Admit {
@@ -144,6 +146,8 @@ impl Node {
             Request::ChangeVoters { change, forwarded } => {
                 self.change_voters(change, forwarded).await
             }
+            Request::LeadFor { node } => self.offer_to_lead(&raft, node).await,
+            Request::HandOver { to, reaches } => self.accept_offer(to, &reaches).await,
             Request::Stand { term } => {
                 let follows = {
                     let metrics = raft.server_metrics();

@@ -17,20 +17,38 @@ const TRANSFER_STEP_TIMEOUT: Duration = Duration::from_millis(600);
 /// How long a stopping node tries to hand its vote back. There may be no majority left to take it.
 const RESIGNATION_TIMEOUT: Duration = Duration::from_secs(15);
 
+/// Ends a hand-over however that ends, because a leader that stays must serve again.
+struct HandOver<'a>(&'a Node);
+
+impl Drop for HandOver<'_> {
+    fn drop(&mut self) {
+        self.0.is_handing_over.store(false, Ordering::SeqCst);
+        self.0
+            .is_quiet
+            .fetch_and(self.0.is_departing(), Ordering::SeqCst);
+    }
+}
+
 impl Node {
+    /// Whether this leader has just had an answer from that node.
+    pub(super) fn has_heard(&self, node: NodeId) -> bool {
+        let heard = lock(&self.contact).followers.get(&node).copied();
+        heard.is_some_and(|(_, at)| (self.clock)().since(at) < self.settings().max_timeout)
+    }
+
     /// Restarts a leader as a follower, which needs nothing of its disk. It stays if the other voters could not elect another.
     pub(crate) fn step_aside(&self) {
         let Route::Here(raft) = self.route() else {
             return;
         };
         let membership = raft.server_metrics().borrow().membership_config.clone();
-        let is_alive = |id: &NodeId| {
-            lock(&self.contact)
-                .followers
-                .get(id)
-                .is_some_and(|(_, at)| (self.clock)().since(*at) < self.settings().max_timeout)
-        };
-        if membership.voter_ids().filter(is_alive).count() * 2 > membership.voter_ids().count() {
+        if membership
+            .voter_ids()
+            .filter(|it| self.has_heard(*it))
+            .count()
+            * 2
+            > membership.voter_ids().count()
+        {
             tracing::info!(
                 "raft: this node leaves the store's leadership to one with a better disk"
             );
@@ -39,7 +57,7 @@ impl Node {
     }
 
     pub(super) fn is_departing(&self) -> bool {
-        self.departing.load(Ordering::SeqCst)
+        self.departing.load(Ordering::SeqCst) || self.is_handing_over.load(Ordering::SeqCst)
     }
 
     /// Transfers the Raft leadership before a planned stop, if this node leads. Returns when there is another leader, or after at most three seconds
@@ -48,6 +66,11 @@ impl Node {
     /// The follower with the longest log is asked to stand for election at once, so that the others need not wait for an election timeout. It gets
     /// votes only by Raft's normal rules. If it does not win, the others elect a leader after their usual timeout.
     pub(crate) async fn depart(&self) {
+        self.hand_over(None, "stops").await;
+    }
+
+    /// Transfers the leadership to this voter, or without one to the best for good. `why` says what this node does, for the log.
+    pub(super) async fn hand_over(&self, to: Option<NodeId>, why: &str) {
         let (Some(raft), Some(me)) = (self.raft(), self.id()) else {
             return;
         };
@@ -71,7 +94,11 @@ impl Node {
                         .is_some_and(|it| self.settings().permanent_addrs.contains(&it.addr))
             };
             let successor = (voters.iter().copied())
-                .filter(|id| *id != me && heard(id).is_some_and(|(at, _)| at == term))
+                .filter(|id| {
+                    *id != me
+                        && to.is_none_or(|to| to == *id)
+                        && heard(id).is_some_and(|(at, _)| at == term)
+                })
                 .max_by_key(|id| (is_likely_to_stay(id), reached(*id), heard(id)))
                 .and_then(|id| Some((id, membership.get_node(&id)?.addr.clone())));
             (term, voters, successor)
@@ -80,7 +107,9 @@ impl Node {
             return;
         };
         // The other nodes resend the requests that this node refuses from here on to the next leader.
-        self.departing.store(true, Ordering::SeqCst);
+        self.departing.fetch_or(to.is_none(), Ordering::SeqCst);
+        self.is_handing_over.store(true, Ordering::SeqCst);
+        let _ends = HandOver(self);
         if voters.len() > 3 {
             // This node and the successor are not a majority, and the others grant no vote until the lease of the last heartbeat has ended.
             self.is_quiet.store(true, Ordering::SeqCst);
@@ -92,12 +121,12 @@ impl Node {
             m.state != ServerState::Leader || reached.map(|at| at.index) == m.last_log_index
         });
         let _ = timeout(TRANSFER_STEP_TIMEOUT, complete).await;
-        tracing::info!("raft: this node stops and asks {address} to lead the store");
+        tracing::info!("raft: this node {why} and asks {address} to lead the store");
         let peer = self.peer(&address, Some(successor));
         let _ = timeout(TRANSFER_STEP_TIMEOUT, peer.call(&Request::Stand { term })).await;
         let followed = metrics.wait_for(|m| m.current_leader.is_some_and(|leader| leader != me));
         if !matches!(timeout(TRANSFER_STEP_TIMEOUT, followed).await, Ok(Ok(_))) {
-            tracing::info!("raft: {address} does not lead yet; stopping anyway");
+            tracing::info!("raft: {address} does not lead yet");
         }
     }
 

@@ -75,7 +75,7 @@ impl Node {
             .is_some_and(|(it, until)| it == node && (self.clock)() < until)
     }
 
-    async fn status_of(&self, raft: &Raft<TypeConfig>, node: NodeId) -> Option<Status> {
+    pub(super) async fn status_of(&self, raft: &Raft<TypeConfig>, node: NodeId) -> Option<Status> {
         let stored = raft.server_metrics().borrow().membership_config.clone();
         let peer = self.peer(&stored.membership().get_node(&node)?.addr, Some(node));
         match timeout(self.attempt(), peer.call(&Request::Status)).await {

@@ -7,7 +7,7 @@ use howdah_core::types::Moment;
 use super::machines::Machines;
 use super::{await_whole, prepare_client};
 use crate::clock;
-use crate::containers::docker::Container;
+use crate::containers::docker::{Container, wait_until};
 use crate::judge::await_kept;
 use crate::recorder::Recorder;
 
@@ -45,6 +45,39 @@ impl Application {
         };
         application.await_commit(clock::now() + Duration::from_secs(2));
         application
+    }
+
+    /// Ends the application's session, and waits until the leader has had nothing to write for longer than its background writer's interval.
+    pub fn fall_quiet(&mut self) {
+        self.recorder = Recorder::through([], WRITE_INTERVAL);
+        let leader = self.machines.members()[self.leader()];
+        for sql in [
+            "ALTER SYSTEM SET autovacuum = off",
+            "SELECT pg_reload_conf()",
+            "CHECKPOINT",
+        ] {
+            query(leader, sql).unwrap();
+        }
+        let mut last = (String::new(), clock::now());
+        wait_until("the WAL stands still", PATIENCE, || {
+            let lsn = query(leader, "SELECT pg_current_wal_insert_lsn()").unwrap();
+            if lsn != last.0 {
+                last = (lsn, clock::now());
+            }
+            clock::now().since(last.1) > Duration::from_secs(26)
+        });
+    }
+
+    /// Connects again at this time, and returns how long the first commit has taken from then.
+    pub fn resume_at(&mut self, time: Moment) -> Duration {
+        wait_until("the quiet has lasted", PATIENCE, || clock::now() >= time);
+        let began = clock::now();
+        self.recorder =
+            Recorder::in_container(&self.machines.client, &self.url, &[], WRITE_INTERVAL);
+        self.recorder
+            .written_after(began, PATIENCE)
+            .acknowledged
+            .since(began)
     }
 
     /// Waits until the cluster is whole, and returns the leader's index.

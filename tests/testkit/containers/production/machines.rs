@@ -32,7 +32,7 @@ pub fn pid(container: &Container) -> String {
 pub struct Machine {
     pub host: Container,
     pub member: Container,
-    /// Where its file system is mounted. The image is beside it.
+    /// Where its file system is mounted. Its image lies on a second file system, whose freeze holds the device's requests.
     disk: PathBuf,
 }
 
@@ -42,6 +42,12 @@ impl Machine {
     }
 
     pub fn hang_disk(&self) {
+        self.on_disk("mountpoint -q $disk.beneath; fsfreeze -f $disk.beneath")
+            .unwrap();
+    }
+
+    /// Freezes the file system as a tool for snapshots does.
+    pub fn freeze_disk(&self) {
         self.on_disk("fsfreeze -f $disk").unwrap();
     }
 
@@ -65,8 +71,10 @@ impl Machine {
     }
 
     pub fn repair_disk(&self) {
-        self.on_disk("fsfreeze -u $disk || true; rm -f $disk/junk")
-            .unwrap();
+        self.on_disk(
+            "fsfreeze -u $disk.beneath || true; fsfreeze -u $disk || true; rm -f $disk/junk",
+        )
+        .unwrap();
     }
 
     /// Ends the member, and loses whatever it has not synced.
@@ -184,7 +192,9 @@ impl Machines {
         let machine = |host: &Container| {
             let disk = folder.path().join(&host.name);
             shell(&format!(
-                "disk={}; truncate -s 1G $disk.img; mkfs.ext4 -q -m 0 $disk.img; mkdir $disk; mount -o loop $disk.img $disk
+                "disk={}; truncate -s 1200M $disk.beneath.img; mkfs.ext4 -q -m 0 -O ^has_journal $disk.beneath.img; mkdir $disk.beneath
+                 mount -o loop $disk.beneath.img $disk.beneath; ln -s $disk.beneath/image $disk.img
+                 truncate -s 1G $disk.img; mkfs.ext4 -q -m 0 $disk.img; mkdir $disk; mount -o loop $disk.img $disk
                  install -d -o 999 -g 999 $disk/volume; sync -f $disk",
                 disk.display()
             ));
@@ -220,10 +230,10 @@ impl Drop for Machines {
     /// A container on a frozen disk cannot be removed.
     fn drop(&mut self) {
         for machine in &self.all {
-            let _thawed = machine.on_disk("fsfreeze -u $disk");
+            let _thawed = machine.on_disk("fsfreeze -u $disk.beneath || true; fsfreeze -u $disk");
             docker_output(&["unpause", &machine.member.full]);
             docker_output(&["kill", &machine.member.full]);
-            let _unmounted = machine.on_disk("umount -l $disk");
+            let _unmounted = machine.on_disk("umount -l $disk $disk.beneath");
         }
     }
 }

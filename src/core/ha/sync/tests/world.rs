@@ -585,6 +585,7 @@ pub(super) fn base_observation(me: usize, cluster: Cluster) -> Observation {
         job: JobView::Idle,
         peers: None,
         listed: crate::ha::observation::Listed::Nobody,
+        unheard: Default::default(),
         watchdog: WatchdogView {
             is_ready: true,
             usable: true,

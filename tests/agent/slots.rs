@@ -521,3 +521,25 @@ fn a_standby_with_copies_beyond_the_limit_starts_and_drops_the_old_ones() {
     await_slots(&cluster, standby, "a pgoutput, d pgoutput, e pgoutput");
     cluster.await_healthy();
 }
+
+/// The standby has a slot to advance in every turn, because it never replays as far as the published positions.
+#[test]
+fn a_standby_that_keeps_advancing_slots_creates_and_drops_others() {
+    let cluster = Cluster::start_with(2, &[]);
+    let leader = cluster.await_primary();
+    let (leader, standby) = (&cluster.nodes[leader], &cluster.nodes[1 - leader]);
+    standby.query("SELECT pg_wal_replay_pause()");
+    let recorder = testkit::recorder::Recorder::on(&cluster);
+    recorder.written_after(
+        howdah::clock::now() + std::time::Duration::from_secs(4),
+        TIMEOUT,
+    );
+    for (slot, count) in [(r#"{"type": "physical"}"#, "1"), ("null", "0")] {
+        let change = format!(r#"{{"slots": {{"late": {slot}}}}}"#);
+        assert_eq!(leader.ask("PATCH", "/config", &change).unwrap().0, 200);
+        wait_until("the standby follows the setting", TIMEOUT, || {
+            standby.query("SELECT count(*) FROM pg_replication_slots WHERE slot_name = 'late'")
+                == count
+        });
+    }
+}

@@ -47,7 +47,9 @@ pub(in crate::host) struct Slots {
     /// The session that is kept for the next turn's statements.
     session: Option<Session>,
     logical: Option<JoinHandle<LogicalSlotsReport>>,
-    /// The task for statements ended just before this turn.
+    /// The task for statements creates or drops a slot. Mere advances must delay nothing, because there may be one in every turn.
+    changes_slots: bool,
+    /// Such a task ended just before this turn.
     statements_ended: bool,
     logical_ended: bool,
     readiness: Readiness,
@@ -155,7 +157,7 @@ impl Slots {
             && let Some(task) = self.statements.take()
         {
             self.session = task.await.unwrap_or_default();
-            self.statements_ended = true;
+            self.statements_ended = self.changes_slots;
         }
         if self.logical.as_ref().is_some_and(JoinHandle::is_finished)
             && let Some(task) = self.logical.take()
@@ -552,6 +554,9 @@ impl Slots {
             });
         }
         if self.statements.is_none() && !others.is_empty() {
+            self.changes_slots = others
+                .iter()
+                .any(|it| !matches!(it, SlotAction::Advance { .. }));
             let failures = Rc::clone(&self.failures);
             let session = self.session.take().filter(|session| !session.is_closed());
             self.statements = Some(tokio::task::spawn_local(async move {

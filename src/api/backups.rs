@@ -328,7 +328,7 @@ fn answer_to(api: &Api, taken: Option<RequestOutcome>) -> Response<Body> {
         ),
         Some(RequestOutcome::NotLeader) => api.text(
             503,
-            "Only the leader takes backups, and only while its PostgreSQL accepts writes and no move awaits its cutover",
+            "Only the leader takes backups, and only while its PostgreSQL accepts writes. A move allows no restore before its cutover, and a physical one no backup",
         ),
         Some(RequestOutcome::Trouble(trouble)) => api.text(500, &trouble),
         None => api.text(503, "The repository did not answer in time"),

@@ -832,10 +832,17 @@ async fn metrics_page(State(api): State<Arc<Api>>) -> Response<Body> {
     )
 }
 
-async fn cluster(State(api): State<Arc<Api>>) -> Answer {
+/// With `probe=on`, the answer also lists the members that take a connection from this one.
+async fn cluster(State(api): State<Arc<Api>>, uri: axum::http::Uri) -> Answer {
     let cluster = api.fresh_cluster().await?;
     let view = api.view();
-    let document = topology::document(&cluster, &view.scope);
+    let mut document = topology::document(&cluster, &view.scope);
+    if health::Query::parse(uri.query()).get("probe") == Some("on") {
+        document.insert(
+            "reached".to_owned(),
+            replication::reached(&cluster).await.into(),
+        );
+    }
     Ok(with_instance(api.json(&document), &view))
 }
 

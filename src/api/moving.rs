@@ -19,6 +19,12 @@ const DEFAULT_MAX_PAUSE: Duration = Duration::from_secs(5);
 /// A cutover reads all data on both sides before it begins.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
+/// Whether this member reaches the source of a move.
+pub(super) async fn source_answers(api: &Api) -> Option<bool> {
+    let probes = api.view().moves.as_ref()?.probes.clone();
+    ask_through(&probes, Some(PROBE_TIMEOUT), |reply| reply).await
+}
+
 /// Takes `{"action": "status"}`, or the action `probe`, `compare`, `rehearse`, `cutover`, `take-over`, `cancel`, `finish` or `abandon`.
 /// `max_pause` is in seconds; `accepted` and `all` are as in [`MoveRequest`].
 pub(super) async fn post(
@@ -51,9 +57,7 @@ pub(super) async fn post(
         }
         Some("probe") => {
             let _long = api.long_call(&context)?;
-            return Ok(
-                api.json(&ask_through(&moves.probes, Some(PROBE_TIMEOUT), |reply| reply).await)
-            );
+            return Ok(api.json(&source_answers(&api).await));
         }
         Some("compare") => Action::Compare,
         Some("take-over") => Action::TakeOver,

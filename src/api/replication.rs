@@ -1,4 +1,4 @@
-//! `DELETE /replication` (not in Patroni): a standby has lost the connection on which it received WAL, and this server has not noticed yet.
+//! Standbys that PostgreSQL still lists, although their connection or their host is gone.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +14,37 @@ use super::{Api, BodyRequirement, read_object};
 /// Time for PostgreSQL to end a process.
 const TERMINATE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Ends the WAL sender of the standby with the given name.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The members whose API or PostgreSQL takes a connection.
+pub(super) async fn reached(cluster: &crate::cluster::Cluster) -> Vec<&str> {
+    let trying = cluster.members.values().map(|member| async move {
+        let api = member.api_url.as_deref().and_then(crate::peers::address_of);
+        let postgres = member
+            .conn_url
+            .as_deref()
+            .and_then(crate::view::topology::postgres_address);
+        for (host, port) in [api.and_then(|(host, port)| Some((host, port?))), postgres]
+            .into_iter()
+            .flatten()
+        {
+            if crate::support::dial::dial(&host, port, CONNECT_TIMEOUT)
+                .await
+                .is_ok()
+            {
+                return Some(member.name.as_str());
+            }
+        }
+        None
+    });
+    futures_util::future::join_all(trying)
+        .await
+        .into_iter()
+        .flatten()
+        .collect()
+}
+
+/// `DELETE /replication` (not in Patroni): ends the WAL sender of the standby with the given name.
 pub(super) async fn delete(State(api): State<Arc<Api>>, request: Request) -> Answer {
     let body = read_object(request, BodyRequirement::Body).await?;
     let Some(standby) = body.get("standby").and_then(Value::as_str) else {

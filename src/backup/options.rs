@@ -32,6 +32,28 @@ impl WorkDirectory {
         self.0.join("pgbackrest.conf")
     }
 
+    /// The configuration file for backups before the cutover of a move.
+    #[must_use]
+    pub fn move_configuration(&self) -> PathBuf {
+        self.0.join("move.conf")
+    }
+
+    /// The file that names the stanza while such a backup runs.
+    #[must_use]
+    pub fn move_stanza(&self) -> PathBuf {
+        self.0.join("move-stanza")
+    }
+
+    /// The `archive_command` before the cutover of a move. It discards all WAL but that of a running backup.
+    #[must_use]
+    pub fn archive_command_of_move(&self) -> String {
+        let [stanza, configuration] = [self.move_stanza(), self.move_configuration()]
+            .map(|it| quoted(&text(&it)).replace('%', "%%"));
+        format!(
+            r#"! {{ read -r stanza <{stanza}; }} 2>/dev/null || {PROGRAM} --config={configuration} --stanza="$stanza" --no-archive-async archive-push "%p""#
+        )
+    }
+
     /// The directory that holds the certificates and the key while a replica makes a backup.
     #[must_use]
     pub fn tls_identity(&self) -> PathBuf {
@@ -170,7 +192,10 @@ impl Address {
     #[must_use]
     pub fn of(backup: &Backup, data_dir: &Path) -> Address {
         Address {
-            configuration: WorkDirectory::of(data_dir).configuration(),
+            configuration: match backup.is_of_move {
+                true => WorkDirectory::of(data_dir).move_configuration(),
+                false => WorkDirectory::of(data_dir).configuration(),
+            },
             stanza: backup.stanza.clone(),
         }
     }

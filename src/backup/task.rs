@@ -5,6 +5,7 @@
 
 mod admission;
 mod archiver_status;
+mod before_cutover;
 mod delegate;
 mod error;
 mod extract;
@@ -177,6 +178,7 @@ pub fn start(
         gaps: LogDedup::default(),
         unsaved: LogDedup::default(),
         saved: None,
+        has_move_files: false,
         last_commits: upkeep::LastCommits::default(),
     };
     tokio::task::spawn_local(worker.run());
@@ -215,6 +217,8 @@ struct BackupWorker {
     /// The dynamic configuration that the last round tried to record.
     saved: Option<Arc<serde_json::Map<String, serde_json::Value>>>,
     last_commits: upkeep::LastCommits,
+    /// The files of [`before_cutover`] have been written.
+    has_move_files: bool,
 }
 
 /// A request that only the leader can serve.
@@ -249,6 +253,7 @@ impl BackupWorker {
         // Clean up after an agent that was killed during a restore.
         let settings = self.context.settings();
         in_place::clear(&settings).await;
+        before_cutover::clear(&settings);
         loop {
             let backup_config = self.backup_config.borrow_and_update().clone();
             let Some(backup) = backup_config else {
@@ -259,9 +264,10 @@ impl BackupWorker {
                 continue;
             };
             let settings = self.context.settings.borrow_and_update().clone();
+            let backup = self.present(backup);
             let done = self.round(&backup, &settings).await;
             let pause = self.judge(&backup, done);
-            if !self.rest(pause).await {
+            if !self.rest(pause, backup.is_of_move).await {
                 return;
             }
         }
@@ -307,7 +313,7 @@ impl BackupWorker {
 
     /// Waits until `pause` has passed, a backup or restore is requested, the configuration changes, or this member starts or stops leading. Returns
     /// `false` if the agent has ended.
-    async fn rest(&mut self, pause: Duration) -> bool {
+    async fn rest(&mut self, pause: Duration, was_moving: bool) -> bool {
         let mut over = std::pin::pin!(tokio::time::sleep(pause));
         let was_on_duty = is_responsible(&*self.context.view.get_and_update(), clock::now());
         let mut check_archive = clock::beat(Duration::ZERO);
@@ -343,7 +349,8 @@ impl BackupWorker {
                     }
                     let view = self.context.view.get_and_update();
                     let is_unsaved = was_on_duty && self.failed == 0 && view.configuration() != self.saved.as_ref();
-                    if is_unsaved || is_responsible(&*view, clock::now()) != was_on_duty {
+                    let is_moving = before_cutover::attempt(&*view).is_some();
+                    if is_unsaved || is_moving != was_moving || is_responsible(&*view, clock::now()) != was_on_duty {
                         return true;
                     }
                 }
@@ -405,7 +412,7 @@ impl BackupWorker {
         let is_fresh =
             freshness == Freshness::Recent && self.report.borrow().is_fresh(clock::wall());
         if let (Some(backup), false) = (backup_config, is_fresh) {
-            let settings = self.context.settings();
+            let (backup, settings) = (self.present(backup), self.context.settings());
             if let Err(error) = self.read(&backup, &settings).await {
                 tracing::debug!("cannot refresh the backup status: {error}");
             }
@@ -463,8 +470,14 @@ impl BackupWorker {
             report.stanza = backup.stanza.as_str().to_owned();
             report.inventory = Some(own);
             report.read_at = Some(now);
-            report.next = next.map(|next| WallTime(next.at.timestamp_millis()));
+            report.next = next
+                .filter(|_| !backup.is_of_move)
+                .map(|next| WallTime(next.at.timestamp_millis()));
         });
+        // That stanza has neither an owner nor a continuous archive.
+        if backup.is_of_move {
+            return Ok(inventory);
+        }
         let report = self.report.borrow().clone();
         let left_out = report.left_out().into_iter().map(|text| (true, text));
         let mut all = report
@@ -501,6 +514,11 @@ impl BackupWorker {
         self.saved = self.context.view.get().configuration().cloned();
         let inventory = self.read(backup, settings).await?;
         self.consider_trial(backup, settings, &inventory).await;
+        if backup.is_of_move {
+            return Box::pin(self.serve_before_cutover(backup, settings, inventory))
+                .await
+                .map(|()| false);
+        }
         let system_id = {
             let view = self.context.view.get();
             let on_duty = is_responsible(&*view, clock::now());
@@ -794,21 +812,22 @@ impl BackupWorker {
         let mut check_archive = clock::beat(ARCHIVE_CHECK_INTERVAL);
         let made = loop {
             tokio::select! {
-                made = &mut making => break made,
-                Some(request) = self.requests.recv() => match request {
-                    BackupRequest::Look(freshness, reply) => self.look(freshness, reply).await,
-                    BackupRequest::Make(_, reply) | BackupRequest::Keep(_, _, reply) => { let _gone = reply.send(RequestOutcome::Busy(kind)).is_err();
-                    }
-                    BackupRequest::Restore(restore_spec, reply) => {
-                        tracing::warn!("backups: the {} backup is cancelled for a restore", kind.word());
-                        return Ok(Some((restore_spec, reply)));
-                    }
-                },
-                () = tokio::time::sleep_until(check_archive) => {
-                    self.check_archive(settings).await;
-                    check_archive = clock::beat(ARCHIVE_CHECK_INTERVAL);
-                }
-            }
+                            made = &mut making => break made,
+                            Some(request) = self.requests.recv() => match request {
+                                BackupRequest::Look(freshness, reply) => self.look(freshness, reply).await,
+                                BackupRequest::Make(_, reply) | BackupRequest::Keep(_, _, reply) => { let _gone = reply.send(RequestOutcome::Busy(kind)).is_err();
+                                }
+                                BackupRequest::Restore(_, reply) if backup.is_of_move => drop(reply.send(RequestOutcome::NotLeader)),
+            BackupRequest::Restore(restore_spec, reply) => {
+                                    tracing::warn!("backups: the {} backup is cancelled for a restore", kind.word());
+                                    return Ok(Some((restore_spec, reply)));
+                                }
+                            },
+                            () = tokio::time::sleep_until(check_archive) => {
+                                self.check_archive(settings).await;
+                                check_archive = clock::beat(ARCHIVE_CHECK_INTERVAL);
+                            }
+                        }
         };
         if let Err(error) = made {
             update_report(&self.report, |report| report.failures += 1);

@@ -326,6 +326,8 @@ pub(super) struct View {
     workers: BTreeMap<u32, Cluster>,
     /// The members whose REST API took no connection. Only the table for people finds that out.
     silent: Vec<crate::types::MemberName>,
+    /// Those of them that another member has just reached.
+    alive: Vec<crate::types::MemberName>,
 }
 
 impl View {
@@ -376,6 +378,7 @@ impl Target {
             cluster,
             workers,
             silent: Vec::new(),
+            alive: Vec::new(),
         })
     }
 

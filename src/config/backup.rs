@@ -42,6 +42,22 @@ pub struct Backup {
     pub from: Source,
     /// The port on which the leader's pgBackRest accepts the replica that makes a backup.
     pub port: u16,
+    /// See [`Backup::of_move`].
+    pub is_of_move: bool,
+}
+
+impl Backup {
+    /// The settings for backups before the cutover of a move, whose copy has this system identifier.
+    #[must_use]
+    pub fn of_move(&self, system_id: &str) -> Backup {
+        Backup {
+            stanza: Stanza(format!("{}-move-{system_id}", self.stanza.0)),
+            schedule: None,
+            from: Source::Leader,
+            is_of_move: true,
+            ..self.clone()
+        }
+    }
 }
 
 /// Whose files a backup is made of.
@@ -201,6 +217,7 @@ pub(super) fn section(
         replica_wal: replica_wal(reader),
         restore_if_lost,
         start_anew,
+        is_of_move: false,
         trial_schedule: schedule(reader, "backup.trial_schedule"),
         trial_at_once: reader.boolean("backup.trial_at_once").unwrap_or_default(),
         from: reader

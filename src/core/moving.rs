@@ -8,6 +8,7 @@
 //!   the lock ends the last holder's session, so a late statement of the last holder fails.
 //!
 //! The exception is [`Action::TakeOver`], for a source that is lost. There the operator vouches that it stays stopped, and it is fenced if it returns.
+//! And with [`detach`], the operator makes the copy of a cancelled move a database of its own.
 
 use serde_json::{Map, Value, json};
 
@@ -58,10 +59,12 @@ pub enum Phase {
     Salvaging,
     /// This cluster takes writes, and fences the lost source if that returns.
     Guarding,
+    /// The copy of a cancelled move prepares for clients beside its source, which goes on.
+    Detaching,
 }
 
 impl Phase {
-    pub const ALL: [Phase; 11] = [
+    pub const ALL: [Phase; 12] = [
         Phase::Copying,
         Phase::Following,
         Phase::Fencing,
@@ -73,6 +76,7 @@ impl Phase {
         Phase::Cancelled,
         Phase::Salvaging,
         Phase::Guarding,
+        Phase::Detaching,
     ];
 
     #[must_use]
@@ -89,6 +93,7 @@ impl Phase {
             Phase::Cancelled => "cancelled",
             Phase::Salvaging => "salvaging",
             Phase::Guarding => "guarding",
+            Phase::Detaching => "detaching",
         }
     }
 
@@ -176,7 +181,10 @@ impl Move {
             record["remark"] = remark.as_str().into();
         }
         configuration.insert(KEY.to_owned(), record);
-        if matches!(self.phase, Phase::Opening | Phase::Salvaging) {
+        if matches!(
+            self.phase,
+            Phase::Opening | Phase::Salvaging | Phase::Detaching
+        ) {
             configuration.shift_remove(STANDBY_CLUSTER);
         }
     }
@@ -187,7 +195,7 @@ impl Move {
         let serial = self.serial + 1;
         let cutover = match phase {
             Phase::Fencing => Some(serial),
-            Phase::Copying | Phase::Following | Phase::Cancelled => None,
+            Phase::Copying | Phase::Following | Phase::Cancelled | Phase::Detaching => None,
             Phase::Lifting
             | Phase::Opening
             | Phase::Moved
@@ -219,6 +227,17 @@ pub fn opens_cancelled(before: &Map<String, Value>, after: &Map<String, Value>) 
     Move::of(before).is_some_and(|it| it.phase == Phase::Cancelled) && !after.contains_key(KEY)
 }
 
+/// What a user who [detaches](detach) a copy must know.
+pub const DETACH_WARNING: &str = "the source stays in service, and this copy opens beside it, so what is written to one never reaches the other. \
+    Take the members out of your applications' connection strings. The copy's sequences are raised, and its subscriptions and pg_cron jobs disabled";
+
+/// Turns a change that [`opens_cancelled`] into one that has the leader prepare the copy for clients first. It is for a source that answers.
+pub fn detach(before: &Map<String, Value>, after: &mut Map<String, Value>) {
+    if let Some(record) = Move::of(before) {
+        record.entering(Phase::Detaching).write(after);
+    }
+}
+
 /// Checks a user's change of the dynamic configuration.
 ///
 /// # Errors
@@ -237,7 +256,7 @@ pub fn check_change(
     }
     if opens_cancelled(before, after) {
         return Err(
-            "the source of the cancelled move may take writes; `patronictl move cutover --without-source` opens this cluster once it is stopped",
+            "the source of the cancelled move does not answer; if it stays stopped, `patronictl move cutover --without-source` opens this cluster",
         );
     }
     // An earlier record would make the leader open the source again.
@@ -357,6 +376,7 @@ pub fn duty(phase: Phase) -> &'static [Step] {
         Phase::Cancelling => rest(CANCEL, Step::Lock),
         Phase::Salvaging => rest(TAKE_OVER, Step::Salvage),
         Phase::Guarding => GUARD,
+        Phase::Detaching => &[Step::Salvage, Step::Forget],
     }
 }
 
@@ -375,10 +395,12 @@ pub fn retreat(route: Route) -> &'static [Step] {
 /// Says why the action cannot be taken in this phase.
 pub fn plan(phase: Phase, action: Action) -> Result<&'static [Step], &'static str> {
     use Phase::{
-        Cancelled, Cancelling, Copying, Done, Fencing, Following, Guarding, Lifting, Moved,
-        Opening, Salvaging,
+        Cancelled, Cancelling, Copying, Detaching, Done, Fencing, Following, Guarding, Lifting,
+        Moved, Opening, Salvaging,
     };
     match (action, phase) {
+        (Action::Cancel, Detaching) => Ok(&[Step::Record(Cancelled)]),
+        (_, Detaching) => Err("this copy is being opened beside its source"),
         (Action::Compare, Following) => Ok(&[Step::Compare]),
         (Action::Rehearse, Following) => Ok(&[Step::Verify]),
         (Action::Cutover, Following) => Ok(CUTOVER),

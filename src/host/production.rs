@@ -60,7 +60,7 @@ impl Host {
                 let role = application::compare(&settings, application).await.ok()?;
                 advice.extend(role.advice(application));
                 (has_primary && role != Role::Missing).then_some(())?;
-                try_ports(&config, role).await
+                try_ports(&config, &settings, role).await
             };
             let (server, failed_login) = tokio::join!(asking, trying);
             let server = server.map_err(|error| format!("{error:#}"));
@@ -90,7 +90,11 @@ impl Host {
 }
 
 /// Logs in as the application through this member's router, and then through its pooler.
-async fn try_ports(config: &Config, role: Role) -> Option<FailedLogin> {
+async fn try_ports(
+    config: &Config,
+    settings: &postgres::Settings,
+    role: Role,
+) -> Option<FailedLogin> {
     let application = config.bootstrap.application.as_ref()?;
     for (through, listen) in [
         ("router", &config.router.listen),
@@ -107,6 +111,9 @@ async fn try_ports(config: &Config, role: Role) -> Option<FailedLogin> {
                 role: application.username.clone(),
                 database: application.database.clone(),
                 through: through.to_owned(),
+                has_address_rule: application::has_address_rule(settings, application)
+                    .await
+                    .unwrap_or(false),
                 failure,
             });
         }

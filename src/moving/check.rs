@@ -331,6 +331,8 @@ impl SourceInventory {
         const UNREADABLE_OBJECTS: &str = "SELECT oid FROM pg_largeobject_metadata WHERE current_setting('lo_compat_privileges') = 'off' AND NOT EXISTS (
             SELECT 1 FROM aclexplode(coalesce(lomacl, acldefault('L', lomowner))) WHERE privilege_type = 'SELECT' AND (grantee = 0 OR pg_has_role(grantee, 'USAGE')))";
 
+        const HIDDEN_MAPPINGS: &str = "SELECT format('%s on %s', usename, srvname) FROM pg_user_mappings WHERE umoptions IS NULL ORDER BY 1";
+
         let unreadable = format!(
             "SELECT c.oid::regclass FROM pg_class c WHERE ({IS_USERS} OR c.oid IN (SELECT unnest(extconfig) FROM pg_extension)) AND CASE WHEN relkind IN ('r', 'S', 'p')
                 THEN NOT has_table_privilege(c.oid, 'SELECT') OR NOT has_schema_privilege(relnamespace, 'USAGE') OR (relkind = 'r' AND row_security_active(c.oid)) END ORDER BY 1"
@@ -367,6 +369,11 @@ impl SourceInventory {
                 && let Some(tables) = self.names_in(&name, &unreadable).await?
             {
                 self.block(DUMPS, format!("the login cannot read all rows of these in the database {name}: {tables}; make it a member of their owners, and give it BYPASSRLS for row security"));
+            }
+            if !self.is_superuser
+                && let Some(mappings) = self.names_in(&name, HIDDEN_MAPPINGS).await?
+            {
+                self.note(DUMPS, format!("these user mappings of the database {name} arrive without their options, such as a password, which only a superuser can read: {mappings}; set them with ALTER USER MAPPING on the new leader, or their foreign tables fail"));
             }
             if !self.is_superuser
                 && let Some(objects) = self.names_in(&name, UNREADABLE_OBJECTS).await?

@@ -45,10 +45,12 @@ pub async fn raise(
                 used.extend(texts(owners.session(row.get(0)).await?, &query).await?);
             }
         }
-        // Whole steps keep a sequence apart from others that take turns with it.
+        // Whole steps keep a sequence apart from others that take turns with it. Its name may have passed to a view meanwhile, so only
+        // the OID is used. `nextval` tells a value that is unused.
         let raise = format!(
-            "SELECT room / 100 < {MARGIN}, setval(seqrelid, (last_value + seqincrement * least(room, behind + least({MARGIN}, div(room - behind, 100))))::bigint)
-            FROM pg_sequence, {name}, div(CASE WHEN seqincrement > 0 THEN seqmax ELSE seqmin END::numeric - last_value, seqincrement) room,
+            "WITH state AS (SELECT coalesce(pg_sequence_last_value($1::oid), nextval($1::oid)) AS last_value)
+            SELECT room / 100 < {MARGIN}, setval(seqrelid, (last_value + seqincrement * least(room, behind + least({MARGIN}, div(room - behind, 100))))::bigint)
+            FROM pg_sequence, state, div(CASE WHEN seqincrement > 0 THEN seqmax ELSE seqmin END::numeric - last_value, seqincrement) room,
                 LATERAL (SELECT greatest(0, max(ceil((it::numeric - last_value) / seqincrement))) FROM unnest($2::text[]) it) steps (behind)
             WHERE seqrelid = $1"
         );

@@ -99,12 +99,23 @@ pub async fn read(tools: &Tools) -> anyhow::Result<BTreeMap<String, Setting>> {
         Err(_) => tools.rows_as_client(&tools.first, LISTED).await?,
     };
     let (mut all, mut overridden) = (BTreeMap::new(), BTreeMap::new());
-    for [name, value, raw, default, source, category] in listed
+    let listed: Vec<[String; 6]> = listed
         .into_iter()
-        .filter_map(|it| <[String; 6]>::try_from(it).ok())
-    {
+        .filter_map(|it| it.try_into().ok())
+        .collect();
+    // The source translates its categories. A setting that this version lacks gets that of one beside it.
+    let english = tools.categories().await?;
+    let beside: BTreeMap<_, _> = listed
+        .iter()
+        .filter_map(|[name, .., category]| Some((category.clone(), english.get(name)?)))
+        .collect();
+    for [name, value, raw, default, source, category] in listed {
+        let category = english
+            .get(&name)
+            .or(beside.get(&category).copied())
+            .unwrap_or(&category);
         let (kind, is_set) = (
-            kind_of(&name, &category),
+            kind_of(&name, category),
             matches!(
                 &*source,
                 "configuration file" | "command line" | "environment variable" | "global"

@@ -201,7 +201,16 @@ impl Mover {
                     }
                     ([], _) => {
                         self.report.send_replace(Arc::default());
-                        std::future::pending().await
+                        // A user's change of the configuration can detach the copy.
+                        let is_later = |view: &dyn MemberView| {
+                            view.configuration()
+                                .and_then(|it| Move::of(it))
+                                .is_some_and(|it| it.serial > record.serial)
+                        };
+                        match self.context.view.clone().wait_for(is_later).await.is_ok() {
+                            true => Ok(()),
+                            false => std::future::pending().await,
+                        }
                     }
                     (steps, phase) => {
                         let mut run = Run::new(record, Duration::ZERO);
@@ -213,7 +222,12 @@ impl Mover {
                         }
                         match self.take(&mut run, steps).await {
                             Err(error) => Err(self.cancel_if_broken(error).await),
-                            Ok(()) => Ok(()),
+                            Ok(()) => {
+                                for line in run.lines {
+                                    tracing::warn!("move: {line}");
+                                }
+                                Ok(())
+                            }
                         }
                     }
                 }

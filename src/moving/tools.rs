@@ -57,6 +57,19 @@ impl Tools {
         ))
     }
 
+    /// The English category of each setting that this member's PostgreSQL has, by its name in lower case.
+    pub(super) async fn categories(
+        &self,
+    ) -> anyhow::Result<std::collections::BTreeMap<String, String>> {
+        let mut postgres = self.settings.tool("postgres");
+        postgres.arg("--describe-config");
+        let described = Box::pin(binaries::run_checked(postgres)).await?;
+        let lines = described.lines().map(|it| it.split('\t'));
+        Ok(lines
+            .filter_map(|mut it| Some((it.next()?.to_lowercase(), it.nth(1)?.to_owned())))
+            .collect())
+    }
+
     /// Builds the command for a tool that connects to one of the source's databases.
     #[must_use]
     pub fn command(&self, tool: &str, database: &str) -> Command {

@@ -44,12 +44,19 @@ fn findings_are_listed_until_they_are_put_right() {
         rules,
         "-p",
         "synchronous_commit=local",
+        "-p",
+        "full_page_writes=off",
     ];
     node.query("ALTER SYSTEM SET fsync = on");
     ctl(node, &edit).unwrap();
     wait_until("the findings follow the settings", TIMEOUT, || {
         checks() == "api-tls postgres-tls trust synchronous-commit members voters backup"
     });
+    assert!(
+        ctl(node, &["check"])
+            .unwrap_err()
+            .contains("): full_page_writes is off")
+    );
 }
 
 #[test]

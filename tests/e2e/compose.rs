@@ -243,6 +243,16 @@ fn mistakes_are_named_with_their_remedies() {
     let expected = ["locked out of the router", "an address rule", "-p fsync=on"];
     demo.await_check(|said| said.is_err_and(|said| expected.iter().all(|it| said.contains(it))));
 
+    let is_finding =
+        |said: Result<String, String>| said.is_err_and(|it| it.contains("application ("));
+    assert!(!is_finding(demo.ctl("check")));
+    demo.ctl(&format!(
+        "edit-config --force -q -s {}",
+        rule.replace("app app", "app other")
+    ))
+    .unwrap();
+    demo.await_check(is_finding);
+
     assert!(!demo.ctl("list").unwrap().contains("does not answer"));
     demo.compose("kill howdah2").unwrap();
     assert!(

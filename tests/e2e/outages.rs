@@ -355,3 +355,34 @@ fn a_throttled_leader_may_be_late_but_not_for_long() {
     application.await_timeline_after(1);
     assert!(clock::now().since(began) < LIMIT);
 }
+
+#[test]
+fn list_tells_a_standby_that_is_out_of_reach_from_one_that_is_dead() {
+    let application = Application::on(Machines::start());
+    let (leader, all) = (application.leader(), &application.machines.all);
+    let (asking, other) = (&all[(leader + 1) % 3].member, (leader + 2) % 3);
+    let block = format!(
+        "ip route add blackhole {}",
+        testkit::containers::production::wires::address(other)
+    );
+    assert!(
+        Command::new("nsenter")
+            .args(["-t", &pid(asking), "-n", "sh", "-c", &block])
+            .status()
+            .unwrap()
+            .success()
+    );
+    let list = || asking.exec(&["patronictl", "list"]).unwrap_or_default();
+    wait_until("both stream", LIMIT * 3, || {
+        list().matches("streaming").count() == 2
+    });
+    assert!(list().contains("does not answer from here"));
+    application
+        .machines
+        .weather
+        .lock()
+        .unwrap()
+        .unplugged
+        .insert(other);
+    wait_until("one is unknown", LIMIT, || list().contains("| unknown"));
+}

@@ -50,6 +50,8 @@ pub(super) enum BackupError {
         "{0} has another history on this cluster's timeline: backups go on once the leader has restarted on a new one, which waits for the end of a pause"
     )]
     Forked(String),
+    #[error("cannot write {path}: {1}", path = .0.display())]
+    File(std::path::PathBuf, std::io::Error),
     /// Why it is not known whether this cluster owns the stanza.
     #[error("{0}")]
     Undecided(String),

@@ -12,7 +12,7 @@ use crate::types::{Moment, PgState, Timeline};
 use howdah_member::task::{MemberView, ViewReceiver};
 
 /// Whether this member is responsible for the backups: it is the leader, its PostgreSQL takes writes, and this is not a standby cluster.
-/// Until its cutover, a move leaves the repository alone, so that another move can use it.
+/// Until its cutover, a move leaves the cluster's stanza alone, so that another move can use it.
 pub(super) fn is_responsible(view: &dyn MemberView, now: Moment) -> bool {
     view.takes_writes(now)
         && view.system_id().is_some()

@@ -363,13 +363,21 @@ impl Session<'_> {
                 Kind::Diff => "diff",
                 Kind::Incr => "incr",
             });
-        let before: Backups = ask(&target).await?;
-        self.screen.line(
-            &leader
-                .post("backup", &json!({ "type": kind }), REQUEST_TIMEOUT)
-                .await?,
-        )?;
-        let is_over = |reported: Backups| reported.running.is_none().then_some(reported);
+        let (body, is_over) = (json!({ "type": kind }), |reported: Backups| {
+            reported.running.is_none().then_some(reported)
+        });
+        let mut before: Backups = ask(&target).await?;
+        let mut begun = leader.post("backup", &body, REQUEST_TIMEOUT).await;
+        // A cluster begins its first backup unasked, as after a move.
+        if before.newest().is_none()
+            && matches!(&begun, Err(Failure::Error(why)) if why.starts_with("A backup is already running"))
+        {
+            self.screen
+                .line("Waiting for the first backup, which is running")?;
+            before = leader.follow("backups", is_over).await?;
+            begun = leader.post("backup", &body, REQUEST_TIMEOUT).await;
+        }
+        self.screen.line(&begun?)?;
         let reported = leader.follow("backups", is_over).await?;
         let is_new =
             |made: &&document::Backup| before.newest().is_none_or(|it| it.label != made.label);
@@ -384,6 +392,13 @@ impl Session<'_> {
             ));
         }
         self.screen.line(&format!("Backup {label} is complete"))?;
+        let configuration = target.load().await.ok().and_then(|it| it.cluster.config);
+        if let Some(stanza) = reported
+            .stanza
+            .filter(|_| configuration.is_some_and(|it| crate::moving::is_closed(&it.data)))
+        {
+            self.screen.complain(&format!("Note: it is in the stanza {stanza}, which stays until you delete it. The cluster's own backups begin with the cutover"));
+        }
         if arguments.keep {
             let cluster = arguments.cluster;
             self.keep_backup(&Labelled { label, cluster }, true).await?;

@@ -78,6 +78,12 @@ impl Session<'_> {
             .chain(findings::of_presumed_copy(&view.cluster))
             .chain(backups);
         found.extend(of_cluster.map(|finding| (finding, Vec::new())));
+        let is_moving = view
+            .cluster
+            .config
+            .as_ref()
+            .is_some_and(|it| crate::moving::is_closed(&it.data));
+        found.retain(|(it, _)| !(is_moving && findings::is_due_to_move(it)));
         if arguments.format == Format::Pretty {
             for line in members()
                 .zip(&of_members)
@@ -112,7 +118,11 @@ impl Session<'_> {
         let answers = members()
             .zip(&of_members)
             .filter_map(|(member, facts)| Some((member, facts.as_ref().ok()?)));
-        for line in advice.chain(mixed_builds(answers)) {
+        let of_move = "advice: a move keeps the router, the pooler and the scheduled backups stopped. Check again after its cutover";
+        for line in advice
+            .chain(mixed_builds(answers))
+            .chain(is_moving.then(|| of_move.to_owned()))
+        {
             match arguments.format {
                 Format::Pretty => self.screen.line(&line)?,
                 // Scripts take every row for a finding.

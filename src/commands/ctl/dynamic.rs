@@ -307,10 +307,18 @@ impl Session<'_> {
                 data.contains_key(key)
                     || [crate::moving::KEY, "standby_cluster"].contains(&key.as_str())
             });
-        if crate::moving::opens_cancelled(&current.data, &data) && keeps_rest {
+        let opens = crate::moving::opens_cancelled(&current.data, &data);
+        let detaches = opens && super::moving::source_answers(&target).await?;
+        if detaches {
+            self.screen
+                .complain(&format!("Warning: {}", crate::moving::DETACH_WARNING));
+            crate::moving::detach(&current.data, &mut data);
+        } else if opens && keeps_rest {
+            self.screen.line("No member reaches the source, so this is `patronictl move cutover --without-source`: the source is closed if it returns")?;
             return self.take_over(&target, arguments.force).await;
+        } else {
+            crate::moving::check_change(&current.data, &data).or_else(error)?;
         }
-        crate::moving::check_change(&current.data, &data).or_else(error)?;
         let local = super::settings::load(&self.arguments, None, self.environment)?;
         for line in config::side_effects::of_change(&local, &current.data, &data) {
             self.screen.complain(&format!("Warning: {line}"));
@@ -342,6 +350,11 @@ impl Session<'_> {
             )
             .await
         {
+            Write::Done(_) if detaches && !super::moving::has_opened(&target).await => {
+                self.screen.line(
+                    "Configuration changed. The copy is not open yet: see `patronictl move status`",
+                )
+            }
             Write::Done(_) => self.screen.line("Configuration changed"),
             Write::Refused(Refusal::Rejected(why)) => {
                 error(format!("the store refuses the configuration: {why}"))

@@ -12,6 +12,7 @@ use crate::support::printable::{in_log, on_terminal};
 use crate::types::MemberName;
 use crate::view::topology::{self, PositionAndLag, Row};
 
+use super::calls::{call, leader_first};
 use super::table::{self, Column, Format, column, numbers};
 use super::{Done, Failure, Part, Session, Target, View, yaml};
 
@@ -61,6 +62,15 @@ impl Session<'_> {
                     Ok(mut view) => {
                         if matches!(options.format, Format::Pretty | Format::Topology) {
                             view.silent = silent_members(&view).await;
+                            let mut alive = Vec::new();
+                            for (_, cluster) in view.groups().filter(|_| !view.silent.is_empty()) {
+                                alive.extend(
+                                    alive_members(target, &view, cluster)
+                                        .await
+                                        .unwrap_or_default(),
+                                );
+                            }
+                            view.alive = alive;
                         }
                         text.push_str(&render(target, &view, options));
                     }
@@ -132,6 +142,36 @@ async fn silent_members(view: &View) -> Vec<MemberName> {
         .collect()
 }
 
+/// Asks the leader, or another member that answers, about the silent ones. This machine may reach only one host, as through a tunnel.
+async fn alive_members(target: &Target, view: &View, cluster: &Cluster) -> Option<Vec<MemberName>> {
+    const TIMEOUT: Duration = Duration::from_secs(4);
+
+    let peers = target.peers(view.system_ids()).ok()?;
+    let witness = leader_first(cluster).find(|it| !view.silent.contains(&it.name))?;
+    let ask = async |endpoint| {
+        let answer = call(&peers, witness, hyper::Method::GET, endpoint, None, TIMEOUT)
+            .await
+            .ok()?;
+        serde_json::from_str::<Value>(&answer.body).ok()
+    };
+    let names = match ask("cluster?probe=on").await?.get("reached") {
+        Some(names) => names.as_array()?.clone(),
+        // An older member has only PostgreSQL's list, which keeps a silent host for `wal_sender_timeout`.
+        None => ask("patroni").await?["replication"]
+            .as_array()?
+            .iter()
+            .map(|it| it["application_name"].clone())
+            .collect(),
+    };
+    Some(
+        view.silent
+            .iter()
+            .filter(|name| names.iter().any(|it| it == name.as_str()))
+            .cloned()
+            .collect(),
+    )
+}
+
 /// The members' names, separated by commas.
 pub(super) fn names_of<'a>(members: impl IntoIterator<Item = &'a Member>) -> String {
     let names: Vec<&str> = members.into_iter().map(|it| it.name.as_str()).collect();
@@ -187,10 +227,11 @@ pub(super) fn render(target: &Target, view: &View, options: Options) -> String {
             Part::Whole | Part::Groups => group,
         };
         let mut members = topology::rows(cluster);
-        for row in members
-            .iter_mut()
-            .filter(|it| view.silent.contains(&it.name) && it.state != "stopped")
-        {
+        for row in members.iter_mut().filter(|it| {
+            view.silent.contains(&it.name)
+                && !view.alive.contains(&it.name)
+                && it.state != "stopped"
+        }) {
             "unknown".clone_into(&mut row.state);
         }
         let labelled = if options.format == Format::Topology {

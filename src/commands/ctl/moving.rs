@@ -25,6 +25,7 @@ use super::calls::{call, leader_first};
 use super::{ClusterArgument, Done, Failure, Session, Target, error, settings};
 
 const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(20);
 /// A cutover reads all data on both sides before it begins.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 /// How long a failed cutover is watched, until one side takes writes. That may need a failover.
@@ -132,7 +133,7 @@ impl Session<'_> {
                 let action = if without_source { "abandon" } else { "finish" };
                 self.request_action(&target, &json!({"action": action}))
                     .await?;
-                self.screen.line("The move is finished. Remove PATRONI_IMPORT_FROM and PATRONI_IMPORT_FOLLOW from the members, and take a backup")
+                self.screen.line("The move is finished. Remove PATRONI_IMPORT_FROM and PATRONI_IMPORT_FOLLOW from the members. With a repository, the first backup begins by itself: see `patronictl backup list`")
             }
         }
     }
@@ -551,6 +552,36 @@ async fn report_of(peers: &Members, member: &Member) -> Option<Status> {
     )
     .await;
     serde_json::from_str(&answer.ok()?.body).ok()
+}
+
+/// Whether any member reaches the source.
+pub(super) async fn source_answers(target: &Target) -> Result<bool, Failure> {
+    let (view, body) = (target.load().await?, json!({"action": "probe"}));
+    let peers = target.peers(view.system_ids())?;
+    let asking = view
+        .cluster
+        .members
+        .values()
+        .map(|it| call(&peers, it, Method::POST, "move", Some(&body), PROBE_TIMEOUT));
+    let answers = futures_util::future::join_all(asking).await;
+    Ok(answers
+        .into_iter()
+        .flatten()
+        .any(|it| it.body.trim() == "true"))
+}
+
+/// Waits for a detached copy to open.
+pub(super) async fn has_opened(target: &Target) -> bool {
+    let opening = async {
+        while !target.load().await.is_ok_and(|it| {
+            it.cluster
+                .config
+                .is_some_and(|it| !crate::moving::is_closed(&it.data))
+        }) {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    };
+    tokio::time::timeout(SETTLE_TIMEOUT, opening).await.is_ok()
 }
 
 /// Waits for a phase in which one side takes writes. Returns `None` if there is no move.

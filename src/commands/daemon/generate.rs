@@ -239,7 +239,7 @@ async fn settings(
     };
     let statement = format!(
         "SELECT s.name, COALESCE(f.setting, pg_catalog.current_setting(s.name)), \
-         context <> 'internal' AND category NOT LIKE '%Recovery Target%' AND s.setting <> '(disabled)' \
+         context <> 'internal' AND s.name !~ '^recovery_target' AND s.setting <> '(disabled)' \
          AND (source IN ('configuration file', 'command line', 'environment variable') OR f.name IS NOT NULL) \
          FROM pg_catalog.pg_settings s LEFT JOIN ({files}) f ON f.name = s.name \
          AND source IN ('global', 'database', 'user', 'database user', 'client', 'session')"

@@ -11,7 +11,7 @@ use crate::types::Role;
 
 use super::plan::Plan;
 
-/// How long `on_start` may run before the `on_role_change` of the same start ends it.
+/// How long the `on_role_change` of a start waits for its `on_start`. Then the two run side by side.
 const START_CALLBACK_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The callback that is due, if any: the event and the role to pass to it.
@@ -213,18 +213,21 @@ impl CallbackRunner {
     ) {
         let due = happened(&mut self.known());
         let Some((event, role)) = due else { return };
-        self.call(plan, event, role);
+        self.call(plan, event, role, false);
         if event == Event::OnStart && self.known().resumes {
             let (runner, plan) = (self.clone(), plan.clone());
             tokio::spawn(async move {
                 let _is_late =
                     tokio::time::timeout(START_CALLBACK_TIMEOUT, runner.callbacks.finished()).await;
-                runner.run_callback(&plan, CallbackState::resumed);
+                let due = runner.known().resumed();
+                if let Some((event, role)) = due {
+                    runner.call(&plan, event, role, true);
+                }
             });
         }
     }
 
-    fn call(&self, plan: &Plan, event: Event, role: Role) {
+    fn call(&self, plan: &Plan, event: Event, role: Role, runs_beside: bool) {
         let callbacks = &plan.effective.callbacks;
         let command = match event {
             Event::OnStart => &callbacks.on_start,
@@ -235,7 +238,10 @@ impl CallbackRunner {
         };
         let Some(command) = command else { return };
         let role = wire::role_text(role);
-        if let Err(error) = self.callbacks.call(command, event, role, &plan.scope) {
+        if let Err(error) =
+            self.callbacks
+                .call_beside(runs_beside, command, event, role, &plan.scope)
+        {
             tracing::error!("postgresql.callbacks.{}: {error}", event.as_str());
         }
     }

@@ -167,12 +167,14 @@ impl Effective {
         if preloaded.contains("pg_cron") || self.extensions.libraries.contains(&"pg_cron") {
             self.parameters.set("cron.launch_active_jobs", "off");
         }
-        // Backups begin with the cutover, and without a command PostgreSQL would keep all WAL until then.
+        // The archive begins with the cutover, and without a command PostgreSQL would keep all WAL until then.
         if let (Some(backup), Some(Route::Logical)) = (&config.backup, route)
             && self.parameters.get("archive_command")
                 == Some(&Address::of(backup, &config.postgresql.data_dir).archive_command())
         {
-            self.parameters.set("archive_command", "true");
+            let work = crate::backup::options::WorkDirectory::of(&config.postgresql.data_dir);
+            self.parameters
+                .set("archive_command", work.archive_command_of_move());
         }
         // The source's fence arrives with the WAL, and may close the agent's usual database.
         if route == Some(Route::Physical) {

@@ -262,6 +262,15 @@ impl SourceInventory {
             .await?;
         self.note(WAY, "a change of the schema cancels the move, so pause migrations and the upkeep of partitions. Later changes to roles, comments and the tables of extensions are not copied");
         self.note(WAY, "while a database is dumped, a TRUNCATE there waits for the end of the dump, and so do the table's other clients; pause such jobs until the move is following");
+        let mut templates = self
+            .ask("SELECT datname FROM pg_database WHERE datistemplate ORDER BY 1")
+            .await?;
+        templates.retain(|name| databases.iter().any(|it| it.name == *name));
+        let such = match templates.is_empty() {
+            true => String::new(),
+            false => format!(", such as {}", listed(&templates)),
+        };
+        self.note(WAY, format!("the move keeps sessions in its databases, so the source cannot rename or drop one, or use one as the template of CREATE DATABASE{such}; pause that, or name only the others in PATRONI_IMPORT_DATABASES"));
         for database in &databases {
             self.check_tables(database).await?;
         }

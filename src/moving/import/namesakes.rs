@@ -6,10 +6,10 @@ use anyhow::Context as _;
 use crate::postgres::sql::{SqlError, quote_identifier};
 use crate::postgres::{Settings, pooler, provision};
 
-/// The name that the superuser has while the source's role has its own.
-const INTERIM_SUPERUSER: &str = "howdah_import";
-/// A second superuser, because a role cannot rename itself.
-const RENAMER: &str = "howdah_renamer";
+/// A name for a superuser that no role of the source can have been given, because the two would be merged.
+pub(super) fn unguessable(purpose: &str) -> String {
+    format!("howdah_{purpose}_{:016x}", rand::random::<u64>())
+}
 
 fn as_role(settings: &Settings, role: &str) -> Settings {
     let mut settings = settings.clone();
@@ -22,14 +22,15 @@ pub(super) async fn move_superuser_aside(
     inside: &Settings,
     superuser: &str,
 ) -> anyhow::Result<Settings> {
-    let renamed = rename_superuser(inside, superuser, INTERIM_SUPERUSER).await;
+    let renamed = rename_superuser(inside, superuser, &unguessable("import")).await;
     renamed.with_context(|| format!("make room for the source's role {superuser}"))
 }
 
 /// Renames the source's role, and gives the superuser its name back.
 pub(super) async fn restore_superuser(interim: &Settings, superuser: &str) -> anyhow::Result<()> {
     rename_imported(interim, superuser, "the superuser").await?;
-    let renamed = rename_superuser(interim, INTERIM_SUPERUSER, superuser).await;
+    let name = interim.superuser.username.as_deref().unwrap_or_default();
+    let renamed = rename_superuser(interim, name, superuser).await;
     renamed.with_context(|| format!("name the superuser {superuser}"))?;
     Ok(())
 }
@@ -39,9 +40,11 @@ async fn rename_superuser(settings: &Settings, from: &str, to: &str) -> Result<S
         let session = provision::session(&as_role(settings, role), &settings.database).await?;
         session.execute(&statement).await
     };
-    run(from, format!("CREATE ROLE {RENAMER} SUPERUSER LOGIN")).await?;
-    run(RENAMER, rename(from, to)).await?;
-    run(to, format!("DROP ROLE {RENAMER}")).await?;
+    // A role cannot rename itself.
+    let renamer = unguessable("renamer");
+    run(from, format!("CREATE ROLE {renamer} SUPERUSER LOGIN")).await?;
+    run(&renamer, rename(from, to)).await?;
+    run(to, format!("DROP ROLE {renamer}")).await?;
     Ok(as_role(settings, to))
 }
 

@@ -17,8 +17,6 @@ use crate::postgres::{Credentials, Settings, copies, provision, ready};
 use crate::support::causes;
 use crate::types::PgVersion;
 
-/// No role of the source has this name.
-const SUPERUSER: &str = "howdah_trial";
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 const START_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -50,11 +48,14 @@ async fn on_scratch_server(
         .permissions(private)
         .tempdir()
         .context("create a temporary directory")?;
-    let data_dir = directory.path().join("data");
+    let (data_dir, superuser) = (
+        directory.path().join("data"),
+        super::namesakes::unguessable("trial"),
+    );
     let scratch = Settings {
         database: DEFAULT_DATABASE.to_owned(),
         superuser: Credentials {
-            username: Some(SUPERUSER.to_owned()),
+            username: Some(superuser.clone()),
             ..Credentials::default()
         },
         ..scratch::settings(settings, &data_dir, directory.path())
@@ -66,7 +67,7 @@ async fn on_scratch_server(
             "--auth=trust",
             "--encoding=UTF8",
             "--username",
-            SUPERUSER,
+            &superuser,
         ])
         .arg(&data_dir);
     binaries::run_checked(initdb).await?;
@@ -159,7 +160,8 @@ async fn load(
         }
     }
     for (name, why) in failures {
-        match why.contains("timeout") {
+        // pg_dump quotes its statement, whatever language the server speaks.
+        match why.contains("LOCK TABLE ") {
             true => inventory.note(DUMPS, format!("the database {name} was not loaded on trial, because a client holds a lock: {why}")),
             false => inventory.block(DUMPS, format!("the schema of the database {name} does not load here, so change it at the source first: {why}")),
         }

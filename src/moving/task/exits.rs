@@ -179,6 +179,10 @@ impl Mover {
         self.password_file.remove();
         let (settings, record) = (self.context.settings(), &mut run.record);
         let control = self.await_promotion(record).await?;
+        if record.phase == Phase::Detaching {
+            crate::postgres::copies::disable(&settings).await?;
+            run.lines.push(crate::moving::DETACH_WARNING.to_owned());
+        }
         // Each attempt raises the sequences further, so this wait, which may fail for long, comes first too.
         self.await_members(record, &control).await?;
         let all = format!(

@@ -45,6 +45,8 @@ impl Event {
 struct Call {
     arguments: Vec<String>,
     ended: Arc<Notify>,
+    /// The callback that is running goes on until the call after this one.
+    runs_beside: bool,
 }
 
 /// Runs callbacks. A new callback kills the one that is still running, and of several that arrive at once only the last runs. `on_reload` runs in a
@@ -87,6 +89,21 @@ impl Callbacks {
         role: &str,
         scope: &str,
     ) -> Result<(), Malformed> {
+        self.call_beside(false, command, event, role, scope)
+    }
+
+    /// Like [`Callbacks::call`]. With `runs_beside`, it spares the callback that is running.
+    ///
+    /// # Errors
+    /// The command cannot be split into words.
+    pub fn call_beside(
+        &self,
+        runs_beside: bool,
+        command: &str,
+        event: Event,
+        role: &str,
+        scope: &str,
+    ) -> Result<(), Malformed> {
         let mut arguments = shell_split(command)?;
         arguments.extend([event.as_str().to_owned(), role.to_owned(), scope.to_owned()]);
         let slot = if event == Event::OnReload {
@@ -97,6 +114,7 @@ impl Callbacks {
         slot.send_replace(Some(Call {
             arguments,
             ended: Arc::default(),
+            runs_beside,
         }));
         Ok(())
     }
@@ -112,6 +130,7 @@ impl Default for Callbacks {
 async fn run_calls(mut calls: watch::Receiver<Option<Call>>, is_reload: bool) {
     let mut running: Option<(Child, Process)> = None;
     let mut ended = Arc::<Notify>::default();
+    let mut spared: Option<Process> = None;
     loop {
         if running.is_none() {
             ended.notify_one();
@@ -129,6 +148,14 @@ async fn run_calls(mut calls: watch::Receiver<Option<Call>>, is_reload: bool) {
         };
         if changed.is_err() {
             return;
+        }
+        if let Some(process) = spared.take().filter(Process::is_alive) {
+            kill_tree(&process).await;
+        }
+        let runs_beside = calls.borrow().as_ref().is_some_and(|it| it.runs_beside);
+        if let Some((mut child, process)) = running.take_if(|_| runs_beside) {
+            tokio::spawn(async move { child.wait().await });
+            spared = Some(process);
         }
         if let Some((mut child, process)) = running.take() {
             if is_reload {
@@ -300,6 +327,32 @@ mod tests {
                 .call("'", Event::OnStart, "replica", "demo")
                 .is_err()
         );
+    }
+
+    #[tokio::test]
+    async fn a_callback_that_runs_beside_another_leaves_its_end_to_the_next() {
+        let root = tempfile::tempdir().unwrap();
+        let callbacks = Callbacks::new();
+        let start = async |runs_beside, event: Event| {
+            let file = root.path().join(event.as_str());
+            let command = format!("/bin/sh -c 'echo $$ > {}; exec sleep 60'", file.display());
+            callbacks
+                .call_beside(runs_beside, &command, event, "primary", "demo")
+                .unwrap();
+            eventually("it runs", || content(&file).ends_with('\n')).await;
+            Process::open(content(&file).trim().parse().unwrap())
+                .unwrap()
+                .unwrap()
+        };
+        let both = [
+            start(false, Event::OnStart).await,
+            start(true, Event::OnRoleChange).await,
+        ];
+        assert!(both.iter().all(Process::is_alive));
+        callbacks
+            .call("true", Event::OnStop, "primary", "demo")
+            .unwrap();
+        eventually("both have ended", || !both.iter().any(Process::is_alive)).await;
     }
 
     #[tokio::test]

@@ -41,6 +41,9 @@ pub struct FailedLogin {
     /// The port, as a message names it.
     pub through: String,
     pub failure: LoginFailure,
+    /// The rules admit the application from other addresses, so it may well use PostgreSQL's own port.
+    #[serde(default)]
+    pub has_address_rule: bool,
 }
 
 /// What to do about clients that the pooler has refused for this startup parameter.

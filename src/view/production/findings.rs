@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::clients::{LoginFailure, PoolerState, Ports};
+use super::clients::{FailedLogin, LoginFailure, PoolerState, Ports};
 use super::{Facts, Server};
 pub use super::{Finding, unchecked};
 use crate::backup::document::{Backups, ForeignWal, Gap};
@@ -14,6 +14,10 @@ use crate::stores::voters::StoreNode;
 const MEGABYTE: u64 = 1 << 20;
 /// The smallest `/dev/shm` that passes. Docker's default is 64 MB, which parallel queries exhaust.
 const MIN_SHARED_MEMORY: u64 = 256 * MEGABYTE;
+const FULL_PAGE_WRITES: &str = "full_page_writes";
+const POOLER_IS_DOWN: &str = "the pooler is not running";
+const NO_BACKUP: &str = "there is no backup yet";
+const NO_TRIAL: &str = "no restore has been tried";
 const WHERE_RULES_ARE_SET: &str = "PATRONI_POSTGRESQL_PG_HBA replaces the rules";
 
 pub(super) fn finding(
@@ -107,10 +111,20 @@ pub fn advice(facts: &Facts) -> Vec<String> {
     if let Some(login) = &facts.failed_login {
         let (role, through) = (&login.role, &login.through);
         lines.extend(match &login.failure {
-            LoginFailure::NoRule => None,
+            LoginFailure::NoRule => login.has_address_rule.then(|| as_advice(&locked_out(login))),
             LoginFailure::ReadOnly => Some(format!("the role {role} cannot write through the {through}. Look for default_transaction_read_only in the settings of the role, the database and the cluster")),
             LoginFailure::Other(why) => Some(format!("the role {role} cannot log in through the {through}: {why}. The logs of this member and of the leader have more")),
         });
+    }
+    if facts
+        .server
+        .as_ref()
+        .is_ok_and(|it| it.unsafe_settings.contains_key(FULL_PAGE_WRITES))
+    {
+        lines.push(format!(
+            "{FULL_PAGE_WRITES} is off, which is safe only on a file system that never tears a page, such as ZFS, and rules pg_rewind out. \
+             Otherwise run `patronictl edit-config -p {FULL_PAGE_WRITES}=on`"
+        ));
     }
     let bypassed = facts
         .server
@@ -127,6 +141,37 @@ pub fn advice(facts: &Facts) -> Vec<String> {
     lines
 }
 
+/// A finding as a line of [`advice`].
+#[must_use]
+pub fn as_advice(finding: &Finding) -> String {
+    format!(
+        "{}. {}",
+        finding.problem,
+        finding.remedy.trim_end_matches('.')
+    )
+}
+
+/// Whether a move causes this until its cutover.
+#[must_use]
+pub fn is_due_to_move(finding: &Finding) -> bool {
+    [POOLER_IS_DOWN, NO_BACKUP, NO_TRIAL].contains(&finding.problem.as_str())
+        || finding.check == "archive-gap"
+}
+
+fn locked_out(login: &FailedLogin) -> Finding {
+    let (role, database) = (&login.role, &login.database);
+    finding(
+        "application",
+        format!(
+            "the application is locked out of the {}: pg_hba.conf has no rule that admits {role} to the database {database} from a member's address, where its clients arrive from",
+            login.through
+        ),
+        format!(
+            "Add `hostssl {database} {role} all scram-sha-256` to postgresql.pg_hba, whose list replaces the default rule. Restrict addresses with a firewall, or turn that port off."
+        ),
+    )
+}
+
 /// The findings about the router and the pooler.
 fn of_ports(facts: &Facts) -> Vec<Finding> {
     let Ports { has_router, pooler } = facts.ports;
@@ -139,7 +184,7 @@ fn of_ports(facts: &Facts) -> Vec<Finding> {
         )),
         Some(PoolerState::Down) => found.push(finding(
             "pooler",
-            "the pooler is not running",
+            POOLER_IS_DOWN,
             "Unless the member has only just started, look for the reason in its log.",
         )),
         Some(PoolerState::LeaksSessions) => found.push(finding(
@@ -149,18 +194,12 @@ fn of_ports(facts: &Facts) -> Vec<Finding> {
         )),
         Some(PoolerState::Sound) | None => {}
     }
-    if let Some(login) = facts
-        .failed_login
-        .as_ref()
-        .filter(|it| it.failure == LoginFailure::NoRule)
-    {
-        let (role, database) = (&login.role, &login.database);
-        found.push(finding(
-            "application",
-            format!("the application is locked out of the {}: pg_hba.conf has no rule that admits {role} to the database {database} from a member's address, where its clients arrive from", login.through),
-            format!("Add `hostssl {database} {role} all scram-sha-256` to postgresql.pg_hba, whose list replaces the default rule. Restrict addresses with a firewall, or turn that port off."),
-        ));
-    }
+    let login = facts.failed_login.as_ref();
+    found.extend(
+        login
+            .filter(|it| it.failure == LoginFailure::NoRule && !it.has_address_rule)
+            .map(locked_out),
+    );
     let lines = facts.server.iter().flat_map(|it| &it.access.by_address);
     let lines: Vec<String> = lines.map(u32::to_string).collect();
     if (has_router || pooler.is_some()) && !lines.is_empty() {
@@ -215,7 +254,11 @@ fn of_server(server: &Server) -> Vec<Finding> {
         "a superuser log in from anywhere",
         "Admit superusers from the members' addresses, and reject them in the next line",
     );
-    for (name, safe) in &server.unsafe_settings {
+    for (name, safe) in server
+        .unsafe_settings
+        .iter()
+        .filter(|(name, _)| *name != FULL_PAGE_WRITES)
+    {
         found.push(finding(
             "unsafe-setting",
             format!("{name} is not {safe}, so a power cut or a bad page can damage the data without a warning"),
@@ -367,11 +410,7 @@ pub fn of_backups(report: Option<&Backups>) -> Vec<Finding> {
             ),
         ));
     } else if report.newest().is_none() {
-        found.push(finding(
-            "backup",
-            "there is no backup yet",
-            "Run `patronictl backup now`.",
-        ));
+        found.push(finding("backup", NO_BACKUP, "Run `patronictl backup now`."));
     }
     for text in &report.left_out {
         found.push(finding(
@@ -393,7 +432,7 @@ pub fn of_backups(report: Option<&Backups>) -> Vec<Finding> {
     if report.trial.is_none() {
         found.push(finding(
             "restore",
-            "no restore has been tried",
+            NO_TRIAL,
             "Wait for the first trial, which needs PATRONI_BACKUP_TRIAL_SCHEDULE. With PATRONI_BACKUP_TRIAL_AT_ONCE=true, it follows the first backup.",
         ));
     } else if let Some(why) = report.trial.as_ref().and_then(|it| it.failed.as_ref()) {

@@ -54,7 +54,7 @@ fn opens_without_its_source(route: &str, is_cancelled: bool) {
             ))
             .unwrap();
     }
-    assert_refused(&scene, &open, "reaches the source");
+    assert_refused(&scene, &TAKE_OVER, "reaches the source");
 
     scene.old.kill();
     leader.clear_firewall();
@@ -91,6 +91,52 @@ fn a_physical_copy_opens_without_its_source_and_closes_it_on_its_return() {
 fn a_cancelled_move_opens_by_the_same_steps() {
     opens_without_its_source("logical", true);
     opens_without_its_source("physical", true);
+}
+
+#[test]
+fn a_cancelled_move_opens_beside_a_source_that_answers_and_never_closes_it() {
+    for route in ["logical", "physical"] {
+        let mut scene = plain_source(&format!("move-beside-{route}"));
+        scene.start_members(1, route, PROVIDER, &[]);
+        scene.await_status("Expected pause");
+        scene.ctl(&CANCEL).unwrap();
+        scene
+            .ctl(&[
+                "edit-config",
+                "--force",
+                "-s",
+                "move=null",
+                "-p",
+                "work_mem=5MB",
+            ])
+            .unwrap();
+        let insert = "INSERT INTO orders DEFAULT VALUES RETURNING id > 1000000";
+        assert_eq!(as_client(&scene, "app", insert).unwrap(), "t");
+        assert_refused(&scene, &["move", "status"], "no move");
+        assert!(scene.at_source("app", insert).starts_with('f'));
+    }
+}
+
+/// Planning the query for the highest number calls the index's function.
+#[test]
+fn no_view_is_evaluated_in_the_place_of_a_sequence() {
+    let mut scene = plain_source("move-swap");
+    scene.at_source(
+        "app",
+        "SET ROLE app; CREATE SEQUENCE unused; ALTER SEQUENCE unused RESTART 5000000;
+        CREATE FUNCTION trap() RETURNS bigint LANGUAGE plpgsql AS 'BEGIN RAISE ''evaluated''; END';
+        CREATE FUNCTION exchange() RETURNS int LANGUAGE plpgsql AS $$ BEGIN
+            IF current_query() LIKE '%round(%BETWEEN%' AND current_query() NOT LIKE '%CREATE%' AND to_regclass('public.moved') IS NULL THEN
+                ALTER SEQUENCE public.orders_id_seq RENAME TO moved; CREATE VIEW public.orders_id_seq (last_value) AS SELECT public.trap();
+            END IF; RETURN 0; END $$;
+        CREATE FUNCTION zero() RETURNS int IMMUTABLE LANGUAGE plpgsql AS 'BEGIN RETURN public.exchange(); END'; CREATE INDEX ON orders ((id - zero()))",
+    );
+    scene.start_members(1, "logical", PROVIDER, &[]);
+    scene.await_status("Expected pause");
+    scene.old.kill();
+    scene.ctl(&TAKE_OVER).unwrap();
+    let next = "SELECT nextval('moved') > 1000000, nextval('unused') > 6000000";
+    assert_eq!(as_client(&scene, "app", next).unwrap(), "t|t");
 }
 
 #[test]
@@ -148,13 +194,42 @@ fn a_move_is_cancelled_in_its_copy_and_later_and_the_next_has_backups() {
     for end in [&CANCEL[..], &CUTOVER] {
         begin(&mut scene, 1);
         scene.await_status("Expected pause");
+        let checked = scene.ctl(&["check"]).unwrap_err();
+        assert!(
+            !checked.contains("no backup yet") && !checked.contains("not running"),
+            "{checked}"
+        );
+        scene.ctl(&["backup", "now"]).unwrap();
         scene.ctl(end).unwrap();
     }
-    wait_until("the first backup is taken", PATIENCE, || {
-        scene
-            .ctl(&["backup", "list"])
-            .is_ok_and(|it| it.contains(" full "))
-    });
+    scene.ctl(&["move", "finish"]).unwrap();
+    scene.ctl(&["backup", "now"]).unwrap();
+    let stanzas = scene.members[0].shell("ls /backups/backup").unwrap();
+    let [own, abandoned, _] = stanzas.lines().collect::<Vec<_>>()[..] else {
+        panic!("{stanzas}")
+    };
+    assert_eq!(own, "postgres");
+    let stanza = format!("--env=PATRONI_RESTORE_STANZA={abandoned}");
+    let options = [
+        &scene.options[0],
+        &stanza,
+        "--env=PATRONI_RESTORE_FROM=/backups",
+        "--env=PATRONI_SCOPE=drill",
+    ];
+    let drill = scene.lab.run("drill", &scene.image, &options, &[]);
+    wait_until(
+        "the abandoned attempt's backup is restored",
+        PATIENCE,
+        || {
+            scene
+                .at_member(
+                    &drill,
+                    "app",
+                    "SELECT count(*) > 0 AND NOT pg_is_in_recovery() FROM orders",
+                )
+                .is_ok_and(|it| it == "t")
+        },
+    );
 }
 
 #[test]

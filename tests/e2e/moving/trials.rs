@@ -1,9 +1,9 @@
 //! What a move finds out by trying and comparing.
 
-use testkit::containers::moving::PROVIDER;
+use testkit::containers::moving::{PATIENCE, PROVIDER, Scene};
 
 use super::{CUTOVER, as_client, plain_source};
-use crate::docker::docker;
+use crate::docker::{docker, wait_until};
 use crate::released::Released;
 
 #[test]
@@ -24,6 +24,71 @@ fn the_check_loads_the_schema() {
         said.contains("does not load") && said.contains("public.gone"),
         "{said}"
     );
+}
+
+#[test]
+fn the_check_names_what_would_fail_and_makes_no_role_a_superuser() {
+    let scene = plain_source("move-notes");
+    scene.at_source("postgres", "CREATE ROLE mover LOGIN REPLICATION PASSWORD 'x' IN ROLE app; CREATE ROLE howdah_trial ROLE app");
+    let check = || {
+        scene
+            .old
+            .shell("patronictl move check postgresql://mover:x@old/app 2>&1 || true")
+            .unwrap()
+    };
+    assert!(!check().contains("mapping"));
+    scene.at_source(
+        "postgres",
+        "CREATE DATABASE blank OWNER app IS_TEMPLATE true",
+    );
+    scene.at_source(
+        "app",
+        "CREATE EXTENSION postgres_fdw; CREATE SERVER bank FOREIGN DATA WRAPPER postgres_fdw; CREATE USER MAPPING FOR app SERVER bank OPTIONS (password 'x');
+        CREATE SCHEMA AUTHORIZATION howdah_trial; SET ROLE howdah_trial;
+        CREATE FUNCTION ordinary() RETURNS int IMMUTABLE LANGUAGE plpgsql AS 'BEGIN RETURN 1 / (current_setting(''is_superuser'') = ''off'')::int; END';
+        CREATE TABLE things (id int PRIMARY KEY); CREATE INDEX ON things ((id + ordinary()))",
+    );
+    let said = check();
+    assert!(
+        said.contains("app on bank")
+            && said.contains("such as blank")
+            && !said.contains("does not load"),
+        "{said}"
+    );
+}
+
+#[test]
+fn the_check_understands_a_source_that_speaks_german() {
+    // Debian's build has the translations.
+    let scene = Scene::new("move-german", 15);
+    scene.at_source("postgres", "CREATE DATABASE app");
+    let messages = "/usr/share/locale/de/LC_MESSAGES";
+    let prepare =
+        format!("localedef --no-archive -i de_DE -f UTF-8 de_DE.UTF-8; mkdir -p {messages}");
+    docker(&["exec", "-u0", &scene.old.full, "sh", "-ec", &prepare]);
+    docker(&[
+        "cp",
+        &format!("{messages}/postgres-15.mo"),
+        &format!("{}:{messages}/", scene.old.full),
+    ]);
+    for sql in [
+        "ALTER SYSTEM SET lc_messages = 'de_DE.UTF-8'",
+        "ALTER SYSTEM SET bytea_output = escape",
+        "SELECT pg_reload_conf()",
+    ] {
+        scene.at_source("postgres", sql);
+    }
+    let category = "SELECT category FROM pg_settings WHERE name = 'bytea_output'";
+    wait_until("it speaks German", PATIENCE, || {
+        scene
+            .at_source("postgres", category)
+            .contains("Standardeinstellungen")
+    });
+    let said = scene
+        .client
+        .shell("patronictl move check postgresql://provider:provider-password@old/app")
+        .unwrap();
+    assert!(said.lines().any(|it| it.starts_with("Settings taken over") && it.contains("bytea_output = escape")), "{said}");
 }
 
 #[test]

@@ -32,7 +32,7 @@ pub struct Commit {
 pub struct Scene {
     pub old: Container,
     pub members: Vec<Container>,
-    client: Container,
+    pub client: Container,
     /// The members' image.
     pub image: String,
     /// Further options of `docker run` for the members.

@@ -39,7 +39,7 @@ impl Weather {
     }
 }
 
-pub(super) fn address(host: usize) -> String {
+pub fn address(host: usize) -> String {
     let [a, b, c] = SUBNET;
     format!("{a}.{b}.{c}.{}", host + 1)
 }

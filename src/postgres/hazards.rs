@@ -117,6 +117,8 @@ pub async fn broken_databases(
                     });
                 }
             }
+            // A lock is no damage.
+            Err(error @ SqlError::Timeout(_)) => return Err(error),
             // PostgreSQL reports missing files of a database as 3D000 or 22023.
             Err(error)
                 if error.is_server_failure() || matches!(error.code(), Some("3D000" | "22023")) =>

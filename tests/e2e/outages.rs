@@ -140,6 +140,18 @@ fn temporary_files_excuse_a_full_disk_briefly_and_keep_no_member_down() {
     application.assert_kept_by(at);
 }
 
+#[test]
+fn temporary_files_that_nobody_writes_excuse_nothing() {
+    let application = Application::on(Machines::start());
+    let (leader, began) = (application.leader(), clock::now());
+    let idle = "cd /var/lib/postgresql/data/base; mkdir -p pgsql_tmp; cd pgsql_tmp; fallocate -l 20M pgsql_tmp1.0; touch -d -1min *";
+    application.machines.members()[leader]
+        .shell(&format!("{idle}; {}", leave(14)))
+        .unwrap();
+    application.await_timeline_after(1);
+    assert!(clock::now().since(began) < Duration::from_secs(9));
+}
+
 /// A primary flushes each segment as it fills. The former leader always has the start of the load's last record, and the standbys mostly do.
 #[test]
 fn the_members_follow_without_a_crash_when_the_wal_ends_within_a_record() {

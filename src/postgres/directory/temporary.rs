@@ -26,6 +26,19 @@ pub fn directories(data_dir: &Path) -> Vec<PathBuf> {
         .collect()
 }
 
+/// When a file at or below this path was last written.
+#[must_use]
+pub fn last_written(path: &Path) -> Option<std::time::SystemTime> {
+    match path.symlink_metadata().ok()? {
+        it if it.is_dir() => disk::entries(path)
+            .ok()?
+            .iter()
+            .filter_map(|it| last_written(it))
+            .max(),
+        it => it.modified().ok(),
+    }
+}
+
 fn has_prefix(path: &Path, prefix: &str) -> bool {
     path.file_name()
         .is_some_and(|it| it.to_string_lossy().starts_with(prefix))

@@ -12,6 +12,7 @@ use super::content::{Lineage, LocalWal};
 use super::spool::Spool;
 use super::{missing_wal, remote_files};
 use crate::files::conninfo::Upstream;
+use crate::process::pidfile::{self, Found};
 use crate::sql::Target;
 use crate::types::{Lsn, PgVersion};
 use crate::{Settings, control};
@@ -87,6 +88,7 @@ impl Skipped {
             true => ("pg_switch_wal", "pg_current_wal_flush_lsn"),
             false => ("pg_switch_xlog", "pg_current_xlog_location"),
         };
+        let mut has_copied = false;
         for segment in self.leaders.segments(self.stretch.clone()) {
             let name = segment.to_string();
             if directory.join(&name).exists() {
@@ -117,9 +119,14 @@ impl Skipped {
             }
             anyhow::ensure!(copied?, "the leader has only a part of {name}");
             Spool::at(&directory).adopt(&draft, &name)?;
+            has_copied = true;
             tracing::info!(
                 "copied {name} from the leader, because the previous timeline ends within a record at the end of that segment"
             );
+        }
+        // A receiver that has found the leader behind it looks again only after seconds.
+        if has_copied && let Found::Postmaster(server) = pidfile::find(settings) {
+            crate::promote::end_receivers(&server);
         }
         Ok(())
     }

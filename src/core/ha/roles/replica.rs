@@ -88,8 +88,10 @@ pub(in crate::ha) fn follow(
         return choice;
     }
     // No comparison is needed if the leader has just sent the local WAL: it will either resume sending or be replaced shortly.
-    let is_known =
-        (pointed && succession::is_source(turn, leader)) || succession::is_continued_by(turn, name);
+    let is_source = pointed && succession::is_source(turn, leader);
+    // A standby that does not get onto the new timeline may have the start of a torn record from the archive.
+    let is_late = pointed && reference.is_ready && turn.my_timeline() != leader.timeline;
+    let is_known = is_source || (succession::is_continued_by(turn, name) && !is_late);
     if !is_known && !histories::proven(turn, &reference) {
         return if pointed && !reference.is_ready {
             (Step::Rest, steady)

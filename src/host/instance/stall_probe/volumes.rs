@@ -80,7 +80,7 @@ impl Volumes {
                         failure,
                         failure == LeaderFailure::VolumeFull
                             && !is_down
-                            && has_spilled(&data_dir, &path),
+                            && has_spilled(&data_dir, &path, has_failed),
                     ))
                 });
                 all.min_by_key(|(_, has_spilled)| *has_spilled)
@@ -159,12 +159,22 @@ pub(super) async fn take_writes(
     worker.run(OFFER_TIME, trial).await.unwrap_or(false)
 }
 
-/// Whether the volume of `place` would have room without the temporary files of queries.
-fn has_spilled(data_dir: &Path, place: &Path) -> bool {
+/// Whether the volume of `place` would have room without the temporary files that queries are writing. Those of an idle cursor never fail and go.
+/// Once a write `has_failed`, so must a query that goes on writing.
+fn has_spilled(data_dir: &Path, place: &Path, has_failed: bool) -> bool {
+    let longest_pause = if has_failed {
+        PROBE_INTERVAL
+    } else {
+        SPILL_TIME
+    };
+    let is_written = |path: &Path| {
+        temporary::last_written(path)
+            .is_some_and(|at| at.elapsed().unwrap_or_default() < longest_pause)
+    };
     let device = |path: &Path| path.metadata().ok().map(|it| it.dev());
     let all = temporary::directories(data_dir);
     all.iter()
-        .filter(|it| device(it) == device(place))
+        .filter(|it| device(it) == device(place) && is_written(it))
         .map(|it| directory::size(it))
         .sum::<u64>()
         >= FULL_BYTES

@@ -812,22 +812,21 @@ impl BackupWorker {
         let mut check_archive = clock::beat(ARCHIVE_CHECK_INTERVAL);
         let made = loop {
             tokio::select! {
-                            made = &mut making => break made,
-                            Some(request) = self.requests.recv() => match request {
-                                BackupRequest::Look(freshness, reply) => self.look(freshness, reply).await,
-                                BackupRequest::Make(_, reply) | BackupRequest::Keep(_, _, reply) => { let _gone = reply.send(RequestOutcome::Busy(kind)).is_err();
-                                }
-                                BackupRequest::Restore(_, reply) if backup.is_of_move => drop(reply.send(RequestOutcome::NotLeader)),
-            BackupRequest::Restore(restore_spec, reply) => {
-                                    tracing::warn!("backups: the {} backup is cancelled for a restore", kind.word());
-                                    return Ok(Some((restore_spec, reply)));
-                                }
-                            },
-                            () = tokio::time::sleep_until(check_archive) => {
-                                self.check_archive(settings).await;
-                                check_archive = clock::beat(ARCHIVE_CHECK_INTERVAL);
-                            }
-                        }
+                made = &mut making => break made,
+                Some(request) = self.requests.recv() => match request {
+                    BackupRequest::Look(freshness, reply) => self.look(freshness, reply).await,
+                    BackupRequest::Make(_, reply) | BackupRequest::Keep(_, _, reply) => drop(reply.send(RequestOutcome::Busy(kind))),
+                    BackupRequest::Restore(_, reply) if backup.is_of_move => drop(reply.send(RequestOutcome::NotLeader)),
+                    BackupRequest::Restore(restore_spec, reply) => {
+                        tracing::warn!("backups: the {} backup is cancelled for a restore", kind.word());
+                        return Ok(Some((restore_spec, reply)));
+                    }
+                },
+                () = tokio::time::sleep_until(check_archive) => {
+                    self.check_archive(settings).await;
+                    check_archive = clock::beat(ARCHIVE_CHECK_INTERVAL);
+                }
+            }
         };
         if let Err(error) = made {
             update_report(&self.report, |report| report.failures += 1);

@@ -119,13 +119,13 @@ pub async fn set_password(
     Ok(before)
 }
 
-/// Whether a rule of pg_hba.conf admits the application from certain other hosts.
+/// Whether a rule of pg_hba.conf admits the application from certain addresses, or by name on the socket.
 pub async fn has_address_rule(
     settings: &Settings,
     application: &Application,
 ) -> Result<bool, SqlError> {
     const RULES: &str = "SELECT FROM pg_hba_file_rules, unnest(user_name) u, unnest(database) d
-        WHERE type ~ '^host' AND auth_method <> 'reject' AND address NOT IN ('all', '0.0.0.0', '::', '127.0.0.1', '::1', 'localhost')
+        WHERE auth_method <> 'reject' AND coalesce(address NOT IN ('all', '0.0.0.0', '::'), u = $1::text OR d = $2::text)
         AND (u IN ('all', $1::text) OR u ~ '^/' OR u IN (SELECT '+' || rolname FROM pg_roles WHERE pg_has_role($1::name, oid, 'MEMBER')))
         AND (d IN ('all', $2::text, 'sameuser', 'samerole') OR d ~ '^/')";
 

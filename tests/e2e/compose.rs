@@ -246,12 +246,17 @@ fn mistakes_are_named_with_their_remedies() {
     let is_finding =
         |said: Result<String, String>| said.is_err_and(|it| it.contains("application ("));
     assert!(!is_finding(demo.ctl("check")));
-    demo.ctl(&format!(
-        "edit-config --force -q -s {}",
-        rule.replace("app app", "app other")
-    ))
-    .unwrap();
-    demo.await_check(is_finding);
+    for (only, fails) in [
+        ("hostssl app other 192.0.2.0/24", true),
+        ("host all all 127.0.0.1/32", false),
+        ("local all other", true),
+        ("local all app", false),
+    ] {
+        let rule = rule.replace("hostssl app app 192.0.2.0/24", only);
+        demo.ctl(&format!("edit-config --force -q -s {rule}"))
+            .unwrap();
+        demo.await_check(|said| is_finding(said) == fails);
+    }
 
     assert!(!demo.ctl("list").unwrap().contains("does not answer"));
     demo.compose("kill howdah2").unwrap();

@@ -67,6 +67,11 @@ fi
 [ "$action" = down ] || check_ports
 [ "$action" != check ] || exit 0
 
+has_volume() { docker volume inspect "${project}_$1" >/dev/null 2>&1; }
+if [ "$action-$flavour" = up-production ] && has_volume howdah1 && ! has_volume data1; then
+    echo "demo: this starts an empty cluster. The data of your earlier demo stays in its volumes: name its store, as in 'make demo DEMO=raft'." >&2
+fi
+
 # The passwords are generated once and kept until `make demo-down`.
 mkdir -p target
 (umask 077; touch "$secrets")

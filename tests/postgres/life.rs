@@ -163,6 +163,31 @@ async fn the_end_of_a_crashed_primarys_wal_is_found_many_segments_after_its_chec
 }
 
 #[tokio::test]
+async fn a_restore_notes_the_commits_after_the_last_checkpoint_of_a_crashed_server() {
+    use howdah::postgres::directory::exchange::Replacement;
+
+    drop_root();
+    let cluster = Cluster::create();
+    let (settings, postmaster) = (&cluster.settings, cluster.start().await);
+    cluster.psql("select pg_switch_wal(); create table t()");
+    let committed = cluster.psql("select pg_current_wal_flush_lsn() - 8");
+    stop::stop(settings, &postmaster, Mode::Immediate, None, &mut ())
+        .await
+        .unwrap();
+    let restored = Replacement::Restore.staging_path(&settings.data_dir);
+    let history = restored.join("pg_wal/00000002.history");
+    fs::create_dir_all(history.parent().unwrap()).unwrap();
+    fs::write(&history, "1\t0/100\tno reason\n").unwrap();
+    howdah::backup::restore::undo::note_end(settings)
+        .await
+        .unwrap();
+    let text = fs::read_to_string(history).unwrap();
+    let (_, noted) = text.lines().next().unwrap().rsplit_once(' ').unwrap();
+    let lsn = |text: &str| text.trim().parse::<Lsn>().unwrap();
+    assert!(lsn(noted) > lsn(&committed), "{text}");
+}
+
+#[tokio::test]
 async fn with_archiving_the_published_position_is_the_switch() {
     drop_root();
     let cluster = Cluster::create();

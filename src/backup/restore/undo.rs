@@ -7,10 +7,11 @@ use anyhow::{Context as _, bail};
 
 use super::end_of_archive;
 use super::history_file::edit_history;
+use crate::postgres::control::ControlData;
 use crate::postgres::directory::exchange::Replacement;
 use crate::postgres::sql::Target;
 use crate::postgres::wal::history::history_file;
-use crate::postgres::{Settings, control, wal};
+use crate::postgres::{Settings, comparison, control, directory, wal};
 use crate::support::threads::spawn_blocking_with;
 use crate::timelines::Incarnation;
 use crate::timestamps::iso_utc;
@@ -38,11 +39,9 @@ pub(crate) struct Undo {
 /// Fails if the control file cannot be read, or the history file cannot be written.
 pub async fn note_end(settings: &Settings) -> anyhow::Result<()> {
     let control = control::read(settings).await?;
-    let (timeline, mut end) = (control.timeline, control.checkpoint);
-    // A server that archives writes its shutdown checkpoint into a new segment, which has no commit.
-    if end.0 % u64::from(control.wal_segment_size) <= SEGMENT_HEADER_BYTES {
-        end.0 -= end.0 % u64::from(control.wal_segment_size);
-    }
+    let timeline = control.timeline;
+    let reading = spawn_blocking_with(settings, move |it| Ok(end_of_commits(it, &control)));
+    let end = reading.await?;
     let wal = wal::directory_of(&Replacement::Restore.staging_path(&settings.data_dir));
     let noting = spawn_blocking_with(&wal, move |it| {
         edit_history(it, |text| Some(with_end(text, timeline, end)))
@@ -50,6 +49,21 @@ pub async fn note_end(settings: &Settings) -> anyhow::Result<()> {
     noting
         .await
         .context("note the end of the previous data in the history file")
+}
+
+/// The LSN that a recovery must reach to have every commit of a stopped server.
+fn end_of_commits(settings: &Settings, control: &ControlData) -> Lsn {
+    let found = directory::major_version(&settings.data_dir)
+        .and_then(|version| comparison::end_of_wal(settings, version, control));
+    match found.map(|(_, end)| end.last) {
+        // The server has crashed while it was being stopped.
+        Some(last) if last.start > control.checkpoint => last.end,
+        // A server that archives writes its shutdown checkpoint into a new segment, which has no commit.
+        _ => match control.checkpoint.0 % u64::from(control.wal_segment_size) {
+            offset @ ..=SEGMENT_HEADER_BYTES => Lsn(control.checkpoint.0 - offset),
+            _ => control.checkpoint,
+        },
+    }
 }
 
 fn with_end(history: &str, timeline: Timeline, end: Lsn) -> String {

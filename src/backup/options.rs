@@ -328,10 +328,10 @@ pub const CURRENT_TIMELINE_OPTION: &str = "--target-timeline=current";
 ///
 /// PostgreSQL treats a failed command as the end of the archive, unless the status is above 125, which aborts the recovery. pgBackRest exits with 1
 /// if the file does not exist. Any other failure means that the file cannot be fetched, and becomes status 200. The last segment of an old timeline
-/// may exist only as `.partial`, so that name is tried too.
+/// may exist only as `.partial`, so that name is tried too. With status 82, the background process of the asynchronous mode has not answered.
 fn recovering(get: &str) -> String {
     format!(
-        r#"{get} %f "%p"; s=$?; case $s-%f in 1-*.*) ;; 1-*) {get} %f.partial "%p"; s=$?;; esac; [ $s -le 1 ] || exit 200; exit $s"#
+        r#"{get} %f "%p"; s=$?; [ $s != 82 ] || {{ {get} %f "%p" --no-archive-async; s=$?; }}; case $s-%f in 1-*.*) ;; 1-*) {get} %f.partial "%p"; s=$?;; esac; [ $s -le 1 ] || exit 200; exit $s"#
     )
 }
 
@@ -480,6 +480,8 @@ mod tests {
         assert_eq!(run("exit 1"), Some(1), "there is none");
         assert_eq!(run("exit 103"), Some(200), "it is damaged");
         assert_eq!(run("kill -9 $$"), Some(200));
+        assert_eq!(run("exit 82"), Some(200));
+        assert_eq!(run("[ \"$3\" = --no-archive-async ] || exit 82"), Some(0));
         assert_eq!(run("case $1 in *.partial) exit 0;; esac; exit 1"), Some(0));
     }
 

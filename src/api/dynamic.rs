@@ -60,7 +60,13 @@ pub(super) async fn patch(State(api): State<Arc<Api>>, request: Request) -> Answ
     let mut data = config.data;
     let before = data.clone();
     let changes = value::patch(&mut data, &patch);
-    guard_move(&api, &before, &mut data).await?;
+    if moving::opens_cancelled(&before, &data)
+        && super::moving::source_answers(&api).await == Some(true)
+    {
+        moving::detach(&before, &mut data);
+    } else {
+        moving::check_change(&before, &data).map_err(|why| error_page(409, "Conflict", why))?;
+    }
     if changes || !is_stored {
         let written = api
             .store()?
@@ -81,20 +87,6 @@ pub(super) async fn patch(State(api): State<Arc<Api>>, request: Request) -> Answ
     Ok(with_warnings(&api, &before, &data).await)
 }
 
-async fn guard_move(
-    api: &Api,
-    before: &Map<String, Value>,
-    after: &mut Map<String, Value>,
-) -> Result<(), Response<Body>> {
-    if moving::opens_cancelled(before, after)
-        && super::moving::source_answers(api).await == Some(true)
-    {
-        moving::detach(before, after);
-        return Ok(());
-    }
-    moving::check_change(before, after).map_err(|why| error_page(409, "Conflict", why))
-}
-
 /// Returns the store's own error message for a failed write of the configuration, if there is one.
 fn refusal<T>(written: &Write<T>) -> Option<String> {
     match written {
@@ -109,13 +101,14 @@ fn refusal<T>(written: &Write<T>) -> Option<String> {
 }
 
 pub(super) async fn put(State(api): State<Arc<Api>>, request: Request) -> Answer {
-    let mut data = read_object(request, BodyRequirement::Body).await?;
+    let data = read_object(request, BodyRequirement::Body).await?;
     let cluster = api.fresh_cluster().await?;
     let is_stored = cluster.config_revision.is_some();
     let before = cluster.config.map(|config| config.data);
     let mut expect = Expect::Anything;
     if let Some(before) = before.as_ref().filter(|it| it.contains_key(moving::KEY)) {
-        guard_move(&api, before, &mut data).await?;
+        // A document that merely lacks the record, such as one from a file, must open no copy beside its source.
+        moving::check_change(before, &data).map_err(|why| error_page(409, "Conflict", why))?;
         // The move's record must not be overwritten with an earlier one.
         expect = Expect::unchanged(cluster.config_revision);
     }

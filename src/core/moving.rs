@@ -229,7 +229,8 @@ pub fn opens_cancelled(before: &Map<String, Value>, after: &Map<String, Value>) 
 
 /// What a user who [detaches](detach) a copy must know.
 pub const DETACH_WARNING: &str = "the source stays in service, and this copy opens beside it, so what is written to one never reaches the other. \
-    Take the members out of your applications' connection strings. The copy's sequences are raised, and its subscriptions and pg_cron jobs disabled";
+    Take the members out of your applications' connection strings. The copy's sequences are raised, and its subscriptions and pg_cron jobs disabled. \
+    It begins its backups, so the real move will need another PATRONI_BACKUP_STANZA";
 
 /// Turns a change that [`opens_cancelled`] into one that has the leader prepare the copy for clients first. It is for a source that answers.
 pub fn detach(before: &Map<String, Value>, after: &mut Map<String, Value>) {
@@ -256,7 +257,7 @@ pub fn check_change(
     }
     if opens_cancelled(before, after) {
         return Err(
-            "the source of the cancelled move does not answer; if it stays stopped, `patronictl move cutover --without-source` opens this cluster",
+            "this would open the copy of a cancelled move, whose source may take writes; `patronictl edit-config -s move=null` opens it beside a source that answers, and `patronictl move cutover --without-source` in the place of one that stays stopped",
         );
     }
     // An earlier record would make the leader open the source again.

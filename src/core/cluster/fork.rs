@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use super::stanza::Trust;
 use super::{Cluster, Primaries, Status};
+use crate::moving::{Move, Phase, Route};
 use crate::types::{SystemId, Timeline};
 
 /// The record of the latest `continue-alone`.
@@ -98,10 +99,19 @@ impl Cluster {
         self.primaries.is_copy()
     }
 
-    /// Whether servers must run without subscriptions and scheduled jobs, because the original's are still enabled in the data.
+    /// Whether this is a copy in whose data the original's subscriptions and scheduled jobs are still enabled.
+    #[must_use]
+    pub fn has_inherited_effects(&self) -> bool {
+        self.is_copy() && (self.primaries.fork.as_ref()).is_some_and(|it| it.has_inherited_effects)
+    }
+
+    /// Whether servers must run without subscriptions and scheduled jobs. A physical move's copy has those of its source, and would take
+    /// changes from their slots as soon as it is promoted beside it.
     #[must_use]
     pub fn must_be_quiet(&self) -> bool {
-        self.is_copy() && (self.primaries.fork.as_ref()).is_some_and(|it| it.has_inherited_effects)
+        let moving = self.config.as_ref().and_then(|it| Move::of(&it.data));
+        self.has_inherited_effects()
+            || moving.is_some_and(|it| it.phase == Phase::Detaching && it.route == Route::Physical)
     }
 
     /// The documents that the new store gets in a changed form. The rest of `status` is about WAL that only the other members may have.

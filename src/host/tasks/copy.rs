@@ -38,7 +38,7 @@ pub(in crate::host) async fn switch_effects(context: Context, store: Store) {
 
 fn has_work(cluster: &Cluster) -> bool {
     let has_disabled = (cluster.primaries.fork.as_ref()).is_some_and(|it| !it.disabled.is_empty());
-    cluster.must_be_quiet() || (has_disabled && !cluster.is_copy())
+    cluster.has_inherited_effects() || (has_disabled && !cluster.is_copy())
 }
 
 async fn step(settings: &Settings, store: &Store) -> anyhow::Result<()> {

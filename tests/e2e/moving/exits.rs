@@ -97,6 +97,9 @@ fn a_cancelled_move_opens_by_the_same_steps() {
 fn a_cancelled_move_opens_beside_a_source_that_answers_and_never_closes_it() {
     for route in ["logical", "physical"] {
         let mut scene = plain_source(&format!("move-beside-{route}"));
+        if route == "physical" {
+            scene.at_source("app", "CREATE SUBSCRIPTION feed CONNECTION 'host=/nowhere' PUBLICATION feed WITH (connect = false); ALTER SUBSCRIPTION feed ENABLE");
+        }
         scene.start_members(1, route, PROVIDER, &[]);
         scene.await_status("Expected pause");
         scene.ctl(&CANCEL).unwrap();
@@ -114,6 +117,12 @@ fn a_cancelled_move_opens_beside_a_source_that_answers_and_never_closes_it() {
         assert_eq!(as_client(&scene, "app", insert).unwrap(), "t");
         assert_refused(&scene, &["move", "status"], "no move");
         assert!(scene.at_source("app", insert).starts_with('f'));
+        let log = scene.members[0].logs();
+        assert!(!log.contains("worker for subscription \"feed\""), "{log}");
+        assert_eq!(
+            log.contains("restarting without subscriptions"),
+            route == "physical"
+        );
     }
 }
 

@@ -243,7 +243,9 @@ pub fn mark_sql(mark: &str) -> String {
 /// # Errors
 /// The query fails.
 pub async fn mark_of(session: &Session) -> Result<Option<String>, SqlError> {
-    let query = "SELECT coalesce(obj_description(oid, 'pg_namespace'), '') FROM pg_namespace WHERE nspname = 'howdah_move'";
+    // An ordinary role of the source can make a schema of that name too, whose contents a superuser must not run.
+    let query = "SELECT coalesce(obj_description(oid, 'pg_namespace'), '') FROM pg_namespace
+        WHERE nspname = 'howdah_move' AND nspowner IN (SELECT oid FROM pg_roles WHERE rolsuper)";
     Ok(texts(session, query).await?.pop())
 }
 

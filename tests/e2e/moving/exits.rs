@@ -99,6 +99,8 @@ fn a_cancelled_move_opens_beside_a_source_that_answers_and_never_closes_it() {
         let mut scene = plain_source(&format!("move-beside-{route}"));
         if route == "physical" {
             scene.at_source("app", "CREATE SUBSCRIPTION feed CONNECTION 'host=/nowhere' PUBLICATION feed WITH (connect = false); ALTER SUBSCRIPTION feed ENABLE");
+            // The copy would never open if a superuser ran this statement.
+            scene.at_source("app", "SET ROLE app; CREATE SCHEMA howdah_move; CREATE TABLE howdah_move.undo AS SELECT 'SELECT 1 / 0' AS statement");
         }
         scene.start_members(1, route, PROVIDER, &[]);
         scene.await_status("Expected pause");

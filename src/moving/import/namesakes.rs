@@ -48,11 +48,12 @@ async fn rename_superuser(settings: &Settings, from: &str, to: &str) -> Result<S
     Ok(as_role(settings, to))
 }
 
-/// Renames the imported roles that have members and are about to get the rights of the replication user, the rewind user or the pooler's role.
+/// Renames the imported roles that have members or own objects, and are about to get the rights of the replication user, the rewind user or the pooler's role.
 pub(super) async fn set_service_roles_apart(inside: &Settings) -> anyhow::Result<()> {
     // From PostgreSQL 16 on, the creator of a role is a member of it.
-    const IS_SHARED: &str = "SELECT FROM pg_catalog.pg_roles r JOIN pg_catalog.pg_auth_members m ON m.roleid = r.oid
-        JOIN pg_catalog.pg_roles u ON u.oid = m.member WHERE r.rolname = $1::text AND NOT r.rolsuper AND NOT u.rolsuper AND NOT ($2 AND r.rolreplication)";
+    const IS_SHARED: &str = "SELECT FROM pg_catalog.pg_roles r WHERE r.rolname = $1::text AND NOT r.rolsuper AND NOT ($2 AND r.rolreplication) AND r.oid IN (
+        SELECT m.roleid FROM pg_catalog.pg_auth_members m JOIN pg_catalog.pg_roles u ON u.oid = m.member WHERE NOT u.rolsuper
+        UNION ALL SELECT refobjid FROM pg_catalog.pg_shdepend WHERE deptype = 'o')";
 
     let session = provision::session(inside, &inside.database).await?;
     let rewind = inside.rewind.as_ref().and_then(|it| it.username.as_deref());

@@ -33,10 +33,11 @@ fn escaped(value: &str) -> String {
 }
 
 /// Applies, in an open session, the settings that only some releases have or that only a superuser may set. It returns no row if all have their
-/// values already. A persistent session may be idle for long, and the users' triggers and statistics should not apply to it.
+/// values already. A persistent session may be idle for long, and the users' triggers and statistics should not apply to it. The planner
+/// overestimates queries of the catalogues, and compiling one would take longer than its time limit.
 pub const REMAINING_SETTINGS_SQL: &str = "SELECT pg_catalog.set_config(s.name, w.value, false) FROM (VALUES ('idle_session_timeout', '0'), \
      ('idle_in_transaction_session_timeout', '0'), ('transaction_timeout', '0'), ('event_triggers', 'off'), \
-     ('session_replication_role', 'origin'), ('pg_stat_statements.track', 'none')) w (name, value) \
+     ('session_replication_role', 'origin'), ('pg_stat_statements.track', 'none'), ('jit', 'off')) w (name, value) \
      JOIN pg_catalog.pg_settings s ON s.name = w.name \
      WHERE s.setting <> w.value AND (s.context = 'user' OR pg_catalog.current_setting('is_superuser') = 'on')";
 

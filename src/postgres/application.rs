@@ -124,10 +124,14 @@ pub async fn has_address_rule(
     settings: &Settings,
     application: &Application,
 ) -> Result<bool, SqlError> {
-    const RULES: &str = "SELECT FROM pg_hba_file_rules, unnest(user_name) u, unnest(database) d
-        WHERE auth_method <> 'reject' AND coalesce(address NOT IN ('all', '0.0.0.0', '::'), u = $1::text OR d = $2::text)
-        AND (u IN ('all', $1::text) OR u ~ '^/' OR u IN (SELECT '+' || rolname FROM pg_roles WHERE pg_has_role($1::name, oid, 'MEMBER')))
-        AND (d IN ('all', $2::text, 'sameuser', 'samerole') OR d ~ '^/')";
+    const RULES: &str = "WITH own AS (
+            SELECT line_number, auth_method = 'reject' AS rejects, address IN ('all', '0.0.0.0', '::') AS is_for_all, u = $1::text OR d = $2::text AS is_named
+            FROM pg_hba_file_rules, unnest(user_name) u, unnest(database) d
+            WHERE CASE WHEN u ~ '^/' THEN $1::text ~ substr(u, 2)
+                    ELSE u IN ('all', $1::text) OR u IN (SELECT '+' || rolname FROM pg_roles WHERE pg_has_role($1::name, oid, 'MEMBER')) END
+                AND CASE WHEN d ~ '^/' THEN $2::text ~ substr(d, 2) ELSE d IN ('all', $2::text, 'sameuser', 'samerole') END)
+        SELECT FROM own WHERE NOT rejects
+            AND coalesce(NOT is_for_all AND line_number < ALL (SELECT line_number FROM own WHERE rejects AND is_for_all) OR is_for_all IS NULL AND is_named, false)";
 
     let session = Target::local(settings).connect().await?;
     Ok(!session

@@ -245,10 +245,15 @@ fn mistakes_are_named_with_their_remedies() {
 
     let is_finding =
         |said: Result<String, String>| said.is_err_and(|it| it.contains("application ("));
-    assert!(!is_finding(demo.ctl("check")));
+    // A standby judges by its own rules, which it gets a moment after the leader.
+    demo.await_check(|said| !is_finding(said));
     for (only, fails) in [
         ("hostssl app other 192.0.2.0/24", true),
         ("host all all 127.0.0.1/32", false),
+        ("hostssl all /^report_ 192.0.2.0/24", true),
+        ("hostssl all /^ap 192.0.2.0/24", false),
+        ("host all all all reject, host all all 192.0.2.0/24", true),
+        ("host all all 192.0.2.0/24", false),
         ("local all other", true),
         ("local all app", false),
     ] {

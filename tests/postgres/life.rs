@@ -171,6 +171,7 @@ async fn a_restore_notes_the_commits_after_the_last_checkpoint_of_a_crashed_serv
     let (settings, postmaster) = (&cluster.settings, cluster.start().await);
     cluster.psql("select pg_switch_wal(); create table t()");
     let committed = cluster.psql("select pg_current_wal_flush_lsn() - 8");
+    let segment = cluster.psql("select pg_walfile_name(pg_current_wal_flush_lsn())");
     stop::stop(settings, &postmaster, Mode::Immediate, None, &mut ())
         .await
         .unwrap();
@@ -185,6 +186,8 @@ async fn a_restore_notes_the_commits_after_the_last_checkpoint_of_a_crashed_serv
     let (_, noted) = text.lines().next().unwrap().rsplit_once(' ').unwrap();
     let lsn = |text: &str| text.trim().parse::<Lsn>().unwrap();
     assert!(lsn(noted) > lsn(&committed), "{text}");
+    let last = howdah::backup::restore::undo::last_segment(settings).await;
+    assert_eq!(last.unwrap(), segment.trim());
 }
 
 #[tokio::test]

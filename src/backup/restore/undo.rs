@@ -51,6 +51,21 @@ pub async fn note_end(settings: &Settings) -> anyhow::Result<()> {
         .context("note the end of the previous data in the history file")
 }
 
+/// The name of the segment in which a stopped server's WAL ends. After a crash, that may be far beyond its last checkpoint.
+///
+/// # Errors
+/// Fails if the control file cannot be read.
+pub async fn last_segment(settings: &Settings) -> anyhow::Result<String> {
+    let control = control::read(settings).await?;
+    let reading = spawn_blocking_with(settings, move |it| {
+        let found = directory::major_version(&it.data_dir)
+            .and_then(|version| comparison::end_of_wal(it, version, &control));
+        let name = found.map(|(wal, end)| wal.name(Lsn(end.last.end.0 - 1)));
+        Ok(name.unwrap_or(control.redo_wal_file))
+    });
+    Ok(reading.await?)
+}
+
 /// The LSN that a recovery must reach to have every commit of a stopped server.
 fn end_of_commits(settings: &Settings, control: &ControlData) -> Lsn {
     let found = directory::major_version(&settings.data_dir)

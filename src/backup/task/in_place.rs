@@ -18,7 +18,7 @@ use crate::postgres::directory::exchange::Replacement;
 use crate::postgres::sql::Target;
 use crate::postgres::wal::archive::{self, LastSegment};
 use crate::postgres::wal::{archiver, spool::Spool};
-use crate::postgres::{Settings, control, directory, subscriptions};
+use crate::postgres::{Settings, directory, subscriptions};
 use crate::report::{RequestOutcome, Restoration};
 use crate::restore::choice::RestoreSpec;
 use crate::support::causes;
@@ -33,7 +33,7 @@ use crate::repository::scan::ClusterFacts;
 use crate::restore::history_file::edit_history;
 use crate::restore::new_timeline::NewTimeline;
 use crate::restore::recovery::{self, ARCHIVE_POLL_INTERVAL, ARCHIVE_WAIT_TIMEOUT, Recovery};
-use crate::restore::source;
+use crate::restore::{source, undo};
 use crate::support::threads::spawn_blocking_with;
 use howdah_member::dcs::Freshness;
 
@@ -266,7 +266,7 @@ async fn archive_the_end(
         ..settings.clone()
     };
     let version = directory::major_version(kept).context("it has no version")?;
-    let last = control::read(&settings).await?.redo_wal_file;
+    let last = undo::last_segment(&settings).await?;
     let command = address.archive_command_at(kept);
     let late = tokio::time::sleep(ARCHIVE_WAIT_TIMEOUT);
     let last = (last.as_str(), LastSegment::Partial);

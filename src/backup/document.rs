@@ -37,6 +37,16 @@ impl Backups {
     pub fn newest(&self) -> Option<&Backup> {
         self.backups.as_ref()?.last()
     }
+
+    /// Whether a repository that works has no backup yet.
+    #[must_use]
+    pub fn lacks_first_backup(&self) -> bool {
+        let is_empty =
+            |number| (self.backups.iter().flatten()).all(|it| it.repository != Some(number));
+        self.newest().is_none()
+            || (self.repositories.iter().flatten())
+                .any(|it| it.trouble.is_none() && is_empty(it.number))
+    }
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]

@@ -46,12 +46,15 @@ pub struct Backup {
     pub is_of_move: bool,
 }
 
+/// What stands between the cluster's stanza and the system identifier, in the name of a move's stanza.
+pub const MOVE_STANZA_INFIX: &str = "-move-";
+
 impl Backup {
     /// The settings for backups before the cutover of a move, whose copy has this system identifier.
     #[must_use]
     pub fn of_move(&self, system_id: &str) -> Backup {
         Backup {
-            stanza: Stanza(format!("{}-move-{system_id}", self.stanza.0)),
+            stanza: Stanza(format!("{}{MOVE_STANZA_INFIX}{system_id}", self.stanza.0)),
             schedule: None,
             from: Source::Leader,
             is_of_move: true,

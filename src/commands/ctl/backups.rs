@@ -207,8 +207,11 @@ impl Session<'_> {
         match arguments.action {
             Action::List(list) => self.list_backups(list).await,
             Action::Now(now) => self.make_backup(now).await,
-            Action::Keep(backup) => self.keep_backup(&backup, true).await,
-            Action::Release(backup) => self.keep_backup(&backup, false).await,
+            Action::Keep(backup) => self.keep_backup(&backup.label, &backup.cluster, true).await,
+            Action::Release(backup) => {
+                self.keep_backup(&backup.label, &backup.cluster, false)
+                    .await
+            }
             Action::Drops(drops) => self.list_drops(drops).await,
             Action::Take(take) => self.take_stanza(take).await,
         }
@@ -236,7 +239,7 @@ impl Session<'_> {
         ))
     }
 
-    async fn keep_backup(&mut self, Labelled { label, cluster }: &Labelled, is_kept: bool) -> Done {
+    async fn keep_backup(&mut self, label: &str, cluster: &ClusterArgument, is_kept: bool) -> Done {
         let leader = Leader::of(&self.open_default(cluster).await?, "changes backups").await?;
         leader
             .post(
@@ -369,7 +372,7 @@ impl Session<'_> {
         let mut before: Backups = ask(&target).await?;
         let mut begun = leader.post("backup", &body, REQUEST_TIMEOUT).await;
         // A cluster begins its first backup unasked, as after a move.
-        if before.newest().is_none()
+        if before.lacks_first_backup()
             && matches!(&begun, Err(Failure::Error(why)) if why.starts_with("A backup is already running"))
         {
             self.screen
@@ -379,10 +382,17 @@ impl Session<'_> {
         }
         self.screen.line(&begun?)?;
         let reported = leader.follow("backups", is_over).await?;
-        let is_new =
-            |made: &&document::Backup| before.newest().is_none_or(|it| it.label != made.label);
+        let is_new = |made: &&document::Backup| {
+            let mut earlier = before.backups.iter().flatten();
+            earlier.all(|it| (it.repository, &it.label) != (made.repository, &made.label))
+        };
         let Some(made) = reported.newest().filter(is_new) else {
-            let cancelled = format!("{name} cancelled the backup: it is no longer the leader");
+            let cancelled = match before.stanza == reported.stanza {
+                true => format!("{name} cancelled the backup: it is no longer the leader"),
+                false => {
+                    "The move's cutover has cancelled the backup: run the command again".to_owned()
+                }
+            };
             return error(reported.trouble.as_ref().unwrap_or(&cancelled));
         };
         let label = made.label.clone();
@@ -395,13 +405,17 @@ impl Session<'_> {
         let configuration = target.load().await.ok().and_then(|it| it.cluster.config);
         if let Some(stanza) = reported
             .stanza
+            .as_ref()
+            .filter(|it| it.contains(crate::config::backup::MOVE_STANZA_INFIX))
             .filter(|_| configuration.is_some_and(|it| crate::moving::is_closed(&it.data)))
         {
             self.screen.complain(&format!("Note: it is in the stanza {stanza}, which stays until you delete it. The cluster's own backups begin with the cutover"));
         }
-        if arguments.keep {
-            let cluster = arguments.cluster;
-            self.keep_backup(&Labelled { label, cluster }, true).await?;
+        // Each repository has a backup of its own.
+        let all = reported.backups.iter().flatten().filter(is_new);
+        for made in all.filter(|it| arguments.keep && !it.damaged) {
+            self.keep_backup(&made.label, &arguments.cluster, true)
+                .await?;
         }
         Ok(())
     }

@@ -1,6 +1,7 @@
 //! The files with which the agent tells PostgreSQL's `archive_command` and `restore_command` what they may do with the stanza. They take effect at
 //! once, without a reload, and whoever has promoted the server.
 
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::time::Duration;
 
@@ -38,7 +39,31 @@ pub enum Action {
     Discard,
 }
 
+/// A stanza's directory, as a line for the script. The inode changes if a share is mounted over it, and that may have another cluster's stanza.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Directory(String);
+
+impl Directory {
+    /// Looks at the directory, which need not exist.
+    pub fn at(path: impl AsRef<Path>) -> Directory {
+        let path = path.as_ref();
+        let inode = path.metadata().map_or(0, |it| it.ino());
+        let name = path.to_str().filter(|it| !it.contains('\n'));
+        Directory(name.map_or_else(String::new, |name| format!("{inode} {name}\n")))
+    }
+}
+
 impl Action {
+    /// Like [`Action::text`], but WAL goes to the archive only while the directories are the same.
+    #[must_use]
+    pub fn text_for(&self, newest: Timeline, directories: &[Directory]) -> String {
+        let mut text = self.text(newest);
+        if let Action::Archive(_) = self {
+            text.extend(directories.iter().map(|it| it.0.as_str()));
+        }
+        text
+    }
+
     /// The file that applies this action to all timelines up to `newest`.
     #[must_use]
     pub fn text(&self, newest: Timeline) -> String {
@@ -126,6 +151,27 @@ mod tests {
         assert!(!dir.path().join("run").exists());
         fs::write(dir.path().join("standby.signal"), "").unwrap();
         assert_eq!(offer(dir.path(), SECOND), (true, true));
+    }
+
+    #[test]
+    fn nothing_is_archived_to_a_directory_that_the_agent_has_not_seen() {
+        let dir = tempfile::tempdir().unwrap();
+        let (stanza, absent) = (dir.path().join(r" a\ b"), dir.path().join("absent"));
+        fs::create_dir(&stanza).unwrap();
+        let seen = [Directory::at(&absent), Directory::at(&stanza)];
+        let decide = |action: Action| {
+            fs::write(
+                dir.path().join(RUNNING),
+                action.text_for(Timeline(1), &seen),
+            )
+            .unwrap();
+            offer(dir.path(), FIRST)
+        };
+        assert_eq!(decide(Action::Archive(Vec::new())), (true, true));
+        fs::rename(&stanza, dir.path().join("covered")).unwrap();
+        fs::create_dir(&stanza).unwrap();
+        assert_eq!(decide(Action::Archive(Vec::new())), (false, false));
+        assert_eq!(decide(Action::Discard), (true, false));
     }
 
     #[tokio::test]

@@ -11,9 +11,16 @@ is_after() (
     [ "$1" ">" "$2" ]
 )
 
+# Reads lines with an inode and a path, and fails if a share has been mounted over one of them or taken away.
+are_same_directories() {
+    while read -r inode directory; do
+        [ "$(stat -L -c %i "$directory" || echo 0)" = "$inode" ] || return 1
+    done
+}
+
 # Reads the verdict from a file, and succeeds if it applies to this timeline.
 read_verdict() {
-    { read -r verdict newest details <"$here/$1"; } 2>/dev/null && ! is_after "$name" "$newest"
+    { { read -r verdict newest details && are_same_directories; } <"$here/$1"; } 2>/dev/null && ! is_after "$name" "$newest"
 }
 
 undecided() {

@@ -1,5 +1,6 @@
 //! Runs pgBackRest, at low priority. The program never outlives its caller: dropping a call kills it with all its children.
 
+mod left_out_note;
 mod own_file;
 pub(crate) mod selection;
 
@@ -25,6 +26,7 @@ use crate::postgres::process::pidfile::PidFile;
 use crate::postgres::process::priority;
 use crate::postgres::wal::if_present;
 use crate::replica::{self, Files, Server};
+pub(crate) use left_out_note::LeftOutNote;
 pub(crate) use own_file::OwnFile;
 
 /// Why a call of pgBackRest failed.

@@ -12,6 +12,7 @@ use crate::cluster::{Cluster, Node, TIMEOUT, short_lease, wait_until};
 use crate::copies::{archive_everything, copy_of, prepare_copy};
 use crate::etcd::Etcd;
 use crate::releases::Release;
+use crate::stanzas::{WORDS, await_writes, restored, write};
 
 /// Kills the members, and empties their volumes.
 fn lose(cluster: &mut Cluster) {
@@ -139,6 +140,82 @@ fn neither_an_empty_cluster_nor_an_older_source_takes_the_place_of_the_backups()
     node.start();
     node.await_trouble("belongs to another cluster");
     node.query("CREATE TABLE anew ()");
+}
+
+const RESTORE_IF_LOST: (&str, &str) = ("PATRONI_BACKUP_RESTORE_IF_LOST", "on");
+
+#[test]
+fn a_repository_that_was_left_out_does_not_stand_in_for_one_that_is_away() {
+    use std::os::unix::fs::PermissionsExt as _;
+
+    let (theirs, own) = (repository(), repository());
+    let other = Cluster::start_with(1, &[at(theirs.path())]);
+    other.nodes[0].await_backups(&["full"]);
+    write(&other.nodes[0], "theirs");
+    drop(other);
+    let mut cluster = Cluster::start_with(1, &[at(own.path()), RESTORE_IF_LOST]);
+    let node = &mut cluster.nodes[0];
+    node.await_backups(&["full"]);
+    node.stop();
+    let second = theirs.path().display().to_string();
+    (node.environment).insert("PGBACKREST_REPO2_PATH".to_owned(), second);
+    node.start();
+    await_writes(node);
+    write(node, "own");
+    node.back_up();
+
+    let mount_point = repository();
+    for (place, mode) in [(&own, 0), (&mount_point, 0o700)] {
+        lose(&mut cluster);
+        let node = &mut cluster.nodes[0];
+        fs::set_permissions(place, fs::Permissions::from_mode(mode)).unwrap();
+        let (name, value) = at(place.path());
+        node.environment.insert(name.to_owned(), value.to_owned());
+        node.start();
+        wait_until("the member decides", TIMEOUT * 4, || {
+            node.is_primary() || node.has_ended()
+        });
+        assert!(node.has_ended(), "{}", node.query(WORDS));
+        assert!(!node.ended(TIMEOUT).success());
+        node.await_log("repository 2 has another cluster's data");
+    }
+    let node = &mut cluster.nodes[0];
+    fs::set_permissions(&own, fs::Permissions::from_mode(0o700)).unwrap();
+    let (name, value) = at(own.path());
+    node.environment.insert(name.to_owned(), value.to_owned());
+    node.start();
+    wait_until("the cluster is back", TIMEOUT * 4, || node.is_primary());
+    assert_eq!(node.query(WORDS), "own");
+    assert_eq!(restored(theirs.path(), &[]).unwrap(), "theirs");
+}
+
+#[test]
+fn a_backup_is_kept_in_both_repositories_and_the_second_outlives_the_first() {
+    let (first, second) = (repository(), repository());
+    let variables = [
+        at(first.path()),
+        ("PGBACKREST_REPO2_PATH", second.path().to_str().unwrap()),
+        RESTORE_IF_LOST,
+    ];
+    let mut cluster = Cluster::start_with(1, &variables);
+    let node = &cluster.nodes[0];
+    wait_until("the second repository has its turn", TIMEOUT * 4, || {
+        node.backups()["backups"][0].is_object()
+    });
+    crate::restore::ctl(node, &["backup", "now", "--keep"]).unwrap();
+    let listed = node.backups()["backups"].as_array().unwrap().clone();
+    let kept = listed.iter().filter(|it| it["kept"] == true);
+    assert_eq!(Vec::from_iter(kept.map(|it| &it["repository"])), [1, 2]);
+    write(node, "own");
+
+    lose(&mut cluster);
+    for folder in ["backup", "archive"] {
+        fs::remove_dir_all(first.path().join(folder)).unwrap();
+    }
+    let node = &mut cluster.nodes[0];
+    node.start();
+    wait_until("the cluster is back", TIMEOUT * 4, || node.is_primary());
+    assert_eq!(node.query(WORDS), "own");
 }
 
 const START_ANEW: (&str, &str) = ("PATRONI_BACKUP_START_ANEW", "on");

@@ -185,7 +185,8 @@ fn an_unrelated_repository_is_left_out_but_one_that_is_away_holds_the_wal() {
     other.nodes[0].await_backups(&["full"]);
     write(&other.nodes[0], "theirs");
     drop(other);
-    let untouched = files(theirs.path());
+    let stanza = || ["archive", "backup"].map(|it| files(&theirs.path().join(it)));
+    let untouched = stanza();
     let mut cluster = Cluster::start_with(1, &[at(own.path()), ("PGBACKREST_ARCHIVE_ASYNC", "y")]);
     let node = &mut cluster.nodes[0];
     node.await_backups(&["full"]);
@@ -235,7 +236,7 @@ fn an_unrelated_repository_is_left_out_but_one_that_is_away_holds_the_wal() {
         mode(0o700);
         node.back_up();
     }
-    assert_eq!(files(theirs.path()), untouched);
+    assert_eq!(stanza(), untouched);
     let copy = crate::copies::copy_of(theirs.path(), "copy", &[second]);
     await_writes(&copy.nodes[0]);
     assert_eq!(copy.nodes[0].query(WORDS), "own x y");

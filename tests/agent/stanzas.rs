@@ -327,3 +327,28 @@ fn a_damaged_record_is_replaced_in_its_own_repository_alone() {
         assert_eq!(written(), before);
     }
 }
+
+#[test]
+fn no_wal_reaches_a_share_that_is_mounted_over_a_copys_own_stanza() {
+    let (share, root) = (repository(), repository());
+    let production = Cluster::start_with(1, &[at(share.path())]);
+    production.nodes[0].await_backups(&["full"]);
+    let mount_point = root.path().join("backups");
+    fs::create_dir(&mount_point).unwrap();
+    give(&mount_point);
+    let mut clone = clone_of(&production.nodes[0], &mount_point);
+    let copy = &mut clone.nodes[0];
+    copy.start();
+    copy.await_backups(&["full"]);
+    write(copy, "before");
+
+    copy.query("INSERT INTO words VALUES ('after')");
+    fs::rename(&mount_point, root.path().join("covered")).unwrap();
+    std::os::unix::fs::symlink(share.path(), &mount_point).unwrap();
+    let segment = copy.query("SELECT pg_walfile_name(pg_switch_wal())");
+    wait_until("the stanza is contested", TIMEOUT * 2, || {
+        copy.backups()["contested"] == true
+    });
+    let is_segment = |it: &std::path::PathBuf| it.to_string_lossy().contains(&segment);
+    assert_eq!(files(share.path()).into_iter().find(is_segment), None);
+}

@@ -9,7 +9,7 @@ use crate::clock;
 use crate::cluster::Unarchived;
 use crate::inventory::{Inventory, Part, Repository};
 use crate::options::Address;
-use crate::pgbackrest::{self, ProgramError};
+use crate::pgbackrest::{self, LeftOutNote, ProgramError};
 use crate::stanza::Record;
 use crate::target_timeline::{self, Archive, Missing};
 use crate::timelines::Incarnation;
@@ -106,11 +106,41 @@ async fn intended_data(
         }
     }
     let intended = used().min_by_key(|it| it.owners().any(|id| unrelated.contains(id)));
-    Ok(intended
-        .into_iter()
-        .flat_map(Repository::owners)
-        .cloned()
-        .collect())
+    let Some(intended) = intended else {
+        return Ok(Vec::new());
+    };
+    check_stands_in(address, inventory, intended).await?;
+    Ok(intended.owners().cloned().collect())
+}
+
+/// Fails if another repository shows nothing, and a cluster has left this one out.
+async fn check_stands_in(
+    address: &Address,
+    inventory: &Inventory,
+    intended: &Repository,
+) -> Result<(), ProgramError> {
+    let Some(away) = (inventory.repositories.iter()).find(|it| it.parts.is_empty()) else {
+        return Ok(());
+    };
+    let (repository, number) = (intended.number, away.number);
+    for theirs in intended.owners() {
+        let note = LeftOutNote {
+            address,
+            repository,
+            theirs,
+        };
+        if note.exists().await? {
+            let state = (away.trouble.as_ref())
+                .map_or("is empty".to_owned(), |it| format!("cannot be read ({it})"));
+            return Err(ProgramError::Failed(format!(
+                "repository {number} {state}, and repository {repository} has another cluster's data under the name {}: mount or repair repository \
+                 {number}. If you do want that data (system identifier {theirs}), delete {} in repository {repository}",
+                address.stanza(),
+                note.path()
+            )));
+        }
+    }
+    Ok(())
 }
 
 /// Fills in what the archive shows about a part.

@@ -1,7 +1,8 @@
 //! Detects a backup directory that is temporarily unmounted, which leaves an empty directory at its path. A new stanza there would receive WAL that
 //! is missing from the real repository once that is back. So each member remembers which directories held its cluster's stanza.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsString;
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -13,6 +14,7 @@ use tokio::task::spawn_blocking;
 use crate::clock;
 use crate::config::Backup;
 use crate::config::backup::Location;
+use crate::config::env::{ChildKind, inherited};
 use crate::inventory::Inventory;
 use crate::options::WorkDirectory;
 use crate::postgres::upgrade::marks;
@@ -107,6 +109,17 @@ impl MissingRepositories {
             .values()
             .any(|since| now.since(*since) < MISSING_DIRECTORY_TIMEOUT)
     }
+}
+
+/// The directories of all repositories that are local ones.
+pub(crate) fn directories(backup: &Backup) -> impl Iterator<Item = PathBuf> {
+    let number = |(name, _): (OsString, _)| {
+        let rest = name.to_str()?.strip_prefix("PGBACKREST_REPO")?;
+        rest.strip_suffix("_PATH")?.parse().ok()
+    };
+    let others = inherited(ChildKind::Tool).into_iter().filter_map(number);
+    let numbers: BTreeSet<u32> = others.chain([1]).collect();
+    numbers.into_iter().filter_map(|it| directory(backup, it))
 }
 
 /// The directory of a repository, or `None` if the repository is not a directory or is on another host.

@@ -284,6 +284,7 @@ impl Task {
             if self.discarding_copy().is_some_and(|it| it.has_dropped_wal) {
                 local::set_action(settings, Some(&Action::Discard), timeline).await?;
             }
+            let directories = local::directories(backup).await?;
             let plan = self
                 .judge(&address, settings, (system_id, timeline), is_told)
                 .await?;
@@ -308,9 +309,10 @@ impl Task {
             if !plan.owned.is_empty() {
                 local::leave_out(&address, settings, self.repositories.left_out(&plan)).await?;
             }
-            local::set_action(settings, action.as_ref(), timeline).await?;
+            local::set_action_for(settings, action.as_ref(), timeline, &directories).await?;
             if plan.standing == Standing::Owner {
                 self.repositories.supply_histories(settings).await?;
+                self.repositories.note_unrelated(&address).await;
             }
             anyhow::Ok((plan.standing, refusal))
         };

@@ -9,7 +9,8 @@ use std::time::Duration;
 use anyhow::{Context as _, bail};
 use sha2::{Digest as _, Sha256};
 
-use crate::gate::{self, Action};
+use crate::config::Backup;
+use crate::gate::{self, Action, Directory};
 use crate::options::{Address, WorkDirectory};
 use crate::pgbackrest::selection::LeftOut;
 use crate::pgbackrest::{self, ProgramError};
@@ -18,6 +19,7 @@ use crate::postgres::wal::content::LocalWal;
 use crate::postgres::wal::spool::Spool;
 use crate::postgres::wal::{archive, archiver, if_present, names};
 use crate::postgres::{Settings, control, directory};
+use crate::repository::unmounted;
 use crate::stanza::Token;
 use crate::stanza::branch::OwnWal;
 use crate::support::threads::spawn_blocking_with;
@@ -27,6 +29,8 @@ use crate::wal::history::Layout;
 
 /// How long the archive may take to supply one segment.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(120);
+/// How long a backup directory may take to show its inode.
+const LOOK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Makes the server that is about to start wait until the gate has a new file.
 ///
@@ -63,8 +67,29 @@ pub(super) async fn set_action(
     action: Option<&Action>,
     timeline: Timeline,
 ) -> io::Result<()> {
+    set_action_for(settings, action, timeline, &[]).await
+}
+
+/// The stanza's directories as they are at present.
+pub(super) async fn directories(backup: &Backup) -> io::Result<Vec<Directory>> {
+    let archive = format!("archive/{}", backup.stanza.as_str());
+    let paths: Vec<_> = (unmounted::directories(backup).map(|it| it.join(&archive))).collect();
+    let looking = spawn_blocking_with(&paths, |it| Ok(it.iter().map(Directory::at).collect()));
+    // A share that hangs takes no WAL either, and must not keep the owner from answering a claim in another repository.
+    let looked = tokio::time::timeout(LOOK_TIMEOUT, looking).await;
+    looked.unwrap_or(Ok(Vec::new()))
+}
+
+/// Like [`set_action`], but a running server archives only while these directories are in their places.
+pub(super) async fn set_action_for(
+    settings: &Settings,
+    action: Option<&Action>,
+    timeline: Timeline,
+    directories: &[Directory],
+) -> io::Result<()> {
     let text = action.map(|it| it.text(timeline));
-    if set(settings, gate::RUNNING, text.clone()).await? && action.is_some() {
+    let running = action.map(|it| it.text_for(timeline, directories));
+    if set(settings, gate::RUNNING, running).await? && action.is_some() {
         wake(settings).await?;
     }
     set(settings, gate::STOPPED, text).await.map(drop)

@@ -10,7 +10,7 @@ use crate::clock;
 use crate::inventory::{Inventory, Repository};
 use crate::options::Address;
 use crate::pgbackrest::selection::LeftOut;
-use crate::pgbackrest::{self, ProgramError};
+use crate::pgbackrest::{self, LeftOutNote, ProgramError};
 use crate::postgres::Settings;
 use crate::postgres::upgrade::marks;
 use crate::postgres::wal::content::Lineage;
@@ -37,6 +37,8 @@ pub(super) struct Repositories {
     lacked: BTreeSet<Timeline>,
     /// The repositories whose archive was this cluster's when they could last be read.
     owned: BTreeSet<u32>,
+    /// The unrelated repositories that have been given a [`LeftOutNote`], or have refused it.
+    noted: BTreeSet<u32>,
 }
 
 impl Repositories {
@@ -63,6 +65,25 @@ impl Repositories {
         LeftOut {
             unrelated,
             unchecked: all.map(|it| it.number).filter(is_unchecked).collect(),
+        }
+    }
+
+    /// Leaves a note in each unrelated repository, once.
+    pub(super) async fn note_unrelated(&mut self, address: &Address) {
+        for (repository, theirs) in &self.unrelated() {
+            let note = LeftOutNote {
+                address,
+                repository: *repository,
+                theirs,
+            };
+            if self.noted.insert(*repository)
+                && let Err(error) = note.put().await
+            {
+                tracing::warn!(
+                    "backups: cannot note in repository {repository} that its stanza is another cluster's, so a restore could take it while the \
+                     others are away; remove that repository from the members: {error}"
+                );
+            }
         }
     }
 

@@ -49,7 +49,7 @@ pub(super) async fn patch(State(api): State<Arc<Api>>, request: Request) -> Answ
     let patch = read_object(request, BodyRequirement::Body).await?;
     let cluster = api.fresh_cluster().await?;
     let is_stored = cluster.config_revision.is_some();
-    let Some(config) = cluster.config else {
+    let Some(config) = cluster.config.clone() else {
         return Err(error_page(
             503,
             "Service Unavailable",
@@ -60,9 +60,11 @@ pub(super) async fn patch(State(api): State<Arc<Api>>, request: Request) -> Answ
     let mut data = config.data;
     let before = data.clone();
     let changes = value::patch(&mut data, &patch);
-    if moving::opens_cancelled(&before, &data)
-        && super::moving::source_answers(&api).await == Some(true)
-    {
+    let detaches = moving::opens_cancelled(&before, &data)
+        && howdah_moving::detach::is_source_reached(&api.peers(&cluster), &cluster)
+            .await
+            .map_err(|why| error_page(409, "Conflict", &why))?;
+    if detaches {
         moving::detach(&before, &mut data);
     } else {
         moving::check_change(&before, &data).map_err(|why| error_page(409, "Conflict", why))?;
@@ -84,7 +86,11 @@ pub(super) async fn patch(State(api): State<Arc<Api>>, request: Request) -> Answ
     } else {
         wake(&api);
     }
-    Ok(with_warnings(&api, &before, &data).await)
+    let mut response = with_warnings(&api, &before, &data).await;
+    if detaches {
+        add_warning(&mut response, moving::DETACH_WARNING);
+    }
+    Ok(response)
 }
 
 /// Returns the store's own error message for a failed write of the configuration, if there is one.
@@ -169,14 +175,18 @@ async fn with_warnings(
         .any(|section| before.get(*section) != data.get(*section));
     if is_about_postgresql {
         for line in objections(api, data).await.unwrap_or_default() {
-            let text = format!("PostgreSQL rejects {line}").replace(['"', '\\'], "'");
-            let text = text.replace(|c: char| !(' '..='~').contains(&c), "?");
-            if let Ok(value) = HeaderValue::try_from(format!("299 - \"{text}\"")) {
-                response.headers_mut().append(WARNING, value);
-            }
+            add_warning(&mut response, &format!("PostgreSQL rejects {line}"));
         }
     }
     response
+}
+
+fn add_warning(response: &mut Response<Body>, text: &str) {
+    let text = text.replace(['"', '\\'], "'");
+    let text = text.replace(|c: char| !(' '..='~').contains(&c), "?");
+    if let Ok(value) = HeaderValue::try_from(format!("299 - \"{text}\"")) {
+        response.headers_mut().append(WARNING, value);
+    }
 }
 
 fn wake(api: &Api) {

@@ -20,7 +20,7 @@ const DEFAULT_MAX_PAUSE: Duration = Duration::from_secs(5);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
 /// Whether this member reaches the source of a move.
-pub(super) async fn source_answers(api: &Api) -> Option<bool> {
+async fn source_answers(api: &Api) -> Option<bool> {
     let probes = api.view().moves.as_ref()?.probes.clone();
     ask_through(&probes, Some(PROBE_TIMEOUT), |reply| reply).await
 }
@@ -57,7 +57,11 @@ pub(super) async fn post(
         }
         Some("probe") => {
             let _long = api.long_call(&context)?;
-            return Ok(api.json(&source_answers(&api).await));
+            let reaches = source_answers(&api).await;
+            return Ok(match body.contains_key("detach") {
+                true => api.json(&serde_json::json!({ "reaches": reaches })),
+                false => api.json(&reaches),
+            });
         }
         Some("compare") => Action::Compare,
         Some("take-over") => Action::TakeOver,

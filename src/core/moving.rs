@@ -189,6 +189,14 @@ impl Move {
         }
     }
 
+    /// Does [`Step::Forget`].
+    pub fn forget(&self, configuration: &mut Map<String, Value>) {
+        configuration.shift_remove(KEY);
+        if self.phase == Phase::Detaching {
+            configuration.insert(REHEARSAL.to_owned(), true.into());
+        }
+    }
+
     /// The record that [`Step::Record`] writes.
     #[must_use]
     pub fn entering(&self, phase: Phase) -> Move {
@@ -214,6 +222,13 @@ impl Move {
 }
 
 const STANDBY_CLUSTER: &str = "standby_cluster";
+const REHEARSAL: &str = "rehearsal";
+
+/// Whether the cluster was [detached](detach) from a source that went on.
+#[must_use]
+pub fn is_rehearsal(configuration: &Map<String, Value>) -> bool {
+    configuration.get(REHEARSAL) == Some(&Value::Bool(true))
+}
 
 /// Whether a move keeps clients out of the cluster. A record that cannot be understood does.
 #[must_use]

@@ -343,7 +343,7 @@ impl Mover {
             );
             match after {
                 Some(record) => record.write(&mut data),
-                None => drop(data.shift_remove(moving::KEY)),
+                None => before.forget(&mut data),
             }
             let text = wire::config_text(&data);
             let written = self

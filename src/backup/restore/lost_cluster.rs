@@ -6,15 +6,16 @@ use anyhow::{Context as _, anyhow, bail};
 
 use super::new_cluster::NewCluster;
 use super::new_cluster::succeeds_source;
-use crate::clock;
 use crate::config::Backup;
 use crate::config::restore::{Restore, Target, TargetTimeline};
 use crate::inventory::{self, Inventory};
 use crate::options::Address;
 use crate::origin::{Options, Origin, Repository};
 use crate::pgbackrest::{self, ProgramError};
+use crate::repository::saved_configuration;
 use crate::restore::choice::RestoreSpec;
 use crate::types::Role;
+use crate::{clock, configuration, moving};
 
 /// How long a cluster that is not meant to be restored waits for its repository.
 const LOOK_TIMEOUT: Duration = Duration::from_secs(20);
@@ -29,7 +30,11 @@ impl NewCluster<'_> {
             return Ok(None);
         };
         let (stanza, place) = (backup.stanza.as_str(), &backup.repository.place);
-        let (repository, last) = self.look_at(backup).await?;
+        let inventory = self.read_inventory(backup).await?;
+        let (repository, last) = summary(inventory.as_ref());
+        if let Some(inventory) = inventory.filter(|_| !backup.start_anew) {
+            self.check_no_rehearsal(backup, &inventory).await?;
+        }
         let anew = "To create a new cluster instead, set PATRONI_BACKUP_START_ANEW=on, or a different PATRONI_BACKUP_STANZA if it needs backups";
         match (self.options(backup).origin(repository), last) {
             (Origin::New, _) => Ok(None),
@@ -91,24 +96,30 @@ impl NewCluster<'_> {
         Ok(inventory.is_some_and(|it| it.present().next().is_some()))
     }
 
-    /// What the cluster's own repositories show, and the label of their last backup.
-    async fn look_at(&self, backup: &Backup) -> anyhow::Result<(Repository, Option<String>)> {
-        let Some(inventory) = self.read_inventory(backup).await? else {
-            return Ok((Repository::Unreadable, None));
-        };
-        let parts = || inventory.repositories.iter().flat_map(|it| &it.parts);
-        let backups = || parts().flat_map(|part| &part.backups);
-        let last = backups().max_by_key(|made| made.ended);
-        let repository = match (parts().next(), last) {
-            (None, _) => Repository::Unused,
-            (Some(_), None) => Repository::Used,
-            // The later releases record the configuration with their backups.
-            (Some(_), Some(_)) => Repository::Backups {
-                repeatable: backups()
-                    .all(|made| made.takes_annotations && made.configuration.is_none()),
-            },
-        };
-        Ok((repository, last.map(|made| made.label.clone())))
+    /// Fails if a move is to begin, and the backups are those of its rehearsal. Restored, that would take writes beside the source.
+    async fn check_no_rehearsal(
+        &self,
+        backup: &Backup,
+        inventory: &Inventory,
+    ) -> anyhow::Result<()> {
+        let view = self.view.get();
+        let initial = self.initial.map(|(_, initial)| initial);
+        if !(initial.or(view.configuration().map(|it| &**it))).is_some_and(moving::is_closed) {
+            return Ok(());
+        }
+        let address = Address::of(backup, &self.settings.data_dir);
+        for (part, last) in (inventory.present()).filter_map(|it| Some((it, it.backups.last()?))) {
+            let saved = saved_configuration::load(&address, part, last).await?;
+            let saved = saved.as_deref().and_then(configuration::decode);
+            if saved.as_ref().is_some_and(moving::is_rehearsal) {
+                bail!(
+                    "{} has the backups of a cancelled move's copy, which was opened beside its source. To begin this move, set a different \
+                     PATRONI_BACKUP_STANZA. To restore that copy instead, remove PATRONI_IMPORT_FOLLOW",
+                    backup.stanza.as_str()
+                );
+            }
+        }
+        Ok(())
     }
 
     /// Reads the cluster's own repositories. Returns `None` if they cannot be read and a cluster may be created all the same.
@@ -169,4 +180,24 @@ impl NewCluster<'_> {
             None => Ok(()),
         }
     }
+}
+
+/// What the cluster's own repositories show, and the label of their last backup.
+fn summary(inventory: Option<&Inventory>) -> (Repository, Option<String>) {
+    let Some(inventory) = inventory else {
+        return (Repository::Unreadable, None);
+    };
+    let parts = || inventory.repositories.iter().flat_map(|it| &it.parts);
+    let backups = || parts().flat_map(|part| &part.backups);
+    let last = backups().max_by_key(|made| made.ended);
+    let repository = match (parts().next(), last) {
+        (None, _) => Repository::Unused,
+        (Some(_), None) => Repository::Used,
+        // The later releases record the configuration with their backups.
+        (Some(_), Some(_)) => Repository::Backups {
+            repeatable: backups()
+                .all(|made| made.takes_annotations && made.configuration.is_none()),
+        },
+    };
+    (repository, last.map(|made| made.label.clone()))
 }

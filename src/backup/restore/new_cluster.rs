@@ -89,6 +89,8 @@ pub struct Recovered<'a> {
     pub restore: &'a Restore,
     /// The backups are this cluster's own.
     pub is_own: bool,
+    /// They are those of a logical move before its cutover. Whatever is made of them is a copy, because the move may go on.
+    pub is_of_move: bool,
     source: &'a Address,
     found: &'a Found,
     /// The recovery is the repetition of one that ended within `DROP DATABASE`.
@@ -188,16 +190,22 @@ async fn restore_found(
     let is_own = cluster.backup.is_some_and(|own| {
         own.repository.place == restore.from.place && own.stanza == restore.stanza
     });
+    let of_backup =
+        || serde_json::from_slice(&fs::read(data_dir.join(dynamic::CACHE_FILE)).ok()?).ok();
+    let saved = (found.configuration.as_deref())
+        .and_then(configuration::decode)
+        .or_else(of_backup);
     let recovered = Recovered {
         restore,
         is_own,
+        is_of_move: !is_own && saved.as_ref().is_some_and(crate::moving::is_closed),
         source,
         found,
         is_repeated: earlier.is_some(),
         leaves_stanza_alone: !is_own && cluster.is_stanza_used().await?,
     };
     let has_new_rules = job.replace_unusable_rules()?;
-    let dynamic = saved_configuration(&cluster, &recovered, has_new_rules)?;
+    let dynamic = saved_configuration(&cluster, &recovered, saved, has_new_rules)?;
     let configured = job.with_configuration(&recovered, dynamic.as_deref());
     let finished = configured.recover(&section, &recovered).await;
     match finished.map_err(anyhow::Error::downcast::<Repeat>) {
@@ -270,23 +278,17 @@ async fn stop_recovered(job: &impl Job) -> anyhow::Result<()> {
 fn saved_configuration(
     cluster: &NewCluster<'_>,
     recovered: &Recovered<'_>,
+    saved: Option<Map<String, Value>>,
     has_new_rules: bool,
 ) -> anyhow::Result<Option<Box<Dynamic>>> {
     let Recovered {
         restore,
         is_own,
-        found,
+        is_of_move,
         leaves_stanza_alone,
         ..
     } = recovered;
     let data_dir = &cluster.settings.data_dir;
-    let of_backup =
-        || serde_json::from_slice(&fs::read(data_dir.join(dynamic::CACHE_FILE)).ok()?).ok();
-    let saved = found
-        .configuration
-        .as_deref()
-        .and_then(configuration::decode)
-        .or_else(of_backup);
     let Some((config, initial)) = cluster.initial else {
         return Ok(None);
     };
@@ -301,6 +303,7 @@ fn saved_configuration(
             Kinship::Same,
             "a variable overrides them, or they do not outlast a restore",
         ),
+        false if *is_of_move => (Kinship::Copy, "the backup is from before a move's cutover"),
         false if succeeds_source(restore, config) => (
             Kinship::Successor,
             "a variable overrides them, or they belong to the old cluster alone",

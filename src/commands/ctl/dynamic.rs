@@ -308,12 +308,14 @@ impl Session<'_> {
                     || [crate::moving::KEY, "standby_cluster"].contains(&key.as_str())
             });
         let opens = crate::moving::opens_cancelled(&current.data, &data);
-        let detaches = opens && super::moving::source_answers(&target).await?;
+        let is_reached = opens && super::moving::source_answers(&target).await?;
+        // A file that merely lacks the record must open no copy beside its source.
+        let detaches = is_reached && arguments.replace.is_none();
         if detaches {
             self.screen
                 .complain(&format!("Warning: {}", crate::moving::DETACH_WARNING));
             crate::moving::detach(&current.data, &mut data);
-        } else if opens && keeps_rest {
+        } else if opens && !is_reached && keeps_rest {
             self.screen.line("No member reaches the source, so this is `patronictl move cutover --without-source`: the source is closed if it returns")?;
             return self.take_over(&target, arguments.force).await;
         } else {

@@ -25,7 +25,6 @@ use super::calls::{call, leader_first};
 use super::{ClusterArgument, Done, Failure, Session, Target, error, settings};
 
 const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
-const PROBE_TIMEOUT: Duration = Duration::from_secs(20);
 /// A cutover reads all data on both sides before it begins.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 /// How long a failed cutover is watched, until one side takes writes. That may need a failover.
@@ -556,18 +555,10 @@ async fn report_of(peers: &Members, member: &Member) -> Option<Status> {
 
 /// Whether any member reaches the source.
 pub(super) async fn source_answers(target: &Target) -> Result<bool, Failure> {
-    let (view, body) = (target.load().await?, json!({"action": "probe"}));
+    let view = target.load().await?;
     let peers = target.peers(view.system_ids())?;
-    let asking = view
-        .cluster
-        .members
-        .values()
-        .map(|it| call(&peers, it, Method::POST, "move", Some(&body), PROBE_TIMEOUT));
-    let answers = futures_util::future::join_all(asking).await;
-    Ok(answers
-        .into_iter()
-        .flatten()
-        .any(|it| it.body.trim() == "true"))
+    let asking = howdah_moving::detach::is_source_reached(&peers, &view.cluster);
+    asking.await.or_else(error)
 }
 
 /// Waits for a detached copy to open.

@@ -287,7 +287,9 @@ impl JobContext {
         )?;
         let mut layout = self.layout_for_this_data(&StartAs::Restored(&restored), None);
         // The data includes the original's subscriptions and scheduled jobs, which a copy must not run a second time.
-        let is_copy = matches!(origin, DataOrigin::Backup(it) if !it.restore.replaces);
+        let is_of_move = matches!(origin, DataOrigin::Backup(it) if it.is_of_move);
+        let is_copy =
+            is_of_move || matches!(origin, DataOrigin::Backup(it) if !it.restore.replaces);
         // A timeline that reached the cluster's own archive from an incomplete recovery would pass for the newest state.
         let is_backup = matches!(origin, DataOrigin::Backup(_));
         if is_backup {
@@ -313,6 +315,9 @@ impl JobContext {
                     end_of_archive::probe(settings, command).await?
                 }
                 (DataOrigin::Method, None) => {}
+            }
+            if is_of_move {
+                howdah_moving::leftovers::remove(settings).await?;
             }
             // Disable subscriptions and scheduled jobs before the hook, which may enable them.
             if is_copy {

@@ -9,10 +9,9 @@ use super::run::Run;
 use super::{Mover, update_report, within};
 use crate::clock;
 use crate::fence::{self, Control};
-use crate::loader;
 use crate::moving::{Move, Phase, Route, Step};
 use crate::report::{Report, Stall};
-use crate::{late, listed, relations, subscription};
+use crate::{late, leftovers, listed};
 
 /// How long the source may take for a few short statements.
 pub(super) const SOURCE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -200,16 +199,9 @@ impl Mover {
             return Ok(());
         }
         let settings = self.context.settings();
-        let own = crate::local(&settings, &self.own_database).await?;
-        let open = crate::texts(&own, "SELECT datname FROM pg_database WHERE datallowconn").await?;
+        let open = leftovers::open_databases(&settings, &self.own_database).await?;
         for database in record.databases.iter().filter(|it| open.contains(it)) {
-            let local = crate::local(&settings, database).await?;
-            if late::mark_of(&local).await?.is_some() {
-                subscription::remove(&local).await?;
-                relations::resume(&local).await?;
-                loader::remove_leftover_roles(&local).await?;
-                local.execute("DROP SCHEMA howdah_move CASCADE").await?;
-            }
+            leftovers::remove_from(&settings, database).await?;
         }
         Ok(())
     }

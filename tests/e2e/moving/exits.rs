@@ -102,9 +102,19 @@ fn a_cancelled_move_opens_beside_a_source_that_answers_and_never_closes_it() {
             // The copy would never open if a superuser ran this statement.
             scene.at_source("app", "SET ROLE app; CREATE SCHEMA howdah_move; CREATE TABLE howdah_move.undo AS SELECT 'SELECT 1 / 0' AS statement");
         }
-        scene.start_members(1, route, PROVIDER, &[]);
+        scene.options = vec![format!("--volume={}:/backups", scene.lab.volume("backups"))];
+        let backups = [
+            "PATRONI_BACKUP_REPOSITORY=/backups",
+            "PATRONI_BACKUP_RESTORE_IF_LOST=on",
+        ];
+        scene.start_members(1, route, PROVIDER, &backups);
         scene.await_status("Expected pause");
         scene.ctl(&CANCEL).unwrap();
+        scene.members[0]
+            .shell("echo 'ttl: 40' >/tmp/dcs.yml")
+            .unwrap();
+        let replace = ["edit-config", "--force", "--replace", "/tmp/dcs.yml"];
+        assert_refused(&scene, &replace, "-s move=null");
         scene
             .ctl(&[
                 "edit-config",
@@ -125,6 +135,16 @@ fn a_cancelled_move_opens_beside_a_source_that_answers_and_never_closes_it() {
             log.contains("restarting without subscriptions"),
             route == "physical"
         );
+        if route == "logical" {
+            scene.ctl(&["backup", "now"]).unwrap();
+            docker(&["rm", "-fv", &scene.members[0].full]);
+            scene.start_members(1, route, PROVIDER, &backups);
+            wait_until("the real move is refused that stanza", PATIENCE, || {
+                let log = scene.members[0].logs();
+                assert!(!log.contains("is restored from its backups"), "{log}");
+                log.contains("set a different PATRONI_BACKUP_STANZA")
+            });
+        }
     }
 }
 
@@ -201,6 +221,9 @@ fn a_move_is_cancelled_in_its_copy_and_later_and_the_next_has_backups() {
     writer.end();
     scene.await_status("Phase: cancelled");
     assert_eq!(schema(&scene), before);
+    let open = ["edit-config", "--force", "-s", "move=null"];
+    assert_refused(&scene, &open, "there is none to open");
+    scene.at_source("app", "ALTER TABLE orders FORCE ROW LEVEL SECURITY");
 
     for end in [&CANCEL[..], &CUTOVER] {
         begin(&mut scene, 1);
@@ -226,6 +249,7 @@ fn a_move_is_cancelled_in_its_copy_and_later_and_the_next_has_backups() {
         &stanza,
         "--env=PATRONI_RESTORE_FROM=/backups",
         "--env=PATRONI_SCOPE=drill",
+        "--env=PATRONI_RESTORE_REPLACES=on",
     ];
     let drill = scene.lab.run("drill", &scene.image, &options, &[]);
     wait_until(
@@ -236,11 +260,17 @@ fn a_move_is_cancelled_in_its_copy_and_later_and_the_next_has_backups() {
                 .at_member(
                     &drill,
                     "app",
-                    "SELECT count(*) > 0 AND NOT pg_is_in_recovery() FROM orders",
+                    "SELECT count(*) > 0 AND NOT EXISTS (TABLE pg_subscription) AND NOT pg_is_in_recovery() FROM orders",
                 )
                 .is_ok_and(|it| it == "t")
         },
     );
+    wait_until("the copy has no record of the move", PATIENCE, || {
+        let shown = drill.shell("patronictl show-config");
+        shown.is_ok_and(|it| it.contains("ttl:") && !it.contains("phase:"))
+    });
+    let is_forced = "SELECT relforcerowsecurity FROM pg_class WHERE relname = 'orders'";
+    assert_eq!(scene.at_member(&drill, "app", is_forced).unwrap(), "t");
 }
 
 #[test]

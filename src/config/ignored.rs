@@ -17,7 +17,7 @@ use super::{names, variables};
 const DYNAMIC_KEY: &str = "bootstrap.dcs";
 
 /// Known keys that have no variable (spec/configuration.md §2.4, §3.3, §9).
-const KEYS_WITHOUT_VARIABLE: [&str; 24] = [
+const KEYS_WITHOUT_VARIABLE: [&str; 25] = [
     "restapi.auth",
     "ctl.auth",
     "etcd.ca_cert",
@@ -37,6 +37,7 @@ const KEYS_WITHOUT_VARIABLE: [&str; 24] = [
     "bootstrap.dcs.move",
     "bootstrap.dcs.permanent_slots",
     "bootstrap.dcs.permanent_replication_slots",
+    "bootstrap.dcs.rehearsal",
     "postgresql.name",
     "postgresql.replication",
     "postgresql.superuser",

@@ -1,7 +1,7 @@
 //! Asks the listed members what they hold: before this member's node joins the store, when the core wants to know, and now and then beside the
 //! loop. `member_state::opening` and `ha::election::best_copy` judge the answers.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -52,8 +52,10 @@ pub struct Roll {
     others: Vec<String>,
     /// The last answers of members that are starting. Such a member may be too busy to answer every time.
     starting: RefCell<BTreeMap<String, (Moment, MemberState)>>,
-    /// Since when each host has been asked in vain, or `None` once it has answered.
-    unheard: RefCell<BTreeMap<String, Option<Moment>>>,
+    /// Whether each host that has been asked has ever answered.
+    has_answered: RefCell<BTreeMap<String, bool>>,
+    /// Since when every call has found a majority. Before that, the silence of a host may be this member's own lack of a network.
+    majority_since: Cell<Option<Moment>>,
 }
 
 impl Roll {
@@ -65,7 +67,8 @@ impl Roll {
             host,
             others,
             starting: RefCell::default(),
-            unheard: RefCell::default(),
+            has_answered: RefCell::default(),
+            majority_since: Cell::default(),
         }
     }
 
@@ -76,28 +79,32 @@ impl Roll {
             own: self.members.own().await,
             others: self.others.iter().map(|it| (it.clone(), None)).collect(),
         };
-        let began = clock::now();
+        let has_majority = |roll: &RollCall| roll.is_majority(1 + roll.answers().count());
         let ask = async |at: usize| (at, self.members.ask(&self.others[at], limit).await);
         let mut answers: FuturesUnordered<_> = (0..self.others.len()).map(ask).collect();
         while !enough(&roll)
             && let Some((at, answer)) = answers.next().await
         {
-            let mut unheard = self.unheard.borrow_mut();
-            unheard
-                .entry(self.others[at].clone())
-                .or_insert(Some(began))
-                .take_if(|_| answer.is_some());
+            let mut has_answered = self.has_answered.borrow_mut();
+            *has_answered.entry(self.others[at].clone()).or_default() |= answer.is_some();
             roll.others[at].1 = self.remember(&self.others[at], answer);
+            if has_majority(&roll) && self.majority_since.get().is_none() {
+                self.majority_since.set(Some(clock::now()));
+            }
+        }
+        if answers.is_empty() && !has_majority(&roll) {
+            self.majority_since.set(None);
         }
         roll
     }
 
     /// See [`crate::ha::Observation::unheard`].
     pub(crate) fn unheard(&self, cluster: &Cluster) -> BTreeMap<MemberName, Moment> {
-        let unheard = self.unheard.borrow();
+        let has_answered = self.has_answered.borrow();
         let since = |url: &str| {
             let (host, _port) = url.split('/').nth(2)?.rsplit_once(':')?;
-            *unheard.get(host.trim_matches(['[', ']']))?
+            let is_silent = !has_answered.get(host.trim_matches(['[', ']']))?;
+            self.majority_since.get().filter(|_| is_silent)
         };
         let members = cluster.members.values();
         members
@@ -180,6 +187,72 @@ impl Roll {
         }
         if roll.own.serves() {
             self.members.note_serving(clock::wall());
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::rc::Rc;
+
+    use super::*;
+    use crate::cluster::Member;
+
+    /// The host `b` answers while this is true, and `c` never does.
+    struct Network(Rc<Cell<bool>>);
+
+    #[async_trait(?Send)]
+    impl ListedMembers for Network {
+        async fn own(&self) -> MemberState {
+            MemberState::default()
+        }
+        async fn ask(&self, host: &str, _: Duration) -> Option<MemberState> {
+            (host == "b" && self.0.get()).then(|| MemberState {
+                has_served: true,
+                ..MemberState::default()
+            })
+        }
+        async fn nodes(&self) -> Vec<String> {
+            Vec::new()
+        }
+        async fn give_way(&self) -> Result<(), String> {
+            Ok(())
+        }
+        async fn is_rejoin_requested(&self) -> bool {
+            false
+        }
+        async fn note_disputed(&self, _: String) {}
+        fn note_serving(&self, _: WallTime) {}
+        fn show(&self, _: &Blocker) {}
+    }
+
+    #[tokio::test]
+    async fn a_hosts_silence_counts_only_while_a_majority_answers() {
+        let is_up = Rc::new(Cell::new(false));
+        let roll = Roll::new(
+            Box::new(Network(is_up.clone())),
+            "a".into(),
+            vec!["b".into(), "c".into()],
+        );
+        let mut cluster = Cluster::default();
+        for host in ["b", "c"] {
+            let mut member = Member::unknown(MemberName::new(host).unwrap());
+            member.api_url = Some(format!("https://{host}:8008/patroni"));
+            cluster.members.insert(member.name.clone(), member);
+        }
+        let unheard = async |up| {
+            is_up.set(up);
+            roll.call(ANSWER_TIMEOUT, |_| false).await;
+            Vec::from_iter(roll.unheard(&cluster))
+        };
+        for _ in 0..2 {
+            assert_eq!(unheard(false).await, []);
+            let connected = clock::now();
+            let silent = unheard(true).await;
+            assert!(
+                matches!(&silent[..], [(name, since)] if name.as_str() == "c" && *since >= connected)
+            );
+            assert_eq!(unheard(true).await, silent);
         }
     }
 }

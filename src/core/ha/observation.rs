@@ -43,7 +43,7 @@ pub struct Observation {
     /// The answers of peers, or `None` if they have not been asked in this turn.
     pub peers: Option<Vec<Peer>>,
     pub listed: Listed,
-    /// The members whose hosts have answered none of this agent's roll calls, each with the start of the first.
+    /// The members whose hosts have answered none of this agent's roll calls, each with the moment since which those have found a majority.
     pub unheard: BTreeMap<MemberName, Moment>,
     pub former_store: Option<FormerStore>,
     pub watchdog: WatchdogView,

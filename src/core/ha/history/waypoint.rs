@@ -188,7 +188,7 @@ pub(in crate::ha) fn awaits_others(
 /// Waits for the synchronous standbys to vouch for the commits after the waypoint, which the last leader's disk may have lost.
 ///
 /// A standby is awaited while it is in the store, for at most one `ttl`. Nothing else tells such a disk from a sound one, so a longer wait would
-/// keep a healthy majority from serving. For a host that has answered nothing, that time counts from the start of the roll call.
+/// keep a healthy majority from serving. For a host that has answered nothing, that time counts from the moment at which the roll call found a majority.
 pub(in crate::ha) fn await_voters(
     turn: &mut Turn<'_>,
     cluster: &Cluster,

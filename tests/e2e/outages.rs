@@ -81,6 +81,18 @@ fn a_hung_disk_counts_unless_it_is_brief_or_everywhere() {
 fn a_freeze_for_a_snapshot_counts_only_after_disk_timeout() {
     let application = Application::on(Machines::start());
     let (leader, all) = (application.leader(), &application.machines.all);
+    // An empty tablespace has no file with which the device could be tried.
+    for machine in all {
+        machine
+            .member
+            .shell("mkdir /var/lib/postgresql/spill")
+            .unwrap();
+    }
+    let tablespace = "CREATE TABLESPACE spill LOCATION '/var/lib/postgresql/spill'";
+    (all[leader]
+        .member
+        .exec(&["psql", "-U", "postgres", "-c", tablespace]))
+    .unwrap();
     stall(
         &all[leader..=leader],
         Machine::freeze_disk,

@@ -50,7 +50,10 @@ impl Trial {
             let file = write_probe(&directory);
             lock(&progress).is_flushing = true;
             // An error also shows that the disk answers.
-            let _ = file.and_then(|it| it.sync_all());
+            let _ = file.as_ref().map(File::sync_all);
+            // Closing frees the file, which waits for a freeze too.
+            lock(&progress).is_flushing = false;
+            drop(file);
             *lock(&progress) = Progress::default();
         });
     }
@@ -66,7 +69,8 @@ impl Trial {
         };
         let (directory, progress) = (directory.to_owned(), self.progress.clone());
         self.reader.begin(move || {
-            if stored_file(&directory, 3).is_some_and(|it| read_directly(&it).is_ok()) {
+            // A volume with nothing to read, such as an empty tablespace's, holds up no commit either.
+            if stored_file(&directory, 3).is_none_or(|it| read_directly(&it).is_ok()) {
                 lock(&progress).read_at = Some(clock::now());
             }
         });

@@ -180,11 +180,15 @@ fn has_spilled(data_dir: &Path, place: &Path, has_failed: bool) -> bool {
         >= FULL_BYTES
 }
 
-/// One of the server's directories on each of its volumes.
+/// The first of the server's directories on each of its volumes. The data directory has files to read, which a tablespace may lack.
 fn by_device(data_dir: &Path) -> BTreeMap<Dev, PathBuf> {
-    directories(data_dir)
-        .filter_map(|it| Some((it.metadata().ok()?.dev(), it)))
-        .collect()
+    let mut all = BTreeMap::new();
+    for directory in directories(data_dir) {
+        if let Ok(found) = directory.metadata() {
+            all.entry(found.dev()).or_insert(directory);
+        }
+    }
+    all
 }
 
 fn refusal(directory: &Path, room: u64, tries: bool) -> Option<LeaderFailure> {

@@ -1,5 +1,6 @@
 //! Compares a member's cluster-wide variables with the dynamic configuration, and with those of its previous start (docs/operations.md).
 
+use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use super::dynamic::{PARAMETER_KEYS, PERMANENT_SLOT_KEYS};
@@ -9,10 +10,58 @@ use crate::tunables::DECLARATIONS;
 type Document = Map<String, Value>;
 
 /// One value of the dynamic configuration. The path is a list, because a parameter's name may have dots.
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Setting {
     path: Vec<String>,
     value: Value,
+}
+
+/// A parameter that a member has written to the cluster, and with which it has not started PostgreSQL yet.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Untried {
+    written: Setting,
+    /// The cluster's value until then.
+    before: Option<Value>,
+}
+
+impl Untried {
+    /// Adds `setting` to `all` if it is a parameter that changes `cluster`. Over an untried value, it keeps the value before that.
+    pub fn note(all: &mut Vec<Untried>, setting: &Setting, cluster: &Document) {
+        if setting.as_parameter().is_none() || setting.holds_in(cluster) {
+            return;
+        }
+        let earlier = (all.extract_if(.., |it| it.written.path == setting.path)).next();
+        let before = match earlier {
+            Some(earlier) if earlier.written.holds_in(cluster) => earlier.before,
+            Some(_) | None => setting.value_in(cluster).cloned(),
+        };
+        let written = setting.clone();
+        all.push(Untried { written, before });
+    }
+
+    /// Whether its variable is gone.
+    #[must_use]
+    pub fn is_withdrawn(&self, variables: &Document) -> bool {
+        self.written.value_in(variables).is_none()
+    }
+
+    /// Puts the previous value back, unless somebody has changed the setting since. Returns a description for the log.
+    pub fn take_back(&self, cluster: &mut Document) -> Option<String> {
+        let Untried { written, before } = self;
+        let (last, above) = (written.path.split_last()).filter(|_| written.holds_in(cluster))?;
+        let map = (above.iter()).fold(cluster, |map, key| env::section(map, key));
+        let key = spelling(map, last).to_owned();
+        match before {
+            Some(before) => map.insert(key, before.clone()),
+            None => map.shift_remove(&key),
+        };
+        Some(format!(
+            "{} = {} (PostgreSQL never started with {}, whose variable is gone)",
+            written.key(),
+            shown(before.as_ref()),
+            shown(Some(&written.value))
+        ))
+    }
 }
 
 /// The settings of a document. A slot counts as one setting.
@@ -247,6 +296,26 @@ mod tests {
             applied(&previous, &variables, &cluster),
             json!({"ttl": 40, "loop_wait": 2, "failsafe_mode": false, "postgresql": {"parameters": {"TimeZone": "UTC", "a.b": 1}}})
         );
+    }
+
+    #[test]
+    fn an_untried_parameter_is_taken_back_unless_it_was_changed_since() {
+        let with = |value: &str| json!({"postgresql": {"parameters": {"huge_pages": value}}});
+        for original in [with("try"), json!({"postgresql": {"parameters": {}}})] {
+            let (mut cluster, mut all) = (map(&original).clone(), Vec::new());
+            for value in ["off", "on"] {
+                let setting = settings(map(&with(value))).remove(0);
+                Untried::note(&mut all, &setting, &cluster);
+                setting.apply(&mut cluster);
+            }
+            let [untried] = &all[..] else {
+                panic!("{all:?}")
+            };
+            assert!(untried.is_withdrawn(&Map::new()) && !untried.is_withdrawn(map(&with("off"))));
+            assert_eq!(untried.take_back(&mut map(&with("off")).clone()), None);
+            untried.take_back(&mut cluster).unwrap();
+            assert_eq!(&cluster, map(&original));
+        }
     }
 
     #[test]

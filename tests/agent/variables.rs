@@ -196,3 +196,22 @@ fn a_rolling_restart_does_not_begin_without_a_member() {
         "{said}"
     );
 }
+
+#[test]
+fn a_parameter_is_taken_back_only_if_postgresql_never_started_with_it() {
+    const GROUP: &str = "POSTGRESQL_PARAMETERS_UNIX_SOCKET_GROUP";
+
+    let (mut cluster, [leader, one, _]) = start();
+    change(&mut cluster, one, &[(WORK_MEM, "8MB")]);
+    restart_with(&mut cluster.nodes[one], &[(GROUP, "no-such-group")]);
+    cluster.nodes[one].await_log("\"no-such-group\" does not exist");
+    for name in [WORK_MEM, GROUP] {
+        (cluster.nodes[one].environment).remove(&format!("PATRONI_{name}"));
+    }
+    change(&mut cluster, one, &[]);
+    let shown = ctl(&cluster.nodes[leader], &["show-config"]).unwrap();
+    assert!(
+        shown.contains("work_mem: 8MB") && !shown.contains("no-such-group"),
+        "{shown}"
+    );
+}

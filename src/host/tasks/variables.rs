@@ -12,6 +12,7 @@ use serde_json::{Map, Value};
 use super::Context;
 use crate::clock;
 use crate::cluster::wire;
+use crate::config::changes::Untried;
 use crate::config::defaults::Release;
 use crate::config::{Config, Dynamic, Secret, changes};
 use crate::host::log_dedup::LogDedup;
@@ -102,30 +103,43 @@ impl Variables {
     }
 
     async fn apply_settings(&mut self) -> anyhow::Result<()> {
-        if !self.changed.is_empty() {
-            self.write(&self.changed).await?;
+        let has_work = !self.changed.is_empty() || self.withdrawn().next().is_some();
+        if has_work {
+            self.done.untried = self.write(&self.changed).await?;
         }
         self.done.settings.clone_from(&self.current.settings);
         // PostgreSQL may fail to start with the new value, and the rollback must count as a change.
-        if !std::mem::take(&mut self.changed).is_empty() {
+        if has_work {
+            self.changed.clear();
             self.save().await;
         }
         Ok(())
     }
 
-    async fn write(&self, changed: &[changes::Setting]) -> anyhow::Result<()> {
+    /// The parameters that PostgreSQL has never started with, and whose variables are gone.
+    fn withdrawn(&self) -> impl Iterator<Item = &Untried> {
+        (self.done.untried.iter()).filter(|it| it.is_withdrawn(&self.current.settings))
+    }
+
+    /// Returns the parameters that are untried afterwards.
+    async fn write(&self, changed: &[changes::Setting]) -> anyhow::Result<Vec<Untried>> {
         for _ in 0..MAX_CONFLICTS {
             let cluster = self.store.load(Freshness::Latest).await?;
             let stored = cluster
                 .config
                 .context("the store has no dynamic configuration")?;
             let mut data = stored.data.clone();
-            let lines: Vec<String> = changed
-                .iter()
-                .filter_map(|it| it.apply(&mut data))
+            let mut lines: Vec<String> = (self.withdrawn())
+                .filter_map(|it| it.take_back(&mut data))
                 .collect();
+            let mut untried = self.done.untried.clone();
+            untried.retain(|it| !it.is_withdrawn(&self.current.settings));
+            for setting in changed {
+                Untried::note(&mut untried, setting, &data);
+                lines.extend(setting.apply(&mut data));
+            }
             if lines.is_empty() {
-                return Ok(());
+                return Ok(untried);
             }
             Dynamic::read(&data)?;
             crate::moving::check_change(&stored.data, &data).map_err(anyhow::Error::msg)?;
@@ -151,7 +165,7 @@ impl Variables {
                             "these variables have replaced values from `edit-config` or another member; if they are out of date, correct them and restart this member"
                         );
                     }
-                    return Ok(());
+                    return Ok(untried);
                 }
                 Write::Refused(Refusal::Precondition) => {}
                 Write::Refused(Refusal::Rejected(why)) => bail!("the store refuses them: {why}"),
@@ -241,9 +255,15 @@ impl Variables {
         }) else {
             return;
         };
-        let changed = self.changed.clone();
+        let (changed, withdrawn) = (
+            self.changed.clone(),
+            Vec::from_iter(self.withdrawn().cloned()),
+        );
         until_done("variables", async || self.apply_settings().await).await;
         if let Some(cluster) = &mut first {
+            for untried in withdrawn {
+                untried.take_back(&mut cluster.data);
+            }
             for setting in changed {
                 setting.apply(&mut cluster.data);
             }
@@ -255,7 +275,7 @@ impl Variables {
             self.apply_password(&context).await
         })
         .await;
-        self.done = self.current.clone();
+        self.done.login.clone_from(&self.current.login);
         if is_compared {
             self.save().await;
         }
@@ -273,6 +293,7 @@ impl Variables {
             .is_ok()
         {
             last = started(&view.borrow());
+            self.done.untried.clear();
             self.save().await;
             if !std::mem::replace(&mut is_compared, true)
                 && let Some(application) = &self.config.bootstrap.application

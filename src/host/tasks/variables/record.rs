@@ -7,6 +7,7 @@ use postgres_protocol::password::scram_sha_256;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
+use crate::config::changes::Untried;
 use crate::config::cluster_secret::hexadecimal;
 use crate::config::secrets::COPY_DIR;
 use crate::config::superusers::is_password;
@@ -18,6 +19,8 @@ pub(super) struct Record {
     member: String,
     pub(super) settings: Map<String, Value>,
     pub(super) login: Option<Login>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) untried: Vec<Untried>,
 }
 
 /// The application's role, and what recognises its password without revealing it.
@@ -50,6 +53,7 @@ impl Record {
         Record {
             member: config.name.to_string(),
             settings: bootstrap.dynamic_without_server_options(),
+            untried: Vec::new(),
             login: bootstrap.application.as_ref().map(|it| Login {
                 role: it.username.clone(),
                 verifier: it

@@ -401,6 +401,9 @@ impl Host {
         let role = agent.standby_role();
         let limit = agent.budget(FILE_IO_TIMEOUT);
         match self.instance.follow(upstream, role, limit).await {
+            Ok(()) if *upstream == Upstream::Nobody => {
+                tracing::info!("this standby has no primary to stream from")
+            }
             Ok(()) => tracing::info!("receiving from {}", upstream_name(upstream)),
             Err(error) => tracing::error!("cannot follow {}: {error:#}", upstream_name(upstream)),
         }
@@ -408,7 +411,7 @@ impl Host {
 
     pub(super) async fn upkeep(&mut self, agent: &mut Agent, obs: &mut Observation) {
         self.scheduled_restart_due(agent);
-        self.watch_receiver();
+        self.watch_receiver(agent);
         self.clear_way_for_replay(agent, obs);
         if self.reload_requested {
             self.reload_local(agent);

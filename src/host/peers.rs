@@ -9,7 +9,6 @@ use howdah_member::peers::{
     Address, Connection, FailsafePing, FailsafeRelease, ListedMember, Listing, Peers,
 };
 use hyper::Method;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
 use super::leadership::unleased;
@@ -130,19 +129,12 @@ impl Peers for RestPeers {
         }))
     }
 
-    /// Probes PostgreSQL with an SSL request, which it answers even when it is busy (PostgreSQL documentation, "Message Flow").
     async fn server_answers(&self, conn_url: &str) -> bool {
-        const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 4, 210, 22, 47];
         let Some((host, port)) = peers::address_of(conn_url) else {
             return std::future::pending().await;
         };
-        let asked = async {
-            let mut stream = TcpStream::connect((host.as_str(), port.unwrap_or(5432))).await?;
-            stream.write_all(&SSL_REQUEST).await?;
-            stream.read_u8().await
-        };
-        match asked.await {
-            Ok(_) => true,
+        match crate::postgres::probe::await_answer(&host, port.unwrap_or(5432)).await {
+            Ok(()) => true,
             Err(error) if error.kind() == ErrorKind::ConnectionRefused => false,
             // A network failure does not show whether the server is running.
             Err(_) => std::future::pending().await,

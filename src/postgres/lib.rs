@@ -35,6 +35,7 @@ pub mod needs;
 pub mod observe;
 pub mod operations;
 pub mod pooler;
+pub mod probe;
 pub mod process;
 pub mod production;
 pub mod promote;

@@ -31,11 +31,6 @@ async fn ping_at(settings: &Settings, host: &LocalHost) -> Ping {
     }
 }
 
-/// Asks a remote server whether it accepts replication connections of this role.
-pub async fn ping_for_replication(address: &Address, user: &str) -> Ping {
-    wire::ping(address, &[("user", user), ("replication", "true")]).await
-}
-
 /// The address of the local server. Until it is restarted, it listens where it was configured to at its start, even if the configuration has changed
 /// (spec/configuration.md §3.3). Probing the new address would make a healthy server look dead.
 #[must_use]

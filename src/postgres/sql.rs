@@ -4,8 +4,10 @@
 //! that has stopped answering cannot hold the agent up. Nothing is retried here.
 
 mod blocked;
+mod closing;
 
 use std::fmt;
+use std::path::PathBuf;
 use std::sync::OnceLock;
 use std::time::Duration;
 
@@ -27,6 +29,8 @@ use crate::lease::MAX_ROUND_TRIP;
 use crate::ready::local_address;
 use crate::types::{Lsn, PgVersion, SystemId, Timeline};
 use crate::{Credentials, LocalHost, Settings};
+pub use closing::Stopping;
+use closing::{Driver, Presence};
 
 /// How long a connection may take to be established (spec §2).
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -45,6 +49,8 @@ pub struct Target {
     addresses: Vec<Address>,
     /// A fallback address of the same server, which is tried if the server refuses the user.
     detour: Option<Address>,
+    /// The data directory of a local server.
+    data_dir: Option<PathBuf>,
     database: String,
     credentials: Credentials,
     application_name: String,
@@ -90,6 +96,7 @@ impl Target {
         };
         Target {
             detour,
+            data_dir: Some(settings.data_dir.clone()),
             connect_limit: settings.connect_timeout.unwrap_or(CONNECT_TIMEOUT),
             ..target
         }
@@ -99,7 +106,10 @@ impl Target {
     #[must_use]
     pub fn local_replication(settings: &Settings) -> Target {
         let address = local_address(settings, &settings.local_replication_host());
-        Target::new(vec![address], &settings.database, &settings.replication).replication()
+        Target {
+            data_dir: Some(settings.data_dir.clone()),
+            ..Target::new(vec![address], &settings.database, &settings.replication).replication()
+        }
     }
 
     /// A remote server, whose hosts are tried in order (spec §6.1).
@@ -132,6 +142,7 @@ impl Target {
         Target {
             addresses,
             detour: None,
+            data_dir: None,
             database: database.to_owned(),
             credentials: credentials.clone(),
             application_name: "Patroni".to_owned(),
@@ -404,9 +415,19 @@ impl Target {
             config.ssl_negotiation(tokio_postgres::config::SslNegotiation::Direct);
         }
         let kind = if self.is_logical { "database" } else { "true" };
-        let (heir, stream_after_driver) = self.replication.then(oneshot::channel).unzip();
+        let ((heir, inherited), (alive, dropped)) = (oneshot::channel(), oneshot::channel());
+        let (stream_after_driver, stream) = match self.replication {
+            true => (Some(inherited), None),
+            false => (None, Some(inherited)),
+        };
+        let driver = Driver {
+            presence: Presence::at(self.data_dir.as_deref())?,
+            dropped,
+            stream,
+        };
         let began = crate::clock::now();
-        let stream = Replication::new(address.connect().await?, heir.map(|heir| (kind, heir)));
+        let kind = self.replication.then_some(kind);
+        let stream = Replication::new(address.connect().await?, kind, Some(heir));
         round_trip.get_or_init(|| crate::clock::now().since(began));
         let (client, before_ten, driver) = match address {
             Address::Tcp(host, _) if mode != tokio_postgres::config::SslMode::Disable => {
@@ -415,14 +436,14 @@ impl Target {
                 let before_ten = connection
                     .parameter("server_version")
                     .and_then(version_before_ten);
-                (client, before_ten, tokio::spawn(drive(connection)))
+                (client, before_ten, tokio::spawn(driver.run(connection)))
             }
             _ => {
                 let (client, connection) = config.connect_raw(stream, NoTls).await?;
                 let before_ten = connection
                     .parameter("server_version")
                     .and_then(version_before_ten);
-                (client, before_ten, tokio::spawn(drive(connection)))
+                (client, before_ten, tokio::spawn(driver.run(connection)))
             }
         };
         Ok(Session {
@@ -431,6 +452,7 @@ impl Target {
             client,
             before_ten,
             driver,
+            _alive: alive,
             limit: self
                 .statement_limit
                 .map(|limit| limit + CLIENT_TIMEOUT_MARGIN),
@@ -469,16 +491,6 @@ pub(super) fn operating_system_user() -> Option<String> {
     })
 }
 
-/// Drives a connection until either side closes it. Errors are reported through the client.
-async fn drive<T>(connection: tokio_postgres::Connection<Replication, T>)
-where
-    T: tokio_postgres::tls::TlsStream + Unpin,
-{
-    if let Err(error) = connection.await {
-        tracing::debug!(%error, "connection to PostgreSQL ended");
-    }
-}
-
 /// Why a statement has no result.
 #[derive(Debug, thiserror::Error)]
 pub enum SqlError {
@@ -494,6 +506,9 @@ pub enum SqlError {
     /// The server did not answer in time.
     #[error("PostgreSQL did not answer in time ({0})")]
     Timeout(&'static str),
+    /// The local server would refuse the login, so none was tried.
+    #[error("PostgreSQL is starting up or shutting down")]
+    NotAccepting,
     /// A primary was required, but the server is in recovery.
     #[error("the server is in recovery and accepts no writes")]
     ReadOnly,
@@ -529,6 +544,7 @@ impl SqlError {
             SqlError::Connect(_)
             | SqlError::Tls(_)
             | SqlError::Timeout(_)
+            | SqlError::NotAccepting
             | SqlError::ReadOnly
             | SqlError::OtherSystem { .. }
             | SqlError::Unexpected(_) => None,
@@ -540,6 +556,7 @@ impl SqlError {
     pub fn code(&self) -> Option<&str> {
         match self {
             SqlError::Postgres(error) => error.code().map(tokio_postgres::error::SqlState::code),
+            SqlError::NotAccepting => Some("57P03"),
             _ => None,
         }
     }
@@ -561,7 +578,7 @@ impl SqlError {
     #[must_use]
     pub fn is_unresponsive(&self) -> bool {
         match self {
-            SqlError::Connect(_) | SqlError::Timeout(_) => true,
+            SqlError::Connect(_) | SqlError::Timeout(_) | SqlError::NotAccepting => true,
             SqlError::Postgres(error) => match self.code() {
                 Some(code) => code == "57014" || code.starts_with("57P"),
                 None => {
@@ -605,7 +622,7 @@ impl SqlError {
     #[must_use]
     pub fn is_connection(&self) -> bool {
         match self {
-            SqlError::Connect(_) | SqlError::Timeout(_) => true,
+            SqlError::Connect(_) | SqlError::Timeout(_) | SqlError::NotAccepting => true,
             SqlError::Postgres(error) => {
                 error.is_closed()
                     || error.code().is_none()
@@ -641,6 +658,8 @@ pub struct Session {
     /// The version that a server before 10 has announced. Such a server knows no `SHOW` on a replication connection.
     before_ten: Option<PgVersion>,
     driver: JoinHandle<()>,
+    /// Tells the driver when this is dropped.
+    _alive: oneshot::Sender<()>,
     /// The client-side timeout for an answer.
     limit: Option<Duration>,
     /// Receives a replication connection once the driver has ended.
@@ -654,12 +673,6 @@ fn version_before_ten(announced: &str) -> Option<PgVersion> {
         .split(|c: char| !c.is_ascii_digit());
     let mut next = || numbers.next()?.parse::<u8>().ok().map(u32::from);
     Some(PgVersion(90_000 + next()? * 100 + next().unwrap_or(0)))
-}
-
-impl Drop for Session {
-    fn drop(&mut self) {
-        self.driver.abort();
-    }
 }
 
 /// What `IDENTIFY_SYSTEM` answers.

@@ -17,6 +17,7 @@ use crate::process::pidfile::{PidFile, Status};
 use crate::process::watch::Watch;
 use crate::process::{self, Postmaster};
 use crate::promote;
+use crate::sql::Stopping;
 use crate::types::Lsn;
 use crate::wal::consumers::Consumers;
 
@@ -120,6 +121,9 @@ const IMMEDIATE_STOP_TIMEOUT: Duration = Duration::from_secs(1);
 /// subject to this limit.
 const CLIENT_EXIT_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// How long the agent's own sessions may take to leave before the signal. An idle one needs a millisecond.
+const OWN_SESSIONS_TIMEOUT: Duration = Duration::from_millis(250);
+
 /// How long a shutdown may be without any progress. A process that hangs would otherwise keep the cluster without a primary for ever.
 const NO_PROGRESS_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -165,6 +169,13 @@ pub async fn stop(
     };
     let began = clock::now();
     let consumers = hooks.before_signal().await;
+    let patience = match mode {
+        Mode::Immediate => Duration::ZERO,
+        Mode::Smart | Mode::Fast => {
+            timeout.map_or(OWN_SESSIONS_TIMEOUT, |it| OWN_SESSIONS_TIMEOUT.min(it / 10))
+        }
+    };
+    let _stopping = Stopping::begin(&settings.data_dir, patience).await;
     let timeout = timeout.map(|timeout| timeout.saturating_sub(clock::now().since(began)));
     signal(mode.signal())?;
 

@@ -226,12 +226,15 @@ impl TlsConnect<Replication> for Connector {
 
     fn connect(self, mut stream: Replication) -> Self::Future {
         Box::pin(async move {
-            let heir = stream.take_heir();
+            let (wanted, heir) = stream.hand_over();
             let connector = tokio_rustls::TlsConnector::from(self.config);
             let session = connector.connect(self.name, stream).await?;
             let chain = session.get_ref().1.peer_certificates();
             let binding = chain.and_then(|it| end_point::of(it.first()?));
-            Ok(Session(Replication::new(Box::new(session), heir), binding))
+            Ok(Session(
+                Replication::new(Box::new(session), wanted, heir),
+                binding,
+            ))
         })
     }
 }

@@ -130,9 +130,12 @@ pub(super) struct Replication {
 pub(super) type Heir = oneshot::Sender<Box<dyn Stream>>;
 
 impl Replication {
-    /// Wraps a stream. It is a replication connection only if there is a `replication`, with the parameter's value and an heir.
-    pub(super) fn new(inner: Box<dyn Stream>, replication: Option<(&'static str, Heir)>) -> Self {
-        let (wanted, heir) = replication.unzip();
+    /// Wraps a stream. It is a replication connection only if a value of the parameter is `wanted`.
+    pub(super) fn new(
+        inner: Box<dyn Stream>,
+        wanted: Option<&'static str>,
+        heir: Option<Heir>,
+    ) -> Self {
         Replication {
             inner,
             pending: Vec::new(),
@@ -141,9 +144,9 @@ impl Replication {
         }
     }
 
-    /// Takes the heir away, for a layer that encrypts this stream.
-    pub(super) fn take_heir(&mut self) -> Option<(&'static str, Heir)> {
-        self.wanted.zip(self.heir.take())
+    /// Takes the parameter and the heir away, for a layer that encrypts this stream.
+    pub(super) fn hand_over(&mut self) -> (Option<&'static str>, Option<Heir>) {
+        (self.wanted.take(), self.heir.take())
     }
 }
 

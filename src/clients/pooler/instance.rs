@@ -23,6 +23,8 @@ use super::settings::Settings;
 
 /// How long PgBouncer may take to start, and how often it is checked meanwhile.
 const START_WAIT: (Duration, Duration) = (Duration::from_secs(30), Duration::from_millis(10));
+/// How long a PgBouncer without clients may take to exit.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long to wait for the remaining log lines after PgBouncer has exited.
 const LOG_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// How many of its errors are kept to say why PgBouncer did not start.
@@ -141,6 +143,15 @@ impl Instance {
 
     pub(super) async fn exited(&self) {
         self.process.exited().await;
+    }
+
+    /// Has PgBouncer close its server connections and exit. PostgreSQL would log each one that merely breaks.
+    pub(super) async fn leave(self) {
+        if self.signal(Signal::INT).is_ok() {
+            let _is_late = tokio::time::timeout(LEAVE_TIMEOUT, self.exited())
+                .await
+                .is_err();
+        }
     }
 
     /// Kills PgBouncer unless it has exited, and waits until its port is free.

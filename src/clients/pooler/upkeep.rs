@@ -260,7 +260,11 @@ impl Upkeep {
         settings: &Settings,
     ) -> anyhow::Result<anyhow::Result<PrimaryFacts>> {
         let trial = Instance::try_out(program, settings, self.surroundings.server).await?;
-        Ok(own_session::query_primary(&trial, settings.password()).await)
+        let facts = own_session::query_primary(&trial, settings.password()).await;
+        if facts.is_ok() {
+            trial.leave().await;
+        }
+        Ok(facts)
     }
 
     /// Applies every change to the running PgBouncer, and keeps the pooler's own session open. Returns when a change needs a restart.

@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use hyper::Method;
 use tokio::sync::watch;
 
 use crate::backup::options::is_fetch;
@@ -13,15 +14,17 @@ use crate::clock;
 use crate::ha::observation::Upstream;
 use crate::peers::Client;
 use crate::postgres::Settings;
+use crate::postgres::files::conninfo;
+use crate::postgres::probe::ping_for_replication;
 use crate::postgres::process::Postmaster;
 use crate::postgres::promote::{receivers, wake_startup};
-use crate::postgres::ready::{Address, Ping, ping_for_replication};
+use crate::postgres::ready::Ping;
 use crate::postgres::wal::silent_archive;
 use crate::types::MemberName;
 
 use super::plan::address_of;
 use super::silent_connection::{ReceiverSide, SilentConnection};
-use crate::host::Host;
+use crate::host::{Agent, Host};
 
 /// The shortest pause between pings of the upstream.
 const MIN_PING_INTERVAL: Duration = Duration::from_millis(20);
@@ -31,16 +34,16 @@ const FAST_PING_PERIOD: Duration = Duration::from_secs(1);
 const MAX_PING_INTERVAL_SILENT: Duration = Duration::from_millis(500);
 /// The longest pause between pings of an upstream that responds. One that is starting logs each ping. PostgreSQL itself retries this often.
 const MAX_PING_INTERVAL_RESPONDING: Duration = Duration::from_secs(5);
-/// How long an upstream may take to answer. That takes up to five round trips.
-const PING_TIMEOUT: Duration = crate::lease::MAX_ROUND_TRIP.saturating_mul(6);
+/// How long an upstream's agent may take to answer.
+const AGENT_TIMEOUT: Duration = crate::lease::MAX_ROUND_TRIP.saturating_mul(4);
 
 /// A running standby and where it receives WAL from.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Standby {
     postmaster: Postmaster,
-    upstream: Address,
-    /// A role that exists on the upstream, so that a ping with this name is not logged there.
-    user: String,
+    upstream: conninfo::Upstream,
+    /// The upstream's REST API, if it is a member.
+    api_url: Option<String>,
     /// The upstream's name, if it is a member.
     from: Option<MemberName>,
     /// The standby's `application_name` on the upstream.
@@ -51,6 +54,21 @@ struct Standby {
 }
 
 impl Standby {
+    /// Asks the upstream's agent first, because a server that is starting or stopping logs each login as FATAL.
+    async fn ping(&self, client: &Client) -> Ping {
+        if let Some(api_url) = &self.api_url
+            && let Ok(answer) =
+                (client.call(Method::GET, api_url, "health", None, AGENT_TIMEOUT)).await
+        {
+            match answer.status {
+                200 => return Ping::Accepting,
+                503 => return Ping::NoResponse,
+                _ => {}
+            }
+        }
+        ping_for_replication(&self.settings, &self.upstream).await
+    }
+
     async fn replace_connection(&self, client: &Client, lost: Option<SilentConnection>) {
         let Some(lost) = lost.filter(|lost| self.from.as_ref() == Some(&lost.leader.name)) else {
             return;
@@ -89,31 +107,29 @@ impl ReceiverMonitor {
 
 impl Host {
     /// Tells the reconnection task which running standby to watch, if any.
-    pub(in crate::host) fn watch_receiver(&self) {
-        self.reconnection.set_standby(self.receiving_standby());
+    pub(in crate::host) fn watch_receiver(&self, agent: &Agent) {
+        self.reconnection.set_standby(self.receiving_standby(agent));
     }
 
-    fn receiving_standby(&self) -> Option<Standby> {
+    fn receiving_standby(&self, agent: &Agent) -> Option<Standby> {
         let instance = &self.instance;
         let is_standby = instance.sample.as_ref()?.in_recovery && instance.receive_stop().is_none();
         let upstream = address_of(instance.follows.as_ref()?).filter(|_| is_standby)?;
         let plan = instance.plan();
-        let replication = &plan.effective.settings.replication;
+        // PostgreSQL chooses among several hosts itself.
+        if upstream.port.contains(',') {
+            return None;
+        }
+        let from = match instance.follows.as_ref()? {
+            Upstream::Member { name, .. } => Some(name.clone()),
+            Upstream::Remote { .. } | Upstream::Nobody => None,
+        };
+        let member = (agent.last_cluster.as_deref()).and_then(|it| it.members.get(from.as_ref()?));
         Some(Standby {
             postmaster: instance.postmaster.clone()?,
-            upstream: Address::Tcp(
-                upstream.host,
-                // An upstream with several hosts has a list of ports, which does not parse. PostgreSQL chooses among those hosts itself.
-                match upstream.port.as_str() {
-                    "" => 5432,
-                    port => port.parse().ok()?,
-                },
-            ),
-            user: replication.username.clone().unwrap_or_default(),
-            from: match instance.follows.as_ref()? {
-                Upstream::Member { name, .. } => Some(name.clone()),
-                Upstream::Remote { .. } | Upstream::Nobody => None,
-            },
+            upstream,
+            api_url: member.and_then(|it| it.api_url.clone()),
+            from,
             name: plan.me.application_name().into_owned(),
             settings: plan.effective.settings.clone(),
             has_backups: plan.backup.is_some(),
@@ -135,7 +151,7 @@ async fn monitor_receiver(
                 changed
             }
             Some(standby) => tokio::select! {
-                () = keep_connected(&standby) => watched.changed().await,
+                () = keep_connected(&standby, &client) => watched.changed().await,
                 () = pass_hung_archive(&standby) => watched.changed().await,
                 changed = watched.changed() => changed,
                 Ok(()) = forgotten.changed() => {
@@ -152,7 +168,7 @@ async fn monitor_receiver(
 }
 
 /// Wakes the standby whenever it has lost its connection and the upstream is ready. Returns when the standby's postmaster has exited.
-async fn keep_connected(standby: &Standby) {
+async fn keep_connected(standby: &Standby, client: &Client) {
     let mut lost = clock::now();
     while standby.postmaster.is_alive() {
         if let Some(receiver) = receivers(&standby.postmaster).first() {
@@ -163,15 +179,13 @@ async fn keep_connected(standby: &Standby) {
                 lost = clock::now();
             }
         }
-        let asking = ping_for_replication(&standby.upstream, &standby.user);
-        let answer = tokio::time::timeout(PING_TIMEOUT, asking).await;
-        let longest = match answer {
-            Ok(Ping::Accepting) => {
+        let longest = match standby.ping(client).await {
+            Ping::Accepting => {
                 wake_startup(&standby.postmaster);
                 MAX_PING_INTERVAL_RESPONDING
             }
-            Ok(Ping::Rejecting) => MAX_PING_INTERVAL_RESPONDING,
-            Ok(Ping::NoResponse) | Err(_) => MAX_PING_INTERVAL_SILENT,
+            Ping::Rejecting => MAX_PING_INTERVAL_RESPONDING,
+            Ping::NoResponse => MAX_PING_INTERVAL_SILENT,
         };
         let past = clock::now().since(lost);
         // Ping more often at first: a server that has only crashed is back quickly, and commits wait for this standby.
@@ -188,11 +202,7 @@ async fn keep_connected(standby: &Standby) {
 /// postmaster has exited.
 async fn pass_hung_archive(standby: &Standby) {
     let accepts = async || {
-        let asking = ping_for_replication(&standby.upstream, &standby.user);
-        matches!(
-            tokio::time::timeout(PING_TIMEOUT, asking).await,
-            Ok(Ping::Accepting)
-        )
+        ping_for_replication(&standby.settings, &standby.upstream).await == Ping::Accepting
     };
     if !standby.has_backups {
         return std::future::pending().await;

@@ -19,6 +19,9 @@ use super::recovery;
 
 /// Decides for a member whose data directory is empty.
 pub(in crate::ha) fn empty(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
+    if cluster.leader.is_some() || !has_no_data(cluster) {
+        turn.memory.lifecycle.bootstrap.without_data = None;
+    }
     if let Some(choice) = unfit::stop_without_data(turn) {
         return choice;
     }
@@ -136,17 +139,23 @@ fn without_leader(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
                     }),
                     Why::CloningWithoutLeader,
                 )
-            } else if cluster
-                .members
-                .values()
-                .all(|it| it.role == Some(Role::Uninitialized))
-            {
+            } else if has_no_data(cluster) && has_waited_for_data(turn) {
                 (Step::Rest, Why::OnlyTheStoreIsLeft)
             } else {
                 (Step::Rest, Why::WaitingForLeader)
             }
         }
     }
+}
+
+fn has_no_data(cluster: &Cluster) -> bool {
+    (cluster.members.values()).all(|it| it.role == Some(Role::Uninitialized))
+}
+
+/// The member that has just created the cluster, or that is restarting, shows its data within `ttl`.
+fn has_waited_for_data(turn: &mut Turn<'_>) -> bool {
+    let since = &mut turn.memory.lifecycle.bootstrap.without_data;
+    turn.obs.now >= *since.get_or_insert(turn.obs.now) + turn.obs.settings.ttl
 }
 
 /// Whether this member has confirmed commits that a backup may lack. After a restore it could still vote or be elected as if it had them, which

@@ -22,6 +22,8 @@ pub(super) struct BootstrapMemory {
     pub(super) lock: Option<Revision>,
     /// The revision of an empty `initialize` for which no member is bootstrapping, and since when that has been so.
     pub(super) lock_idle: Option<(Option<Revision>, Moment)>,
+    /// Since when the store has known a cluster of which no member has the data.
+    pub(super) without_data: Option<Moment>,
 }
 
 /// How far this member's bootstrap of a new cluster has come.

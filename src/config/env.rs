@@ -63,12 +63,13 @@ pub trait Environment {
 const LOOKUP_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(2);
 
 /// The image's volume.
-pub(super) const VOLUME: &str = "/var/lib/postgresql";
+pub const VOLUME: &str = "/var/lib/postgresql";
 /// The default data directory.
 pub(super) const DATA_DIR: &str = "/var/lib/postgresql/data";
 
 /// Whether this is the data directory that the image `postgres` uses from PostgreSQL 18 on.
-pub(super) fn is_official_data_dir(path: &Path) -> bool {
+#[must_use]
+pub fn is_official_data_dir(path: &Path) -> bool {
     let below = path.strip_prefix(VOLUME).ok().and_then(Path::to_str);
     let major = below.and_then(|below| below.strip_suffix("/docker"));
     major.is_some_and(|major| major.parse::<u32>().is_ok())

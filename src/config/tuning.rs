@@ -2,6 +2,8 @@
 
 use std::path::Path;
 
+use howdah_support::control_groups;
+
 use super::env::Environment;
 
 /// The settings for a database that need not survive a crash of the machine. It still recovers from a crash of the server.
@@ -13,16 +15,19 @@ pub(super) const THROWAWAY_PARAMETERS: [(&str, &str); 5] = [
     ("max_wal_size", "256MB"),
 ];
 
-/// The files with the memory limit of this process's cgroup.
-const CGROUP_LIMIT_FILES: [&str; 2] = [
-    "/sys/fs/cgroup/memory.max",
-    "/sys/fs/cgroup/memory/memory.limit_in_bytes",
-];
+/// A container's view of its own cgroup, in either version.
+const CGROUP_ROOTS: &str = "0::/\n1:memory:/\n";
+/// The files with a cgroup's memory limit, in either version.
+const LIMIT_FILES: [&str; 2] = ["memory.max", "memory.limit_in_bytes"];
 
-/// The megabytes that the server may use: the container's limit, or else the machine's memory.
+/// The megabytes that the server may use: the limit of the container or the systemd unit, or else the machine's memory.
 pub(super) fn memory(environment: &dyn Environment) -> Option<u64> {
-    let limits = CGROUP_LIMIT_FILES.iter().filter_map(|path| {
-        let text = environment.read(Path::new(path)).ok()?;
+    let own = environment.read(Path::new(control_groups::LIST));
+    let groups = CGROUP_ROOTS.to_owned() + &own.unwrap_or_default();
+    let directories = control_groups::directories_in(&groups, "memory");
+    let files = (directories.iter()).flat_map(|it| LIMIT_FILES.map(|name| it.join(name)));
+    let limits = files.filter_map(|path| {
+        let text = environment.read(&path).ok()?;
         text.trim().parse::<u64>().ok()
     });
     let all = environment.read(Path::new("/proc/meminfo")).ok();
@@ -70,15 +75,25 @@ mod tests {
             memory_with("/proc/meminfo", "MemFree: 1 kB\nMemTotal:  8388608 kB\n"),
             Some(8192)
         );
-        assert_eq!(memory_with(CGROUP_LIMIT_FILES[0], "max\n"), Some(8192));
         assert_eq!(
-            memory_with(CGROUP_LIMIT_FILES[1], "9223372036854771712\n"),
+            memory_with("/sys/fs/cgroup/memory.max", "max\n"),
             Some(8192)
         );
         assert_eq!(
-            memory_with(CGROUP_LIMIT_FILES[0], "1073741824\n"),
+            memory_with(
+                "/sys/fs/cgroup/memory/memory.limit_in_bytes",
+                "9223372036854771712\n"
+            ),
+            Some(8192)
+        );
+        assert_eq!(
+            memory_with("/sys/fs/cgroup/memory.max", "1073741824\n"),
             Some(1024)
         );
+        let unit = "/sys/fs/cgroup/system.slice/howdah.service/memory.max";
+        assert_eq!(memory_with(unit, "536870912\n"), Some(1024));
+        let own = "0::/system.slice/howdah.service\n";
+        assert_eq!(memory_with("/proc/self/cgroup", own), Some(512));
     }
 
     #[test]

@@ -3,6 +3,7 @@
 //! The API port opens before the store is reachable, and reports that state. Start-up waits out problems that may pass (`obstacle`).
 
 mod tasks;
+mod volume;
 
 use std::future::ready;
 use std::net::SocketAddr;
@@ -37,6 +38,8 @@ use crate::view::node::{CommandReceiver, CommandSender, NodeView, ViewSender};
 use super::instance::Instance;
 use super::instance::effective::Effective;
 use super::instance::plan::Plan;
+use crate::support::systemd::{Notice, Notifier};
+
 use super::instance::server_files::ServerFiles;
 use super::instance::serving_checks::{CheckSettings, HealthChecker};
 use super::leadership::{duplicate_name, failsafe};
@@ -44,6 +47,9 @@ use super::tasks::variables::Variables;
 use super::tasks::{membership, pooler};
 use super::{Agent, End, Host, Signals};
 use super::{instance, leadership, roll_call};
+
+/// How long systemd waits for the loop to begin. A member that needs longer waits for other hosts, and systemd would end it again and again.
+const SYSTEMD_PATIENCE: std::time::Duration = std::time::Duration::from_secs(10);
 
 /// Runs one node until its end. Must be called inside a `tokio::task::LocalSet`.
 ///
@@ -70,6 +76,10 @@ async fn run(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
     crate::backup::task::configure(config);
     let mut settings = InitialSettings::read(config, &guard);
 
+    let ready_anyway = tokio::spawn(async {
+        tokio::time::sleep(SYSTEMD_PATIENCE).await;
+        systemd_notifier().notify(Notice::Ready);
+    });
     let joined = join_cluster(config, &settings, &api, commands, &guard, &mut signals).await?;
     let store = joined.store.clone();
     choose_binaries(config, &mut settings, &mut signals).await?;
@@ -90,7 +100,8 @@ async fn run(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
         previous_variables,
     };
     let (agent, mut host, commands, contradiction) = assemble(parts, joined);
-    host.systemd.notify(crate::support::systemd::Notice::Ready);
+    ready_anyway.abort();
+    host.systemd.notify(Notice::Ready);
     let end = agent.run(&mut host, commands).await;
 
     drop(host);
@@ -100,6 +111,14 @@ async fn run(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
         anyhow::bail!("{}", contradiction.await?);
     }
     Ok(end)
+}
+
+fn systemd_notifier() -> Notifier {
+    Notifier::new(
+        config::ProcessEnvironment
+            .variables()
+            .remove("NOTIFY_SOCKET"),
+    )
 }
 
 /// A signal has asked the agent to stop before its loop began.
@@ -194,6 +213,10 @@ async fn take_volume(
 ) -> anyhow::Result<DirectoryLock> {
     let lock = DirectoryLock::default();
     let (as_configured, _) = Effective::build(config, &Dynamic::default(), None);
+    // Nothing is written before this, because the data directory may lie inside the user's cluster.
+    let seen = config.clone();
+    let looking = spawn_blocking(move || volume::examine(&seen));
+    unless_stopped(signals, looking).await???;
     let alone = retry_while_transient(|| {
         let (lock, settings) = (lock.clone(), as_configured.settings.clone());
         let runtime = Handle::current();
@@ -485,11 +508,7 @@ fn assemble(parts: Parts, joined: Joined) -> (Agent, Host, CommandReceiver, Cont
     (agent.roll, agent.former_store) = (joined.roll, tasks.former_store);
     agent.store_check = tasks.store_check;
     let host = Host {
-        systemd: crate::support::systemd::Notifier::new(
-            config::ProcessEnvironment
-                .variables()
-                .remove("NOTIFY_SOCKET"),
-        ),
+        systemd: systemd_notifier(),
         loaded,
         dynamic,
         applied: super::AppliedConfig {

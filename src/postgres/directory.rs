@@ -10,6 +10,7 @@ pub mod former_primary;
 pub mod left_behind;
 pub mod lock;
 pub mod membership;
+pub mod misplaced;
 pub mod outside;
 pub mod own_files;
 pub mod promotion;

@@ -8,13 +8,21 @@ use std::time::Duration;
 use crate::clock;
 use crate::types::Moment;
 
+/// The file that names this process's groups.
+pub const LIST: &str = "/proc/self/cgroup";
+
 /// How long a group counts as throttled after the kernel has last stopped it.
 const THROTTLE_MEMORY: Duration = Duration::from_secs(5);
 
 /// The directories in which this controller's files may be, from this process's group upwards. A container sees its group as the root.
 #[must_use]
 pub fn directories(controller: &str) -> Vec<PathBuf> {
-    let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+    directories_in(&fs::read_to_string(LIST).unwrap_or_default(), controller)
+}
+
+/// Like [`directories`], for this text of [`LIST`].
+#[must_use]
+pub fn directories_in(groups: &str, controller: &str) -> Vec<PathBuf> {
     let own = groups
         .lines()
         .filter_map(|line| line.split_once(':')?.1.split_once(':'));

@@ -7,7 +7,7 @@ use std::os::unix::net::{SocketAddr, UnixDatagram};
 /// A change that systemd wants to know of.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Notice {
-    /// The loop runs, or a reload is over.
+    /// The loop runs or waits for other hosts, or a reload is over.
     Ready,
     /// A reload begins.
     Reloading {

@@ -118,3 +118,21 @@ fn await_port(cluster: &Cluster) -> usize {
     });
     first.unwrap()
 }
+
+#[test]
+fn systemd_hears_from_the_first_host_before_the_others_run() {
+    let mut cluster = prepare(&ClusterSecret::generate());
+    let node = &mut cluster.nodes[0];
+    let path = node.dir.join("notify");
+    let systemd = std::os::unix::net::UnixDatagram::bind(&path).unwrap();
+    give(&path);
+    (node.environment).insert("NOTIFY_SOCKET".to_owned(), path.display().to_string());
+    node.start();
+    // The unit's TimeoutSec is 30.
+    systemd
+        .set_read_timeout(Some(std::time::Duration::from_secs(25)))
+        .unwrap();
+    let mut heard = [0; 64];
+    let length = systemd.recv(&mut heard).unwrap();
+    assert_eq!(&heard[..length], b"READY=1");
+}

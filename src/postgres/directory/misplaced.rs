@@ -1,0 +1,140 @@
+//! Finds the user's data when a volume is mounted one or two levels away from where the data directory expects it. A new cluster would hide it.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use super::{incomplete, name_of};
+
+/// The name of the default data directory in the volume.
+const DATA: &str = "data";
+
+fn is_cluster(path: &Path) -> bool {
+    path.join("PG_VERSION").is_file() && path.join("global").is_dir()
+}
+
+/// The entries of a directory, without what Howdah sets aside or prepares, which has a dot or its own name in it.
+fn children(path: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(path).into_iter().flatten().flatten();
+    let is_ours = |it: &PathBuf| {
+        let name = name_of(it);
+        name.contains("howdah") || (name.contains('.') && name.parse::<f32>().is_err())
+    };
+    let mut all: Vec<PathBuf> = entries
+        .map(|it| it.path())
+        .filter(|it| !is_ours(it))
+        .collect();
+    all.sort();
+    all
+}
+
+/// Where the data is if the volume that held `data_dir` has moved between `volume` and its `data`.
+fn shifted(data_dir: &Path, volume: &Path) -> Vec<PathBuf> {
+    let Ok(below) = data_dir.strip_prefix(volume) else {
+        return Vec::new();
+    };
+    let up = below.strip_prefix(DATA).ok().map(|rest| volume.join(rest));
+    let mut places = Vec::from_iter(up);
+    places.push(volume.join(DATA).join(below));
+    // The image `postgres` has had both layouts, so neither is a neighbour's choice.
+    if below == Path::new(DATA)
+        || crate::config::env::is_official_data_dir(
+            &Path::new(crate::config::env::VOLUME).join(below),
+        )
+    {
+        let is_major = |it: &PathBuf| name_of(it).parse::<u32>().is_ok();
+        let majors = children(volume).into_iter().filter(is_major);
+        places.extend(
+            majors
+                .map(|it| it.join("docker"))
+                .chain([volume.join(DATA)]),
+        );
+    }
+    places
+}
+
+/// Fails if `data_dir` has no cluster, but lies inside one, has one inside it, or would be one with another mount point. `volume` is the image's.
+///
+/// # Errors
+/// Says where the data is, and how to use it.
+pub fn check(data_dir: &Path, volume: &Path) -> anyhow::Result<()> {
+    if data_dir.join("PG_VERSION").exists() || incomplete(data_dir).is_some() {
+        return Ok(());
+    }
+    let above = data_dir.ancestors().skip(1).take(2).map(Path::to_owned);
+    let below =
+        (children(data_dir).into_iter()).flat_map(|it| [vec![it.clone()], children(&it)].concat());
+    let mut places = above.chain(below).chain(shifted(data_dir, volume));
+    let Some(found) = places.find(|it| is_cluster(it)) else {
+        return Ok(());
+    };
+    let data = volume.join(DATA);
+    let mount = match found.starts_with(&data) && found != data {
+        true => Some((data.display(), volume.display())),
+        false
+            if data_dir
+                .strip_prefix(&data)
+                .is_ok_and(|rest| found == volume.join(rest)) =>
+        {
+            Some((volume.display(), data.display()))
+        }
+        false => None,
+    };
+    let mount = mount.map(|(from, to)| {
+        format!("If the volume's mount point has changed to {from}, mount it at {to} again. ")
+    });
+    anyhow::bail!(
+        "the data directory {} has no database, but {} has one, which a new one would hide. {}To use it where it is, set PGDATA={1} or \
+         postgresql.data_dir. For a new database, use an empty volume",
+        data_dir.display(),
+        found.display(),
+        mount.unwrap_or_default()
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The error for a data directory in a volume that has clusters in these places.
+    fn refusal(data_dir: &str, clusters: &[&str]) -> Option<String> {
+        let root = tempfile::tempdir().unwrap();
+        let volume = root.path().join("a/b/volume");
+        for cluster in clusters.iter().map(|it| volume.join(it)) {
+            fs::create_dir_all(cluster.join("global")).unwrap();
+            fs::write(cluster.join("PG_VERSION"), "18\n").unwrap();
+        }
+        let error = check(&volume.join(data_dir), &volume).err()?;
+        Some(error.to_string().replace(volume.to_str().unwrap(), "V"))
+    }
+
+    #[test]
+    fn data_under_another_mount_point_is_named() {
+        for (data_dir, cluster, remedy) in [
+            ("data", "", "mount it at V/data again"),
+            ("data", "data/data", "mount it at V again"),
+            ("data", "data/18/docker", "mount it at V again"),
+            ("data/pgdata", "pgdata", "mount it at V/data again"),
+            ("data/pgdata", "data/data/pgdata", "mount it at V again"),
+            ("data/pgdata", "data", "PGDATA=V/data "),
+            ("18/docker", "", "PGDATA=V "),
+            ("18/docker", "data", "PGDATA=V/data "),
+            ("data", "18/docker", "PGDATA=V/18/docker "),
+        ] {
+            let said = refusal(data_dir, &[cluster]).unwrap();
+            assert!(said.contains(remedy), "{data_dir}, {cluster}: {said}");
+        }
+    }
+
+    #[test]
+    fn neighbours_old_copies_and_a_cluster_that_runs_this_way_are_no_obstacle() {
+        for (data_dir, clusters) in [
+            ("data", &["data.failed", "data.before-restore", "other"][..]),
+            ("other", &["data", "18/docker"]),
+            ("data/other", &["data/pgdata"]),
+            ("data", &["", "data"]),
+            ("17/second", &["17/main"]),
+        ] {
+            assert_eq!(refusal(data_dir, clusters), None, "{data_dir}");
+        }
+    }
+}

@@ -31,6 +31,9 @@ RUN set -eu; \
     sed -i 's/^#\?create_main_cluster.*/create_main_cluster = false/' /etc/postgresql-common/createcluster.conf; \
     apt-get install -y -qq --no-install-recommends $needed >/dev/null; \
     localedef -i en_US -c -f UTF-8 en_US.UTF-8; \
+    # Slim images leave this link out, and the official image's line for adding a locale names it.
+    mkdir -p /usr/share/locale; \
+    ln -sf /etc/locale.alias /usr/share/locale/locale.alias; \
     optional | xargs apt-get install -y -qq --no-install-recommends >/dev/null; \
     # Unpack pg_partman instead of installing it. Its package depends on Python, for scripts that the extension does not need.
     if apt-cache show "postgresql-$PG_MAJOR-partman" >/dev/null 2>&1; then \

@@ -296,6 +296,10 @@ async fn precheck(
             return Ok(());
         }
     }
+    tracing::warn!(
+        "no candidate both answers at its REST API and may lead. `patronictl explain` names each member's reason: open that port between the \
+         members, correct restapi.connect_address, or remove the tag nofailover"
+    );
     Err(format!(
         "{} is not possible: no good candidates have been found",
         action.lower()

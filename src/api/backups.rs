@@ -93,6 +93,7 @@ fn document(report: &Report) -> document::Backups {
             kind: kind.word().to_owned(),
             since: iso_utc(since),
         }),
+        has_trials: report.has_trials,
         next: time(report.next),
         warnings: report.doubts.clone(),
         trouble: report.trouble.clone(),

@@ -23,6 +23,8 @@ pub struct Backups {
     pub latest: Option<String>,
     pub ranges: Vec<Range>,
     pub trial: Option<Trial>,
+    /// Trial restores are configured.
+    pub has_trials: bool,
     pub running: Option<Running>,
     pub next: Option<String>,
     pub warnings: Vec<String>,

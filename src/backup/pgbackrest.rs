@@ -578,7 +578,17 @@ fn checked(output: ToolOutput) -> Result<String, ProgramError> {
                 .lines()
                 .filter(|line| !line.is_empty() && !is_repeat(line))
             {
-                tracing::warn!("{PROGRAM}: {line}");
+                // The first backup after every change of leader says so.
+                if line.contains("a timeline switch has occurred")
+                    || line.contains("this is normal after")
+                {
+                    tracing::info!(
+                        "{PROGRAM}: {}",
+                        line.trim_start_matches("WARN:").trim_start()
+                    );
+                } else {
+                    tracing::warn!("{PROGRAM}: {line}");
+                }
             }
             Ok(output.stdout)
         }
@@ -607,7 +617,13 @@ fn error_summary(said: &str) -> String {
         error.map_or(0, |at| at + "ERROR: ".len())
     });
     let lines = said[at..].lines().map(str::trim);
-    let text = lines.filter(|line| !line.is_empty()).collect::<Vec<_>>();
+    // The hints about a late segment are for those who have written the archive_command themselves.
+    let is_useful =
+        |line: &&str| !(line.starts_with("HINT:") && said.contains("was not archived before"));
+    let text: Vec<&str> = lines
+        .filter(|line| !line.is_empty())
+        .filter(is_useful)
+        .collect();
     // A refused request is followed by its headers and the whole response.
     let mut text = (text.join("; ")).replacen(
         "; *** ",

@@ -1,7 +1,25 @@
 //! What to do about pgBackRest's common errors, in terms of Howdah's settings.
 
-/// Words of an error, with its remedy. The first row that matches counts.
-const REMEDIES: [(&[&str], &str); 9] = [
+use crate::support::remedies::{Table, find};
+
+const REMEDIES: &Table = &[
+    (
+        &["DbConnectError"],
+        "pgBackRest logs in to PostgreSQL as the superuser over the Unix socket, so keep a `local` rule for that in postgresql.pg_hba",
+    ),
+    (
+        &["is in PGDATA"],
+        "Replace that link with the file itself. If it is in pg_tblspc, move the tables to a tablespace outside the data directory, and drop this one",
+    ),
+    (
+        &["unable to create symlink"],
+        "If that file system has no symbolic links, set PGBACKREST_REPO1_TYPE=cifs on every member",
+    ),
+    (
+        &["was not archived before"],
+        "The archive is behind, and a backup is complete only with its WAL. If WAL arrives too slowly, set PGBACKREST_ARCHIVE_ASYNC=y and \
+         PGBACKREST_PROCESS_MAX=4 on every member, or wait longer with PGBACKREST_ARCHIVE_TIMEOUT=600. If none arrives, PostgreSQL's log says why",
+    ),
     (
         &["certificate has expired"],
         "Renew the certificate of the repository's server",
@@ -46,12 +64,31 @@ const REMEDIES: [(&[&str], &str); 9] = [
         &["Permission denied"],
         "Give that path to the user that runs the member, which is 999 in the image",
     ),
+    (
+        &["archive.info cannot be opened", "archive.info is missing"],
+        "Files have been deleted from the repository. Put them back, or set a new PATRONI_BACKUP_STANZA on every member, and let no other job or \
+         lifecycle rule delete files there",
+    ),
 ];
 
 /// The remedy for this error, as a sentence without its full stop.
 #[must_use]
 pub fn of(error: &str) -> Option<&'static str> {
-    let mut rows = REMEDIES.iter();
-    rows.find(|(signs, _)| signs.iter().any(|it| error.contains(it)))
-        .map(|it| it.1)
+    find(REMEDIES, error)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_refused_login_is_not_blamed_on_the_repository() {
+        let login = "unable to check pg1: [DbConnectError] unable to connect to 'dbname='postgres' port=5432': FATAL: no pg_hba.conf entry";
+        assert!(of(login).unwrap().contains("`local` rule"));
+        assert!(
+            of("unable to connect to 's3:443'")
+                .unwrap()
+                .contains("repository's address")
+        );
+    }
 }

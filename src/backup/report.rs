@@ -19,6 +19,8 @@ pub struct Report {
     pub repository: String,
     /// The cluster's name in the repository.
     pub stanza: String,
+    /// Trial restores are configured.
+    pub has_trials: bool,
     /// The repository's contents when it was last read, or `None` if it has not answered yet.
     pub inventory: Option<Inventory>,
     pub read_at: Option<WallTime>,

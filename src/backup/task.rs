@@ -295,7 +295,9 @@ impl BackupWorker {
             let next = next.into_iter().chain(trial).min();
             let left = next.map(|next| next.0.saturating_sub(clock::wall().0));
             let left = left.map(|left| u64::try_from(left).unwrap_or_default());
-            let awaits_trial = backup.trial_at_once && self.report.borrow().trial().is_none();
+            // A member that is still being cloned cannot tell yet whether its cluster is new.
+            let awaits_trial = (backup.trial_at_once || backup.tries_if_new)
+                && self.report.borrow().trial().is_none();
             let longest = match awaits_trial {
                 true => (clock::now().since(self.began) / 10)
                     .clamp(FIRST_TRIAL_INTERVAL, REFRESH_INTERVAL),
@@ -468,6 +470,7 @@ impl BackupWorker {
         update_report(&self.report, |report| {
             report.repository = backup.repository.place.to_string();
             report.stanza = backup.stanza.as_str().to_owned();
+            report.has_trials = backup.trial_at_once || backup.trial_schedule.is_some();
             report.inventory = Some(own);
             report.read_at = Some(now);
             report.next = next
@@ -510,6 +513,7 @@ impl BackupWorker {
         update_report(&self.report, |report| {
             report.repository = backup.repository.place.to_string();
             report.stanza = backup.stanza.as_str().to_owned();
+            report.has_trials = backup.trial_at_once || backup.trial_schedule.is_some();
         });
         self.saved = self.context.view.get().configuration().cloned();
         let inventory = self.read(backup, settings).await?;

@@ -13,6 +13,7 @@ mod commands;
 mod defaults;
 mod dynamic;
 mod explain;
+mod help;
 mod interrupt;
 mod leader;
 mod members;
@@ -38,7 +39,7 @@ use std::ffi::OsString;
 use std::time::Duration;
 
 use clap::error::ErrorKind;
-use clap::{Args, CommandFactory as _, Parser, Subcommand, ValueEnum};
+use clap::{Args, CommandFactory as _, FromArgMatches as _, Parser, Subcommand, ValueEnum};
 use futures_util::future::BoxFuture;
 
 use crate::cluster::Cluster;
@@ -471,7 +472,8 @@ pub async fn run(
     screen: &mut Screen,
 ) -> u8 {
     let with_program = std::iter::once(OsString::from("patronictl")).chain(arguments);
-    let parsed = match Arguments::try_parse_from(with_program) {
+    let matches = help::program().try_get_matches_from(with_program);
+    let parsed = match matches.and_then(|it| Arguments::from_arg_matches(&it)) {
         Ok(parsed) => parsed,
         Err(error) => return usage(&error, screen),
     };

@@ -34,6 +34,8 @@ pub struct Backup {
     pub trial_schedule: Option<Schedule>,
     /// Whether a trial restore is due as long as no backup has had one.
     pub trial_at_once: bool,
+    /// A young cluster behaves as with `trial_at_once`. This is the production mode's default with a schedule.
+    pub tries_if_new: bool,
     /// Whether a cluster that has neither data nor an entry in the store is restored from these backups.
     pub restore_if_lost: bool,
     /// Whether such a cluster is created anew instead, and leaves these backups alone.
@@ -222,6 +224,7 @@ pub(super) fn section(
         start_anew,
         is_of_move: false,
         trial_schedule: schedule(reader, "backup.trial_schedule"),
+        tries_if_new: false,
         trial_at_once: reader.boolean("backup.trial_at_once").unwrap_or_default(),
         from: reader
             .word(

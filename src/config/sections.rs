@@ -327,7 +327,11 @@ pub fn config(reader: &mut Reader<'_>, source: &Source) -> Option<Config> {
     let group = citus.as_ref().map(|citus| citus.group);
     let data_dir = postgresql.as_ref().map(|it| it.data_dir.as_path());
     let cluster = (scope.as_deref().unwrap_or_default(), group);
-    let backup = super::backup::section(reader, cluster, data_dir);
+    let mut backup = super::backup::section(reader, cluster, data_dir);
+    if let Some(backup) = backup.as_mut().filter(|it| it.trial_schedule.is_some()) {
+        let is_given = super::value::at(&reader.layers.local, "backup.trial_at_once").is_some();
+        backup.tries_if_new = source.production.is_some() && !is_given;
+    }
     bootstrap.restore = super::restore::section(reader, cluster, backup.as_ref());
     bootstrap.import = super::import::section(reader);
     check_single_bootstrap_method(reader, &mut bootstrap);

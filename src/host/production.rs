@@ -43,6 +43,7 @@ impl Host {
             .map_or(&self.dynamic.document, |it| &it.data);
         let mut advice =
             super::tasks::variables::advice(&config, &self.applied.previous_variables, stored);
+        advice.extend(crate::config::side_effects::exposed_secrets(stored));
         let logs_in = logs_in && !crate::moving::is_closed(stored);
         let has_primary = self.dynamic.standby_cluster.is_none();
         let is_applying =

@@ -22,6 +22,7 @@ use crate::config::Secret;
 use crate::config::env::inherited;
 use crate::config::value::{is_truthy, text};
 use crate::directory::{self, DirectoryError, FillMethod, Removal};
+use crate::files::locales;
 use crate::files::options::{self, FORBIDDEN_INITDB, OptionProblem};
 use crate::files::write::{FileError, ManagedFiles, place_bytes, write_member_passwords};
 use crate::process::binaries::{self, ChildKind, ToolError};
@@ -132,9 +133,17 @@ pub async fn initdb(
         tracing::debug!("initdb: {line}");
     }
     if !output.status.success() {
+        let mut said = in_message(&output.stderr);
+        if said.contains("invalid locale") {
+            said = format!(
+                "{}; this system lacks the locale in LANG, LC_* or initdb's options. {}",
+                said.trim_end(),
+                locales::REMEDY
+            );
+        }
         return Err(BootstrapError::Initdb {
             data_dir: settings.data_dir.clone(),
-            output: in_message(&output.stderr),
+            output: said,
         });
     }
     directory::mark_incomplete(&settings.data_dir, FillMethod::Bootstrap)?;

@@ -187,7 +187,7 @@ pub enum CloneError {
     /// The directory may be replaced only if it is set aside, and that was not possible.
     #[error("{} is not replaced because it cannot be kept aside: {reason}; reinitialize the member to discard it", data_dir.display())]
     NotKept { data_dir: PathBuf, reason: String },
-    #[error("cannot create a replica in {}: {}", data_dir.display(), failures.join("; "))]
+    #[error("cannot create a replica in {}: {}", data_dir.display(), crate::support::remedies::added_to(&failures.join("; ")))]
     AllFailed {
         data_dir: PathBuf,
         /// One error message for each method.

@@ -107,9 +107,12 @@ impl Rule {
         let covers = |list: &[String], wanted: &[String]| {
             has(list, "all") || wanted.iter().all(|it| list.contains(it))
         };
-        let stands_in = |it: &Rule| {
-            admits(it)
-                && (it.is_for_anywhere() || it.is_defeated_by(own))
+        let decides = |it: &&Rule| {
+            let covers_router = match admits(it) {
+                true => it.is_for_anywhere() || it.is_defeated_by(own),
+                false => it.is_for_anywhere() && (it.kind == "host" || it.kind == self.kind),
+            };
+            covers_router
                 && covers(&it.database, &self.database)
                 && covers(&it.user_name, &self.user_name)
         };
@@ -120,7 +123,7 @@ impl Rule {
         admits(self)
             && self.database != ["replication"]
             && network.is_some_and(|it| !it.is_loopback())
-            && !rules.iter().any(stands_in)
+            && !rules.iter().find(decides).is_some_and(admits)
     }
 
     fn names(&self, user: &[String]) -> bool {
@@ -246,6 +249,13 @@ mod tests {
         };
         assert_eq!(named("host app app all md5"), [1].into());
         assert_eq!(named("host all all all md5"), [].into());
+        let with_reject = |reject| {
+            let first = "hostssl all report 192.0.2.7/255.255.255.255 md5";
+            exposure(&[first, reject, "hostssl all all all md5"]).not_behind_router
+        };
+        assert_eq!(with_reject("hostssl all report all reject"), [1].into());
+        assert_eq!(with_reject("hostnossl all report all reject"), [].into());
+        assert_eq!(with_reject("hostssl all guest all reject"), [].into());
         assert_eq!(named("host all report 10.0.0.0/255.0.0.0 md5"), [].into());
     }
 

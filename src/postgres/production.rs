@@ -33,6 +33,12 @@ pub struct Server {
     /// The databases that fail their clients here, or why they could not be checked. A released version reports neither.
     #[serde(default)]
     pub broken_databases: Option<Result<Vec<hazards::BrokenDatabase>, String>>,
+    /// The first roles that log in with an MD5 password.
+    #[serde(default)]
+    pub md5_roles: Vec<String>,
+    /// A rule of pg_hba.conf accepts only SCRAM.
+    #[serde(default)]
+    pub asks_for_scram: bool,
 }
 
 /// Many databases must not keep the other facts from arriving in time.
@@ -53,6 +59,8 @@ const FACTS_SQL: &str = "
             WHERE lower(name) = 'synchronous_commit' AND applied AND lower(setting) IN ('local', 'off', 'false', 'no', '0')),
         'unsafe_settings', (SELECT coalesce(json_object_agg(name, boot_val), '{}') FROM pg_settings WHERE setting <> boot_val
             AND name IN ('fsync', 'full_page_writes', 'ignore_checksum_failure', 'ignore_invalid_pages', 'zero_damaged_pages')),
+        'md5_roles', ARRAY(SELECT quote_ident(rolname) FROM pg_authid WHERE rolcanlogin AND rolpassword LIKE 'md5%' ORDER BY 1 LIMIT 20),
+        'asks_for_scram', EXISTS (SELECT FROM pg_hba_file_rules WHERE auth_method = 'scram-sha-256'),
         'index_build_memory', (SELECT setting::int8 * 1024 FROM pg_settings WHERE name = 'maintenance_work_mem'))";
 
 #[derive(Deserialize)]
@@ -63,6 +71,8 @@ struct Answer {
     commits_wait: bool,
     unsafe_settings: std::collections::BTreeMap<String, String>,
     index_build_memory: u64,
+    md5_roles: Vec<String>,
+    asks_for_scram: bool,
 }
 
 /// Reads the facts from the running server.
@@ -88,6 +98,8 @@ pub async fn facts(settings: &Settings) -> anyhow::Result<Server> {
         commits_wait: answer.commits_wait,
         unsafe_settings: answer.unsafe_settings,
         index_build_memory: answer.index_build_memory,
+        md5_roles: answer.md5_roles,
+        asks_for_scram: answer.asks_for_scram,
         hazards: hazards::query(&session).await?,
         has_older_pooler: pooler::defaults(&session)
             .await?

@@ -4,7 +4,7 @@
 //! They run as the agent's user, against a server that other clients cannot reach. Their output goes where the agent's own output goes.
 
 use std::fs;
-use std::io;
+use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
 
@@ -71,7 +71,7 @@ const EXTENSIONS: [&str; 5] = [".sh", ".sql", ".sql.gz", ".sql.xz", ".sql.zst"];
 #[derive(Debug, thiserror::Error)]
 pub enum ScriptError {
     /// The directory cannot be read.
-    #[error("cannot read the scripts in {}: {source}", directory.display())]
+    #[error("cannot read the scripts in {}: {source}; {READABLE}", directory.display())]
     Unreadable {
         directory: PathBuf,
         source: io::Error,
@@ -79,8 +79,34 @@ pub enum ScriptError {
     /// The shell could not be run, usually because bash is not installed.
     #[error("cannot run the scripts for a new cluster with bash: {0}")]
     Unstartable(io::Error),
-    #[error("a script for the new cluster failed ({0}); see the log above for its name and output")]
-    Failed(ExitStatus),
+    /// The text has the likely causes.
+    #[error(
+        "a script for the new cluster failed ({0}); see the log above for its name and output{1}"
+    )]
+    Failed(ExitStatus, String),
+}
+
+const READABLE: &str = "the member's user, which is 999 in the image, must be able to read the scripts and their folder (chmod -R a+rX)";
+/// psql's exit status if it cannot connect.
+const NO_CONNECTION: i32 = 2;
+
+/// The usual mistakes that could explain a failure, each after a full stop.
+fn likely_causes(scripts: &[&PathBuf], status: ExitStatus) -> String {
+    let mut causes = String::new();
+    for path in scripts {
+        let (name, mut start) = (name_of(path), Vec::new());
+        match fs::File::open(path).and_then(|it| it.take(4096).read_to_end(&mut start)) {
+            Err(_) => causes += &format!(". {name} cannot be read: {READABLE}"),
+            Ok(_) if name.ends_with(".sh") && start.windows(2).any(|it| it == b"\r\n") => {
+                causes += &format!(". {name} has Windows line endings (CRLF): save it with LF");
+            }
+            Ok(_) => {}
+        }
+    }
+    if status.code() == Some(NO_CONNECTION) {
+        causes += ". If psql could not connect, leave its -h out: PostgreSQL listens only on its Unix socket while the scripts run";
+    }
+    causes
 }
 
 /// Lists the directory's entries by name, without hidden files. The list is empty if the directory does not exist.
@@ -127,7 +153,15 @@ pub async fn run(
         path.is_file() && EXTENSIONS.iter().any(|end| name_of(path).ends_with(end))
     };
     for other in scripts.iter().filter(|path| !is_script(path)) {
-        tracing::warn!("ignoring {}: it is not a script", other.display());
+        let remedy = match other.is_dir()
+            && EXTENSIONS.iter().any(|end| name_of(other).ends_with(end))
+        {
+            true => {
+                " but a directory, which Docker makes if the host has no such file. Correct the mount, and start with an empty volume"
+            }
+            false => "",
+        };
+        tracing::warn!("ignoring {}: it is not a script{remedy}", other.display());
     }
     let scripts: Vec<&PathBuf> = scripts.iter().filter(is_script).collect();
     if scripts.is_empty() {
@@ -136,7 +170,7 @@ pub async fn run(
     let mut command = command(settings, database);
     command
         .arg(if official { SORT_LOCALE } else { "" })
-        .args(scripts);
+        .args(&scripts);
     if official {
         command.current_dir("/");
     }
@@ -147,7 +181,7 @@ pub async fn run(
     kill_guard.disarm();
     match status.success() {
         true => Ok(()),
-        false => Err(ScriptError::Failed(status)),
+        false => Err(ScriptError::Failed(status, likely_causes(&scripts, status))),
     }
 }
 
@@ -193,6 +227,24 @@ fn command(settings: &Settings, database: &str) -> Command {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_shell_script_with_windows_line_endings_is_blamed() {
+        let root = tempfile::tempdir().unwrap();
+        let scripts = [
+            ("a.sh", "true\n"),
+            ("b.sh", "true\r\n"),
+            ("c.sql", "SELECT;\r\n"),
+        ]
+        .map(|(name, text)| {
+            fs::write(root.path().join(name), text).unwrap();
+            root.path().join(name)
+        });
+        assert_eq!(
+            likely_causes(&scripts.each_ref(), ExitStatus::default()),
+            ". b.sh has Windows line endings (CRLF): save it with LF"
+        );
+    }
 
     #[test]
     fn scripts_come_in_the_order_of_their_names() {

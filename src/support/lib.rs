@@ -15,6 +15,7 @@ pub mod obstacle;
 pub mod prewarm;
 pub mod printable;
 pub mod private_directory;
+pub mod remedies;
 pub mod resident;
 pub mod silent_peers;
 pub mod systemd;

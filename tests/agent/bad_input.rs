@@ -366,3 +366,26 @@ fn of_two_nodes_with_one_name_that_start_together_one_gives_way() {
     assert!(said, "{log}");
     cluster.await_healthy();
 }
+
+#[test]
+fn no_cluster_is_created_inside_another() {
+    let mut cluster = Cluster::start_with(1, &[]);
+    let node = &mut cluster.nodes[0];
+    assert!(node.stop().success());
+    let (data, entries) = (node.data(), |it| fs::read_dir(it).unwrap().count());
+    let (before, inside) = (entries(&data), data.join("data").display().to_string());
+    (node.environment).insert("PATRONI_POSTGRESQL_DATA_DIR".to_owned(), inside);
+    node.start();
+    assert!(!node.ended(TIMEOUT).success());
+    node.await_log(&format!("set PGDATA={} ", data.display()));
+    assert_eq!(entries(&data), before);
+}
+
+#[test]
+fn a_missing_locale_is_named_with_its_remedy() {
+    let mut cluster = Cluster::prepare(1);
+    let node = &mut cluster.nodes[0];
+    (node.environment).insert("LANG".to_owned(), "xx_XX.utf8".to_owned());
+    node.start();
+    node.await_log("Add it with localedef");
+}

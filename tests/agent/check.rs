@@ -99,3 +99,21 @@ fn different_builds_are_named_until_the_update_is_done() {
         "{said}"
     );
 }
+
+#[test]
+fn md5_passwords_and_a_readable_bind_password_are_advice() {
+    let cluster = Cluster::start_with(1, &[]);
+    let node = &cluster.nodes[0];
+    let said = || ctl(node, &["check"]).unwrap_err();
+    assert!(!said().contains("MD5") && !said().contains("ldapbindpasswd"));
+    node.query("SET password_encryption = md5; CREATE ROLE legacy LOGIN PASSWORD 'secret'");
+    cluster.configure(
+        r#"{"postgresql": {"pg_hba": ["local all all trust", "host all all all scram-sha-256",
+            "host all alex all ldap ldapserver=localhost ldapbasedn=o ldapbinddn=cn ldapbindpasswd=word"]}}"#,
+    );
+    for text in ["MD5 password: legacy", "a password in ldapbindpasswd"] {
+        wait_until(text, TIMEOUT, || {
+            (said().lines()).any(|it| it.starts_with("advice") && it.contains(text))
+        });
+    }
+}

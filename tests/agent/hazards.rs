@@ -68,7 +68,11 @@ fn unlogged_tables_are_named_before_a_switchover_and_dead_rows_are_counted_after
     let cache = "CREATE UNLOGGED TABLE cache (id serial PRIMARY KEY)";
     node.sql_in("shop", cache).unwrap();
     let named = "a change of leader empties shop.public.cache";
-    assert!(check(node).contains(&format!("{named}\n")));
+    let checked = check(node);
+    let line = checked
+        .lines()
+        .find(|it| it.contains(&format!("{named}. ")));
+    assert!(line.is_some_and(|it| it.starts_with("advice")), "{checked}");
     for (table, is_vacuumed) in [("orders", true), ("manual", false)] {
         let create = format!(
             "CREATE TABLE {table} WITH (autovacuum_enabled = {is_vacuumed}, autovacuum_analyze_threshold = 1000000, \

@@ -39,7 +39,7 @@ fn members_explain_themselves_and_an_ailing_leader_hands_over() {
     });
     wait_until("the standby explains itself", TIMEOUT, || {
         sentence(new, &new.name).ends_with(&format!(
-            "{} holds the leader key, and it follows",
+            "it is a standby of {}, which holds the leader key",
             old.name
         ))
     });

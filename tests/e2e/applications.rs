@@ -185,12 +185,12 @@ fn run(drivers: &[Driver], kills_the_leader: bool) {
     };
     let (routed, pooled) = (start("primary"), start("pooler"));
     all_are_served(&routed, ("the start", clock::now()));
-    let migration = command(&switch, "PYTHON django -")
-        .arg(&url)
-        .output()
-        .unwrap();
-    assert!(migration.status.success(), "{migration:?}");
     for url in [&url, &pooled_url] {
+        let migration = command(&switch, "PYTHON django -")
+            .arg(url)
+            .output()
+            .unwrap();
+        assert!(migration.status.success(), "{migration:?}");
         let dump = tool(&["pg_dump", "-w", url]).unwrap();
         assert!(dump.contains("COPY public.auth_permission"));
     }

@@ -25,6 +25,19 @@ until [ "$(grep -hcx 1 $(seq 40) | sort -n | head -1)" -ge 20 ]; do
     sleep 0.5
 done"#;
 
+/// The levels of Howdah and of PostgreSQL on which operators alert, and what probes and advice must not leave at a lower one.
+const ALARMS: [&str; 9] = [
+    " WARNING:",
+    " ERROR:",
+    " CRITICAL:",
+    " FATAL:",
+    " PANIC:",
+    "Connection reset by peer",
+    "Broken pipe",
+    "could not accept SSL connection",
+    "patronictl remove",
+];
+
 struct Day {
     /// The server that the application has used so far. Its container is also the clients' machine.
     old: Container,
@@ -179,15 +192,32 @@ impl Day {
         );
     }
 
+    fn switch_over_and_back_up(&mut self) {
+        let candidate = self.members.iter().find(|it| !passes(it, "primary"));
+        let (candidate, name) = candidate.map(|it| (it.clone(), &it.name)).unwrap();
+        let switched =
+            candidate.shell(&format!("patronictl switchover --force --candidate {name}"));
+        self.note("switchover", switched);
+        self.await_members();
+        self.note("backup", candidate.shell("patronictl backup now"));
+    }
+
     fn read_logs(&mut self) {
         let logs = self.members.each_ref().map(Container::logs).concat();
-        // PostgreSQL's own lines have a time zone and a process before their level.
-        let is_complaint = |line: &&str| {
-            matches!(
-                line.split(' ').nth(2),
-                Some("WARNING:" | "ERROR:" | "CRITICAL:")
-            )
-        };
+        let page = std::fs::read_to_string("docs/monitoring.md").unwrap();
+        let section = page
+            .split("\n## ")
+            .find(|it| it.starts_with("Alert on the log"));
+        let rows = section
+            .unwrap()
+            .lines()
+            .filter_map(|it| it.strip_prefix("| `"));
+        let listed: Vec<&str> = rows.filter_map(|it| it.split('`').next()).collect();
+        // Only the agent uses the Unix socket.
+        let is_listed =
+            |line: &str| !line.contains("[local]") && listed.iter().any(|it| line.contains(it));
+        let is_complaint =
+            |line: &&str| ALARMS.iter().any(|it| line.contains(it)) && !is_listed(line);
         let complaints: Vec<&str> = logs.lines().filter(is_complaint).collect();
         self.failed
             .extend((!complaints.is_empty()).then(|| ("log", complaints.join("\n"))));
@@ -199,6 +229,7 @@ fn failures(lab: &Lab, program: &str) -> Vec<&'static str> {
     let mut day = Day::begin(lab, program);
     day.work();
     day.extract();
+    day.switch_over_and_back_up();
     day.restart_each();
     day.read_logs();
     for (chore, output) in &day.failed {

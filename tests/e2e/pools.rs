@@ -12,7 +12,11 @@ use testkit::containers::production::machines::{Machines, pid};
 use crate::docker::{docker_output, wait_until};
 
 /// Each pool's family for `--driver`, and its program.
-const POOLS: [(&str, &str); 4] = [
+const POOLS: [(&str, &str); 5] = [
+    (
+        "django",
+        "ROOT/target/interop/drivers/bin/python ROOT/tests/e2e/pools/client.py django",
+    ),
     (
         "psycopg",
         "ROOT/target/interop/drivers/bin/python ROOT/tests/e2e/pools/client.py psycopg",
@@ -103,6 +107,7 @@ fn the_clients_have_the_recipes_of_the_manual() {
     let words = |text: &str| text.split_whitespace().collect::<String>();
     let clients = [
         include_str!("pools/client.py"),
+        include_str!("applications/client.py"),
         include_str!("pools/client.js"),
         include_str!("pools/Pooled.java"),
     ]

@@ -49,7 +49,7 @@ impl BackupWorker {
         if is_new {
             pgbackrest::change_stanza(&address, settings, StanzaChange::Create, judged()).await?;
             tracing::info!(
-                "backups: {stanza} has a place in {}",
+                "backups: created the stanza {stanza} in {}",
                 backup.repository.place
             );
         }

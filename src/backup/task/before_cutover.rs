@@ -55,7 +55,7 @@ impl BackupWorker {
             if std::mem::take(&mut self.has_move_files) {
                 clear(&settings);
             }
-            return backup;
+            return super::trial::at_once_if_new(backup, self.context.view.get().system_id());
         };
         self.has_move_files = true;
         let file = WorkDirectory::of(&settings.data_dir).move_configuration();

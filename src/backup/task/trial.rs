@@ -3,7 +3,10 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
+use crate::clock;
+use crate::config::Backup;
 use crate::inventory::BackupInfo;
 use crate::options::{Address, WorkDirectory};
 use crate::postgres::needs::Needs;
@@ -11,6 +14,7 @@ use crate::postgres::process::binaries::{self, ToolError};
 use crate::postgres::sql::{SqlError, Target};
 use crate::postgres::{Settings, directory};
 use crate::support::causes::PRINTED;
+use crate::types::SystemId;
 
 use crate::pgbackrest::{self, ProgramError};
 use crate::restore::scratch::{self, RestoredServer};
@@ -188,4 +192,21 @@ async fn read(settings: &Settings) -> Result<(), TrialError> {
         "{tool} failed{PRINTED}{}",
         first.join("; ")
     )))
+}
+
+/// Has a new cluster try its first backup at once, if that is its default.
+pub(super) fn at_once_if_new(backup: Arc<Backup>, data: Option<&SystemId>) -> Arc<Backup> {
+    const WEEK_SECONDS: i64 = 7 * 24 * 3600;
+
+    // The upper half of a system identifier is the time of initdb.
+    let created = data.and_then(|it| i64::try_from(it.as_str().parse::<u64>().ok()? >> 32).ok());
+    match backup.tries_if_new
+        && created.is_some_and(|at| clock::wall().0 / 1000 - at < WEEK_SECONDS)
+    {
+        true => Arc::new(Backup {
+            trial_at_once: true,
+            ..(*backup).clone()
+        }),
+        false => backup,
+    }
 }

@@ -8,6 +8,7 @@ use tokio::process::Command;
 
 use crate::config::env::search_path;
 use crate::postgres::process::binaries::{self, ChildKind};
+use crate::support::remedies;
 
 const NAME: &str = "pgbouncer";
 /// Debian installs PgBouncer here, which is only in root's `PATH`.
@@ -143,7 +144,7 @@ pub(super) fn refused_parameter(line: &str) -> Option<&str> {
 pub(super) fn forward_log_line(line: &str) {
     let (printed, level, text) = parts(line);
     match level {
-        "FATAL" | "ERROR" => tracing::error!("PgBouncer: {text}"),
+        "FATAL" | "ERROR" => tracing::error!("PgBouncer: {}", remedies::added_to(text)),
         // Any client that exits without closing its connection causes one of these: the second if it leaves an answer unread.
         "WARNING"
             if text.ends_with("unexpected eof while reading")
@@ -151,7 +152,7 @@ pub(super) fn forward_log_line(line: &str) {
         {
             tracing::info!("PgBouncer: {text}")
         }
-        "WARNING" => tracing::warn!("PgBouncer: {text}"),
+        "WARNING" => tracing::warn!("PgBouncer: {}", remedies::added_to(text)),
         "LOG" => tracing::info!("PgBouncer: {text}"),
         "DEBUG" | "NOISE" => tracing::debug!("PgBouncer: {text}"),
         _ => tracing::info!("PgBouncer: {printed}"),

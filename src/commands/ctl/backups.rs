@@ -11,6 +11,7 @@ use crate::backup::document::{self, Backups, Range};
 use crate::cluster::Cluster;
 use crate::peers::{Answer, CallError, Client, Members};
 use crate::support::json_text;
+use crate::support::printable::on_terminal;
 use crate::types::MemberName;
 
 use super::calls::leader_first;
@@ -290,9 +291,14 @@ impl Session<'_> {
                 it.what.into(),
             ]
         };
-        let rows: Vec<Vec<Value>> = reported.drops.into_iter().map(row).collect();
-        self.screen
-            .text(&table::render(&columns, &rows, arguments.format, "\t"))?;
+        let rows: Vec<Vec<Value>> = reported.drops.iter().cloned().map(row).collect();
+        self.screen.text(&match arguments.format {
+            Format::Tsv => table::render(&columns, &rows, Format::Tsv, "\t"),
+            _ if rows.is_empty() => {
+                "No commit of that period has dropped or truncated anything\n".to_owned()
+            }
+            _ => reported.drops.iter().map(drop_paragraph).collect(),
+        })?;
         for warning in reported.warnings {
             self.screen.line(&format!("Warning: {warning}"))?;
         }
@@ -393,7 +399,9 @@ impl Session<'_> {
                     "The move's cutover has cancelled the backup: run the command again".to_owned()
                 }
             };
-            return error(reported.trouble.as_ref().unwrap_or(&cancelled));
+            let trouble = reported.trouble.as_ref().unwrap_or(&cancelled);
+            let remedy = crate::backup::remedies::of(trouble).map(|it| format!(". {it}"));
+            return error(format!("{trouble}{}", remedy.unwrap_or_default()));
         };
         let label = made.label.clone();
         if made.damaged {
@@ -471,6 +479,30 @@ async fn get_json<D: DeserializeOwned>(
 fn typed<D: DeserializeOwned>(answer: Value) -> Result<D, Failure> {
     serde_json::from_value(answer)
         .or_else(|why| error(format!("the member gave no usable answer: {why}")))
+}
+
+/// A commit of `backup drops`, in lines that fit a terminal. A table would not, because one commit can remove any number of relations.
+fn drop_paragraph(commit: &document::Drop) -> String {
+    const WIDTH: usize = 80;
+
+    let document::Drop {
+        at,
+        lsn,
+        xid,
+        database,
+        what,
+    } = commit;
+    let (mut text, mut line) = (
+        format!("{at}  position {lsn}  transaction {xid}\n"),
+        "   ".to_owned(),
+    );
+    for word in on_terminal(&format!("in {database}: {what}")).split(' ') {
+        if line.chars().count() + 1 + word.chars().count() > WIDTH {
+            text += &(std::mem::replace(&mut line, "   ".to_owned()) + "\n");
+        }
+        line += &format!(" {word}");
+    }
+    format!("{text}{line}\n")
 }
 
 /// `version` is the major version of a backup from before an upgrade.

@@ -59,7 +59,7 @@ impl Session<'_> {
         let mut found: Vec<(Finding, Vec<&str>)> = Vec::new();
         for (member, facts) in members().zip(&of_members) {
             let findings = match facts {
-                Ok(facts) => of_member(member, facts, has_others),
+                Ok(facts) => of_member(member, facts),
                 Err(why) => vec![findings::unchecked("the member", why)],
             };
             let of_data = member.data_problem.as_deref().map(findings::of_data);
@@ -108,7 +108,12 @@ impl Session<'_> {
         }
         let mut advice: BTreeMap<String, Vec<&str>> = BTreeMap::new();
         for (member, facts) in members().zip(&of_members) {
-            for line in facts.iter().flat_map(findings::advice) {
+            let cost = facts
+                .iter()
+                .filter(|_| has_others)
+                .filter_map(hazards::of_leader_change);
+            let cost = cost.map(|it| findings::as_advice(&it));
+            for line in facts.iter().flat_map(findings::advice).chain(cost) {
                 advice.entry(line).or_default().push(member.name.as_str());
             }
         }
@@ -153,7 +158,7 @@ impl Session<'_> {
                 vec![
                     json!(it.check),
                     json!(names),
-                    json!(it.problem),
+                    json!(it.problem.replace('\n', " ")),
                     json!(it.remedy),
                 ]
             };
@@ -209,11 +214,10 @@ async fn facts_at(peers: &Members, member: &Member, endpoint: &str) -> Result<Fa
     serde_json::from_value(facts).map_err(|error| error.to_string())
 }
 
-fn of_member(member: &Member, facts: &Facts, has_others: bool) -> Vec<Finding> {
+fn of_member(member: &Member, facts: &Facts) -> Vec<Finding> {
     let mut found = findings::of_member(member.api_url.as_deref().unwrap_or_default(), facts);
     found.extend(findings::of_distance(facts));
     found.extend(hazards::of_databases(facts));
-    found.extend(hazards::of_leader_change(facts).filter(|_| has_others));
     found
 }
 

@@ -423,6 +423,7 @@ impl Session<'_> {
             .filter(|editor| !editor.trim().is_empty())
             .cloned();
         let Some(editor) = chosen.or_else(|| self.installed(&["editor", "vi"])) else {
+            self.screen.complain("Without an editor, use -p NAME=VALUE for a parameter of PostgreSQL, -s KEY=VALUE for another setting, or --apply FILE");
             return error("EDITOR environment variable is not set. editor or vi are not available");
         };
         let folder = variables.get("TMPDIR").map_or("/tmp", String::as_str);

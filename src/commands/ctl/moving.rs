@@ -378,7 +378,7 @@ impl Session<'_> {
         let request = |action: &str| json!({"action": action, "max_pause": arguments.max_pause, "all": arguments.all});
         if arguments.check {
             self.request_action(&target, &request("rehearse")).await?;
-            return self.screen.line("Nothing speaks against the cutover");
+            return self.screen.line("The move is ready for its cutover");
         }
         let mut cutover = request("cutover");
         if !arguments.force {

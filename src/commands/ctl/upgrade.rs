@@ -59,9 +59,10 @@ impl Session<'_> {
             return error(format!("{} stays as it is until that is done", target.name));
         }
         if arguments.check {
-            return self
-                .screen
-                .line(&format!("Nothing speaks against PostgreSQL {to}"));
+            return self.screen.line(&format!(
+                "{} can be upgraded to PostgreSQL {to}",
+                target.name
+            ));
         }
         if !arguments.force {
             let question = format!(

@@ -96,7 +96,10 @@ fn summary(nodes: &[StoreNode]) -> String {
     let conclusion = match running.checked_sub(all / 2 + 1) {
         None => "The store has no majority.".to_owned(),
         Some(0) => "The store loses its majority if one of them stops.".to_owned(),
-        Some(spare) => format!("The store keeps its majority without {spare} of them."),
+        Some(spare) => format!(
+            "The store keeps working if {spare} of them fail{}.",
+            if spare == 1 { "s" } else { "" }
+        ),
     };
     format!("Running voters: {running} of {all}. {conclusion}")
 }

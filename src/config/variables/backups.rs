@@ -35,7 +35,7 @@ pub(super) fn add(rows: &mut Rows) {
         .about("Cron schedule for verifying the latest backup with a trial restore on one member. Needs free space of twice the database's size.");
     rows.add("backup.trial_at_once", Boolean)
         .default("false")
-        .about("Run a trial restore without waiting for the schedule whenever no backup has had one, as in a new cluster.");
+        .about("Run a trial restore without waiting for the schedule whenever no backup has had one. In the production mode with a schedule, that is the default for a cluster's first week.");
     rows.add("backup.from", Choice(&["leader", "replica"]))
         .default("leader")
         .about("Which member reads, compresses and uploads a backup. `replica` uses a streaming standby and falls back to the leader.");

@@ -699,7 +699,7 @@ impl Why {
                 .that_is("it is not a synchronous standby and may lack acknowledged commits")
                 .waits_for("a synchronous standby to lead"),
             Why::TooFewVotes { votes, needed, absent } => says(format!(
-                "not healthy enough for leader race: {votes} of {needed} voters are known not to be ahead"
+                "not healthy enough for leader race: {needed} of the synchronous members must confirm that they have no newer WAL than this one, and {votes} did"
             ))
             .waits_for(match absent.iter().map(MemberName::as_str).collect::<Vec<_>>().join(", ").as_str() {
                 "" => "more voters to answer".to_owned(),
@@ -748,7 +748,7 @@ impl Why {
 
             Why::Following { me, leader } => {
                 says(format!("no action. I am ({me}), a secondary, and following a leader ({leader})"))
-                    .that_is(format!("{leader} holds the leader key, and it follows"))
+                    .that_is(format!("it is a standby of {leader}, which holds the leader key"))
             }
             Why::FollowingDifferent { leader, upstream } => says(format!(
                 "following a different leader: {leader} leads; receiving from {upstream}"

@@ -148,7 +148,10 @@ impl JobContext {
                     let _ = tokio::time::timeout(LAST_WORDS_TIMEOUT, tap.follow()).await;
                 }
                 match start_log::reason(tap.as_ref(), &settings.data_dir, began) {
-                    Some(reason) => bail!("PostgreSQL ended while starting: {reason}"),
+                    Some(reason) => bail!(
+                        "PostgreSQL ended while starting: {}",
+                        crate::support::remedies::added_to(&reason)
+                    ),
                     None => bail!(
                         "PostgreSQL ended while starting; its reason is in its log output above"
                     ),

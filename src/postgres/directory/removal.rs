@@ -75,7 +75,12 @@ pub fn remove(path: &Path, why: Removal) -> Result<(), FileError> {
 /// Removes the data directory and its files in the linked WAL directory and tablespaces, but no other cluster's files there. A mount point is only
 /// emptied. So is the target of a link, because the next data belongs on the same volume.
 fn remove_with_linked_parts(data_dir: &Path, why: Removal) -> Result<(), FileError> {
-    tracing::info!(directory = %data_dir.display(), ?why, "Removing data directory");
+    let reason = match why {
+        Removal::Reinitialise => "the member is reinitialized",
+        Removal::Configured => "a remove_data_directory_* setting allows it",
+        _ => "it holds no finished bootstrap or clone",
+    };
+    tracing::info!(directory = %data_dir.display(), reason, "Removing data directory");
     let target = super::behind_link(data_dir);
     let keeps_link = target != data_dir;
     // An agent that was killed while it set the data aside has left the link without its target.

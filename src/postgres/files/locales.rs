@@ -8,6 +8,10 @@ use crate::Settings;
 use crate::files::write::ManagedFiles;
 use crate::process::binaries::{self, ChildKind};
 
+/// How to get a locale for a new cluster.
+pub(crate) const REMEDY: &str = "Add it with localedef, in a derived image if need be, or use ICU, which has every language: \
+    --locale-provider=icu --icu-locale=… (docs/postgres-image.md#add-a-locale)";
+
 /// The first setting whose locale this system lacks, with that locale. Returns `None` if there is none, or if the locales cannot be listed.
 pub async fn missing(settings: &Settings) -> Option<(String, String)> {
     let files = ManagedFiles::of(settings);

@@ -402,6 +402,10 @@ fn classify(answer: &Answer) -> AttemptOutcome {
         // No leader yet.
         (_, Some(301)) => AttemptOutcome::NotApplied(answer.text()),
         (500.., _) => AttemptOutcome::Ambiguous(answer.text()),
+        (404, None) => AttemptOutcome::Rejected(format!(
+            "404: {}; etcd serves its v2 API only up to 3.5, with --enable-v2. Use the section etcd3 (PATRONI_ETCD3_HOSTS), unless the cluster's keys are in v2",
+            answer.text().trim_end()
+        )),
         (status, _) => AttemptOutcome::Rejected(format!("{status}: {}", answer.text())),
     }
 }

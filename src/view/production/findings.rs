@@ -10,6 +10,7 @@ use crate::backup::remedies;
 use crate::cluster::{Cluster, CrossSite};
 use crate::config::dynamic::{Dynamic, SynchronousMode};
 use crate::stores::voters::StoreNode;
+use crate::support::remedies::MD5_PASSWORD;
 
 const MEGABYTE: u64 = 1 << 20;
 /// The smallest `/dev/shm` that passes. Docker's default is 64 MB, which parallel queries exhaust.
@@ -124,6 +125,15 @@ pub fn advice(facts: &Facts) -> Vec<String> {
         lines.push(format!(
             "{FULL_PAGE_WRITES} is off, which is safe only on a file system that never tears a page, such as ZFS, and rules pg_rewind out. \
              Otherwise run `patronictl edit-config -p {FULL_PAGE_WRITES}=on`"
+        ));
+    }
+    if let Ok(server) = &facts.server
+        && !server.md5_roles.is_empty()
+        && (server.asks_for_scram || facts.ports.pooler.is_some())
+    {
+        let roles = server.md5_roles.join(", ");
+        lines.push(format!(
+            "these roles have an MD5 password: {roles}. {MD5_PASSWORD}"
         ));
     }
     let bypassed = facts
@@ -433,7 +443,10 @@ pub fn of_backups(report: Option<&Backups>) -> Vec<Finding> {
         found.push(finding(
             "restore",
             NO_TRIAL,
-            "Wait for the first trial, which needs PATRONI_BACKUP_TRIAL_SCHEDULE. With PATRONI_BACKUP_TRIAL_AT_ONCE=true, it follows the first backup.",
+            match report.has_trials {
+                true => "Wait for the first trial. In a new production cluster, or with PATRONI_BACKUP_TRIAL_AT_ONCE=true, it follows the first backup.",
+                false => "Set PATRONI_BACKUP_TRIAL_SCHEDULE on every member. With PATRONI_BACKUP_TRIAL_AT_ONCE=true, the first trial does not wait for it.",
+            },
         ));
     } else if let Some(why) = report.trial.as_ref().and_then(|it| it.failed.as_ref()) {
         found.push(finding(
@@ -496,6 +509,8 @@ mod tests {
                 unsafe_settings: Default::default(),
                 unlogged: None,
                 broken_databases: None,
+                md5_roles: Vec::new(),
+                asks_for_scram: false,
             };
             let mut facts = Facts {
                 build: None,

@@ -94,9 +94,13 @@ def migrate(string: str) -> None:
     from django.core.management import call_command
 
     applications = ["django.contrib.contenttypes", "django.contrib.auth"]
-    settings.configure(DATABASES={"default": dj_database_url.parse(string)}, INSTALLED_APPS=applications)
+    DATABASES = {"default": dj_database_url.parse(string)}
+    if ":6432" in string:
+        DATABASES["default"]["DISABLE_SERVER_SIDE_CURSORS"] = True
+    settings.configure(DATABASES=DATABASES, INSTALLED_APPS=applications)
     django.setup()
     call_command("migrate")
+    assert list(django.apps.apps.get_model("auth.Permission").objects.iterator(chunk_size=2))
 
 
 def main(driver: str, label: str, *strings: str) -> None:

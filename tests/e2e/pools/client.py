@@ -2,8 +2,14 @@
 
 import sys
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
+import dj_database_url
+from django import db
+from django.conf import settings
+from django.db.transaction import atomic
 from psycopg import Connection
 from psycopg_pool import ConnectionPool
 from sqlalchemy import create_engine, text
@@ -28,7 +34,20 @@ def with_sqlalchemy(url: str) -> tuple[Any, Any]:
     return engine.begin, text(INSERT)
 
 
-transaction, statement = {"psycopg": with_psycopg, "sqlalchemy": with_sqlalchemy}[sys.argv[1]](sys.argv[2])
+def with_django(url: str) -> tuple[Any, Any]:
+    DATABASES = {"default": dj_database_url.parse(url) | {"CONN_MAX_AGE": 60, "CONN_HEALTH_CHECKS": True}}
+    settings.configure(DATABASES=DATABASES)
+
+    @contextmanager
+    def request() -> Iterator[Any]:
+        db.close_old_connections()
+        with atomic(), db.connection.cursor() as cursor:
+            yield cursor
+
+    return request, INSERT
+
+
+transaction, statement = {"psycopg": with_psycopg, "sqlalchemy": with_sqlalchemy, "django": with_django}[sys.argv[1]](sys.argv[2])
 while True:
     with transaction() as connection:
         connection.execute(statement)

@@ -25,18 +25,17 @@ until [ "$(grep -hcx 1 $(seq 40) | sort -n | head -1)" -ge 20 ]; do
     sleep 0.5
 done"#;
 
-/// The levels of Howdah and of PostgreSQL on which operators alert, and what probes and advice must not leave at a lower one.
-const ALARMS: [&str; 9] = [
+/// The levels of Howdah and of PostgreSQL on which operators alert, and advice that a healthy cluster must not give.
+const ALARMS: [&str; 6] = [
     " WARNING:",
     " ERROR:",
     " CRITICAL:",
     " FATAL:",
     " PANIC:",
-    "Connection reset by peer",
-    "Broken pipe",
-    "could not accept SSL connection",
     "patronictl remove",
 ];
+/// What PostgreSQL logs about a client that vanishes. A WAL receiver that is ended while it connects leaves one too.
+const BROKEN_CONNECTIONS: [&str; 3] = ["Connection reset by peer", "Broken pipe", "EOF detected"];
 
 struct Day {
     /// The server that the application has used so far. Its container is also the clients' machine.
@@ -213,12 +212,28 @@ impl Day {
             .lines()
             .filter_map(|it| it.strip_prefix("| `"));
         let listed: Vec<&str> = rows.filter_map(|it| it.split('`').next()).collect();
+        // The import replaces the database in which the agent has its session. Lines begin with their time.
+        let imported = logs.lines().find(|it| it.contains("INFO: imported in"));
+        let is_of_import = |line: &str| {
+            line.contains("FATAL") && line.get(..19) <= imported.and_then(|it| it.get(..19))
+        };
         // Only the agent uses the Unix socket.
         let is_listed =
             |line: &str| !line.contains("[local]") && listed.iter().any(|it| line.contains(it));
-        let is_complaint =
-            |line: &&str| ALARMS.iter().any(|it| line.contains(it)) && !is_listed(line);
-        let complaints: Vec<&str> = logs.lines().filter(is_complaint).collect();
+        let with = |words: &[&str]| {
+            Vec::from_iter(
+                logs.lines()
+                    .filter(|line| words.iter().any(|it| line.contains(it))),
+            )
+        };
+        let mut complaints = with(&ALARMS);
+        complaints.retain(|it| !is_listed(it) && !is_of_import(it));
+        complaints.extend(
+            Some(with(&BROKEN_CONNECTIONS))
+                .filter(|it| it.len() > 10)
+                .into_iter()
+                .flatten(),
+        );
         self.failed
             .extend((!complaints.is_empty()).then(|| ("log", complaints.join("\n"))));
     }

@@ -168,6 +168,10 @@ impl JobContext {
         let closed = provision::PrivateServer::prepare(self.settings())?;
         let mut layout = self.layout_for_this_data(&StartAs::Primary, None);
         layout.arguments.extend(closed.arguments.iter().cloned());
+        // No stanza is known yet, so the stop would wait for an archiver that fails. No backup needs this WAL.
+        if self.plan.backup.is_some() {
+            layout.arguments.push("--archive_mode=off".to_owned());
+        }
         layout.output = Output::StandardOutput;
         self.launch(&layout, self.first_start_limit()).await?;
         let bootstrap = &self.plan.bootstrap;

@@ -192,6 +192,7 @@ impl Connection for RestConnection {
 #[cfg(test)]
 mod tests {
     use howdah_member::agent::leadership::leader_monitor::{LeaderMonitor, MonitoredLeader};
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::TcpListener;
     use tokio::task::LocalSet;
 

@@ -22,7 +22,7 @@ use crate::process::pidfile::{self, Found};
 use crate::process::{self, DirectoryId, Process};
 
 /// The suffix of the lock file beside the data directory.
-const SUFFIX: &str = ".lock";
+pub(super) const SUFFIX: &str = ".lock";
 
 /// The lock on this node's data directory; the loop and its jobs share it.
 ///

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use super::{incomplete, name_of};
+use super::{incomplete, lock, name_of, with_suffix};
 
 /// The name of the default data directory in the volume.
 const DATA: &str = "data";
@@ -45,7 +45,7 @@ fn shifted(data_dir: &Path, volume: &Path) -> Vec<PathBuf> {
         let majors = children(volume).into_iter().filter(is_major);
         places.extend(
             majors
-                .map(|it| it.join("docker"))
+                .flat_map(|it| [it.join("docker"), it.join(DATA), it])
                 .chain([volume.join(DATA)]),
         );
     }
@@ -60,35 +60,49 @@ pub fn check(data_dir: &Path, volume: &Path) -> anyhow::Result<()> {
     if data_dir.join("PG_VERSION").exists() || incomplete(data_dir).is_some() {
         return Ok(());
     }
-    let above = data_dir.ancestors().skip(1).take(2).map(Path::to_owned);
+    // A member that has run inside another cluster goes on there, also when it must copy its data again.
+    let has_run_here = with_suffix(data_dir, lock::SUFFIX).exists();
+    let levels = if has_run_here { 0 } else { 2 };
+    let above = data_dir
+        .ancestors()
+        .skip(1)
+        .take(levels)
+        .map(Path::to_owned);
     let below =
         (children(data_dir).into_iter()).flat_map(|it| [vec![it.clone()], children(&it)].concat());
-    let mut places = above.chain(below).chain(shifted(data_dir, volume));
+    let beside = shifted(data_dir, volume).into_iter();
+    let beside = beside.filter(|it| !data_dir.starts_with(it));
+    let mut places = above.chain(below).chain(beside);
     let Some(found) = places.find(|it| is_cluster(it)) else {
         return Ok(());
     };
-    let data = volume.join(DATA);
-    let mount = match found.starts_with(&data) && found != data {
-        true => Some((data.display(), volume.display())),
-        false
-            if data_dir
-                .strip_prefix(&data)
-                .is_ok_and(|rest| found == volume.join(rest)) =>
-        {
-            Some((volume.display(), data.display()))
-        }
-        false => None,
-    };
-    let mount = mount.map(|(from, to)| {
-        format!("If the volume's mount point has changed to {from}, mount it at {to} again. ")
-    });
     anyhow::bail!(
-        "the data directory {} has no database, but {} has one, which a new one would hide. {}To use it where it is, set PGDATA={1} or \
-         postgresql.data_dir. For a new database, use an empty volume",
+        "the data directory {} has no database, but {} has one, which a new one would hide. {}. For a new database, use an empty volume",
         data_dir.display(),
         found.display(),
-        mount.unwrap_or_default()
+        remedy(data_dir, &found, volume)
     )
+}
+
+/// How to use the cluster in `found`.
+fn remedy(data_dir: &Path, found: &Path, volume: &Path) -> String {
+    let data = volume.join(DATA);
+    // The volume's top also holds the home directory and the files beside the data directory, so it cannot be the data directory.
+    if found == volume {
+        let data = data.display();
+        return format!("Change that volume's mount point to {data}, with PGDATA={data}");
+    }
+    let in_place = format!(
+        "To use it where it is, set PGDATA={} or postgresql.data_dir",
+        found.display()
+    );
+    let is_one_up = (data_dir.strip_prefix(&data)).is_ok_and(|rest| found == volume.join(rest));
+    let (from, to) = match found.starts_with(&data) && found != data {
+        true => (data.display(), volume.display()),
+        false if is_one_up => (volume.display(), data.display()),
+        false => return in_place,
+    };
+    format!("If the volume's mount point has changed to {from}, mount it at {to} again. {in_place}")
 }
 
 #[cfg(test)]
@@ -110,19 +124,32 @@ mod tests {
     #[test]
     fn data_under_another_mount_point_is_named() {
         for (data_dir, cluster, remedy) in [
-            ("data", "", "mount it at V/data again"),
+            ("data", "", "mount point to V/data, with PGDATA=V/data"),
             ("data", "data/data", "mount it at V again"),
             ("data", "data/18/docker", "mount it at V again"),
             ("data/pgdata", "pgdata", "mount it at V/data again"),
             ("data/pgdata", "data/data/pgdata", "mount it at V again"),
             ("data/pgdata", "data", "PGDATA=V/data "),
-            ("18/docker", "", "PGDATA=V "),
+            ("18/docker", "", "mount point to V/data, with PGDATA=V/data"),
+            ("18/docker", "17/data", "PGDATA=V/17/data "),
+            ("data", "17", "PGDATA=V/17 "),
             ("18/docker", "data", "PGDATA=V/data "),
             ("data", "18/docker", "PGDATA=V/18/docker "),
         ] {
             let said = refusal(data_dir, &[cluster]).unwrap();
             assert!(said.contains(remedy), "{data_dir}, {cluster}: {said}");
         }
+    }
+
+    #[test]
+    fn a_member_that_ran_inside_another_cluster_may_copy_its_data_again() {
+        let volume = tempfile::tempdir().unwrap();
+        let (volume, data_dir) = (volume.path(), volume.path().join(DATA));
+        fs::create_dir(volume.join("global")).unwrap();
+        fs::write(volume.join("PG_VERSION"), "18\n").unwrap();
+        assert!(check(&data_dir, volume).is_err());
+        fs::write(volume.join("data.lock"), "").unwrap();
+        check(&data_dir, volume).unwrap();
     }
 
     #[test]

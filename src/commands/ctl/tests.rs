@@ -871,12 +871,8 @@ async fn the_options_of_every_command() {
     let store = FixedStore::new(plain());
     let main = run_with(&store, "--help", "").await;
     let mut all = main.out.clone();
-    let commands = main.out.lines().skip_while(|line| *line != "Commands:");
-    for line in commands.skip(1).take_while(|line| line.starts_with("  ")) {
-        let command = line.split_whitespace().next().unwrap();
-        if command == "help" {
-            continue;
-        }
+    for command in super::help::program().get_subcommands() {
+        let command = command.get_name();
         let help = run_with(&store, &format!("{command} --help"), "").await;
         assert_eq!(help.code, 0, "{command}");
         all.push_str(&format!("\n===== {command}\n{}", help.out));

@@ -215,3 +215,21 @@ fn a_parameter_is_taken_back_only_if_postgresql_never_started_with_it() {
         "{shown}"
     );
 }
+
+#[test]
+fn a_parameter_stays_if_the_start_failed_for_another_reason() {
+    let (mut cluster, [leader, one, _]) = start();
+    let own = cluster.nodes[one].data().join("postgresql.auto.conf");
+    let sound = fs::read_to_string(&own).unwrap();
+    fs::write(&own, "unix_socket_group = 'no-such-group'\n").unwrap();
+    restart_with(&mut cluster.nodes[one], &[(WORK_MEM, "8MB")]);
+    cluster.nodes[one].await_log("\"no-such-group\" does not exist");
+
+    assert!(cluster.nodes[one].stop().success());
+    fs::write(&own, sound).unwrap();
+    (cluster.nodes[one].environment).remove(&format!("PATRONI_{WORK_MEM}"));
+    cluster.nodes[one].start();
+    await_rows(&cluster, &ALL, "0");
+    let shown = ctl(&cluster.nodes[leader], &["show-config"]).unwrap();
+    assert!(shown.contains("work_mem: 8MB"), "{shown}");
+}

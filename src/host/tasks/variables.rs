@@ -22,7 +22,7 @@ use crate::postgres::sql::Target;
 use crate::postgres::{Settings, application};
 use crate::stores::{Document, Expect, Freshness, Refusal, Store, Write};
 use crate::types::PgState;
-use crate::view::node::NodeView;
+use crate::view::node::{NodeView, ViewReceiver};
 
 use crate::support::threads::spawn_blocking_with;
 use record::Record;
@@ -103,9 +103,9 @@ impl Variables {
     }
 
     async fn apply_settings(&mut self) -> anyhow::Result<()> {
-        let has_work = !self.changed.is_empty() || self.withdrawn().next().is_some();
+        let has_work = !self.changed.is_empty();
         if has_work {
-            self.done.untried = self.write(&self.changed).await?;
+            self.done.untried = self.write(&self.changed, &[]).await?;
         }
         self.done.settings.clone_from(&self.current.settings);
         // PostgreSQL may fail to start with the new value, and the rollback must count as a change.
@@ -116,24 +116,39 @@ impl Variables {
         Ok(())
     }
 
-    /// The parameters that PostgreSQL has never started with, and whose variables are gone.
-    fn withdrawn(&self) -> impl Iterator<Item = &Untried> {
-        (self.done.untried.iter()).filter(|it| it.is_withdrawn(&self.current.settings))
+    /// Takes back the parameters whose variables are gone, if PostgreSQL again fails to start with them, and returns them. The earlier failure alone
+    /// proves nothing, because it may have had another cause.
+    async fn take_back(&mut self, view: &mut ViewReceiver) -> Vec<Untried> {
+        let mut withdrawn = self.done.untried.clone();
+        withdrawn.retain(|it| it.is_withdrawn(&self.current.settings));
+        let runs = |it: &NodeView| it.state == PgState::Running;
+        let is_tried = |it: &Arc<NodeView>| runs(it) || it.last_failure.is_some();
+        if withdrawn.is_empty() || !view.wait_for(is_tried).await.is_ok_and(|it| !runs(&it)) {
+            return Vec::new();
+        }
+        self.done.untried =
+            until_done("variables", async || self.write(&[], &withdrawn).await).await;
+        self.save().await;
+        withdrawn
     }
 
     /// Returns the parameters that are untried afterwards.
-    async fn write(&self, changed: &[changes::Setting]) -> anyhow::Result<Vec<Untried>> {
+    async fn write(
+        &self,
+        changed: &[changes::Setting],
+        withdrawn: &[Untried],
+    ) -> anyhow::Result<Vec<Untried>> {
         for _ in 0..MAX_CONFLICTS {
             let cluster = self.store.load(Freshness::Latest).await?;
             let stored = cluster
                 .config
                 .context("the store has no dynamic configuration")?;
             let mut data = stored.data.clone();
-            let mut lines: Vec<String> = (self.withdrawn())
+            let mut lines: Vec<String> = (withdrawn.iter())
                 .filter_map(|it| it.take_back(&mut data))
                 .collect();
             let mut untried = self.done.untried.clone();
-            untried.retain(|it| !it.is_withdrawn(&self.current.settings));
+            untried.retain(|it| !withdrawn.contains(it));
             for setting in changed {
                 Untried::note(&mut untried, setting, &data);
                 lines.extend(setting.apply(&mut data));
@@ -255,11 +270,9 @@ impl Variables {
         }) else {
             return;
         };
-        let (changed, withdrawn) = (
-            self.changed.clone(),
-            Vec::from_iter(self.withdrawn().cloned()),
-        );
+        let changed = self.changed.clone();
         until_done("variables", async || self.apply_settings().await).await;
+        let withdrawn = self.take_back(&mut view).await;
         if let Some(cluster) = &mut first {
             for untried in withdrawn {
                 untried.take_back(&mut cluster.data);

@@ -4,6 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use super::{incomplete, lock, name_of, with_suffix};
+use crate::config::env;
 
 /// The name of the default data directory in the volume.
 const DATA: &str = "data";
@@ -36,18 +37,12 @@ fn shifted(data_dir: &Path, volume: &Path) -> Vec<PathBuf> {
     let mut places = Vec::from_iter(up);
     places.push(volume.join(DATA).join(below));
     // The image `postgres` has had both layouts, so neither is a neighbour's choice.
-    if below == Path::new(DATA)
-        || crate::config::env::is_official_data_dir(
-            &Path::new(crate::config::env::VOLUME).join(below),
-        )
-    {
-        let is_major = |it: &PathBuf| name_of(it).parse::<u32>().is_ok();
+    if below == Path::new(DATA) {
+        let is_major = |it: &PathBuf| name_of(it).parse::<u8>().is_ok();
         let majors = children(volume).into_iter().filter(is_major);
-        places.extend(
-            majors
-                .flat_map(|it| [it.join("docker"), it.join(DATA), it])
-                .chain([volume.join(DATA)]),
-        );
+        places.extend(majors.flat_map(|it| [it.join("docker"), it.join(DATA), it]));
+    } else if env::is_official_data_dir(&Path::new(env::VOLUME).join(below)) {
+        places.push(volume.join(DATA));
     }
     places
 }
@@ -60,24 +55,19 @@ pub fn check(data_dir: &Path, volume: &Path) -> anyhow::Result<()> {
     if data_dir.join("PG_VERSION").exists() || incomplete(data_dir).is_some() {
         return Ok(());
     }
-    // A member that has run inside another cluster goes on there, also when it must copy its data again.
-    let has_run_here = with_suffix(data_dir, lock::SUFFIX).exists();
-    let levels = if has_run_here { 0 } else { 2 };
-    let above = data_dir
-        .ancestors()
-        .skip(1)
-        .take(levels)
-        .map(Path::to_owned);
+    let above = data_dir.ancestors().skip(1).take(2).map(Path::to_owned);
     let below =
         (children(data_dir).into_iter()).flat_map(|it| [vec![it.clone()], children(&it)].concat());
     let beside = shifted(data_dir, volume).into_iter();
     let beside = beside.filter(|it| !data_dir.starts_with(it));
-    let mut places = above.chain(below).chain(beside);
+    // A member that has run inside or beside another cluster goes on there, also when it must copy its data again.
+    let has_run_here = with_suffix(data_dir, lock::SUFFIX).exists();
+    let mut places = below.chain(above.chain(beside).filter(|_| !has_run_here));
     let Some(found) = places.find(|it| is_cluster(it)) else {
         return Ok(());
     };
     anyhow::bail!(
-        "the data directory {} has no database, but {} has one, which a new one would hide. {}. For a new database, use an empty volume",
+        "the data directory {} has no database, but {} has one, which a new one would hide. {}. For a new database, use an empty volume or another PGDATA",
         data_dir.display(),
         found.display(),
         remedy(data_dir, &found, volume)
@@ -102,7 +92,9 @@ fn remedy(data_dir: &Path, found: &Path, volume: &Path) -> String {
         false if is_one_up => (volume.display(), data.display()),
         false => return in_place,
     };
-    format!("If the volume's mount point has changed to {from}, mount it at {to} again. {in_place}")
+    format!(
+        "{in_place}. If the volume's mount point has changed to {from}, mount it at {to} again instead"
+    )
 }
 
 #[cfg(test)]
@@ -131,7 +123,7 @@ mod tests {
             ("data/pgdata", "data/data/pgdata", "mount it at V again"),
             ("data/pgdata", "data", "PGDATA=V/data "),
             ("18/docker", "", "mount point to V/data, with PGDATA=V/data"),
-            ("18/docker", "17/data", "PGDATA=V/17/data "),
+            ("data", "17/data", "PGDATA=V/17/data "),
             ("data", "17", "PGDATA=V/17 "),
             ("18/docker", "data", "PGDATA=V/data "),
             ("data", "18/docker", "PGDATA=V/18/docker "),
@@ -142,20 +134,24 @@ mod tests {
     }
 
     #[test]
-    fn a_member_that_ran_inside_another_cluster_may_copy_its_data_again() {
-        let volume = tempfile::tempdir().unwrap();
-        let (volume, data_dir) = (volume.path(), volume.path().join(DATA));
-        fs::create_dir(volume.join("global")).unwrap();
-        fs::write(volume.join("PG_VERSION"), "18\n").unwrap();
-        assert!(check(&data_dir, volume).is_err());
-        fs::write(volume.join("data.lock"), "").unwrap();
-        check(&data_dir, volume).unwrap();
+    fn a_member_that_ran_near_another_cluster_may_copy_its_data_again() {
+        for other in ["", "16/data"] {
+            let volume = tempfile::tempdir().unwrap();
+            let (volume, data_dir) = (volume.path(), volume.path().join(DATA));
+            fs::create_dir_all(volume.join(other).join("global")).unwrap();
+            fs::write(volume.join(other).join("PG_VERSION"), "16\n").unwrap();
+            assert!(check(&data_dir, volume).is_err(), "{other}");
+            fs::write(volume.join("data.lock"), "").unwrap();
+            check(&data_dir, volume).unwrap();
+        }
     }
 
     #[test]
     fn neighbours_old_copies_and_a_cluster_that_runs_this_way_are_no_obstacle() {
         for (data_dir, clusters) in [
             ("data", &["data.failed", "data.before-restore", "other"][..]),
+            ("data", &["20270104"]),
+            ("18/docker", &["17/docker", "17/data"]),
             ("other", &["data", "18/docker"]),
             ("data/other", &["data/pgdata"]),
             ("data", &["", "data"]),

@@ -240,9 +240,9 @@ fn go_live<'a>(lab: &'a Lab, switch: &'a Switch) -> (Vec<Host<'a>>, Client<'a>) 
         );
     }
 
-    wait_until("only the trial restore is missing", PATIENCE, || {
-        let check = hosts[0].try_run(&step("Check the cluster")[0]).unwrap_err();
-        check.contains("no restore has been tried") && check.contains(" 1 finding ")
+    wait_until("the first backup has passed its trial", PATIENCE, || {
+        let check = hosts[0].try_run(&step("Check the cluster")[0]);
+        check.is_ok_and(|it| it.contains("passes every check"))
     });
     (hosts, client)
 }

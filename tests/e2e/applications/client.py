@@ -95,7 +95,7 @@ def migrate(string: str) -> None:
 
     applications = ["django.contrib.contenttypes", "django.contrib.auth"]
     DATABASES = {"default": dj_database_url.parse(string)}
-    if ":6432" in string:
+    if "6432" in string:
         DATABASES["default"]["DISABLE_SERVER_SIDE_CURSORS"] = True
     settings.configure(DATABASES=DATABASES, INSTALLED_APPS=applications)
     django.setup()

@@ -331,7 +331,7 @@ fn answer_to(api: &Api, taken: Option<RequestOutcome>) -> Response<Body> {
             503,
             "Only the leader takes backups, and only while its PostgreSQL accepts writes. A move allows no restore before its cutover, and a physical one no backup",
         ),
-        Some(RequestOutcome::Trouble(trouble)) => api.text(500, &trouble),
+        Some(RequestOutcome::Trouble(trouble)) => api.text(500, &crate::backup::remedies::added_to(&trouble)),
         None => api.text(503, "The repository did not answer in time"),
     }
 }

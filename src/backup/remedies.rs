@@ -1,6 +1,6 @@
 //! What to do about pgBackRest's common errors, in terms of Howdah's settings.
 
-use crate::support::remedies::{Table, find};
+use crate::support::remedies::{Table, find, joined};
 
 const REMEDIES: &Table = &[
     (
@@ -75,6 +75,12 @@ const REMEDIES: &Table = &[
 #[must_use]
 pub fn of(error: &str) -> Option<&'static str> {
     find(REMEDIES, error)
+}
+
+/// The error, followed by its remedy if one is known.
+#[must_use]
+pub fn added_to(error: &str) -> String {
+    joined(error, of(error))
 }
 
 #[cfg(test)]

@@ -306,8 +306,7 @@ impl BackupWorker {
             return left.map_or(longest, |left| longest.min(Duration::from_millis(left)));
         };
         if self.logged.is_new_line(&trouble) {
-            let remedy = crate::remedies::of(&trouble).map(|it| format!(". {it}"));
-            tracing::error!("backups: {trouble}{}", remedy.unwrap_or_default());
+            tracing::error!("backups: {}", crate::remedies::added_to(&trouble));
         }
         self.failed = self.failed.saturating_add(1);
         RETRY_DELAYS.after(self.failed - 1)

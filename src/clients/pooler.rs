@@ -194,7 +194,8 @@ fn announce(title: &str, settings: &Settings, instance: &Instance) {
     );
     if settings.shares_sessions() {
         tracing::info!(
-            "through the pooler, session state does not outlive a transaction: SET, temporary tables, advisory locks and LISTEN do not persist"
+            "through the pooler, session state does not outlive a transaction: SET, temporary tables, advisory locks and LISTEN do not persist, \
+             nor does SQL's PREPARE. For those, use the router's port or PostgreSQL's, or `ALTER ROLE … SET` for a setting"
         );
     }
 }

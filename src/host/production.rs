@@ -11,6 +11,7 @@ use crate::view::production::Facts;
 use crate::view::production::clients::FailedLogin;
 
 use super::{Agent, Host};
+use crate::support::causes;
 use crate::support::threads::spawn_blocking_with;
 
 impl Host {
@@ -48,6 +49,7 @@ impl Host {
         let has_primary = self.dynamic.standby_cluster.is_none();
         let is_applying =
             self.instance.is_unsettled() || self.instance.pending_restart_refresh_at().is_some();
+        let failure = (self.view.borrow().last_failure.as_ref()).map(ToString::to_string);
         async move {
             let asking = async {
                 // A default in the dynamic configuration would override what the user has written there.
@@ -64,7 +66,7 @@ impl Host {
                 try_ports(&config, &settings, role).await
             };
             let (server, failed_login) = tokio::join!(asking, trying);
-            let server = server.map_err(|error| format!("{error:#}"));
+            let server = server.map_err(|error| failure.unwrap_or_else(|| causes::line(&error)));
             let mark = spawn_blocking_with(&settings.data_dir, |it| Ok(Release::of_data(it))).await;
             // This file system is in memory, so the call cannot hang. One without a limit reports no blocks.
             let mount = rustix::fs::statvfs("/dev/shm").ok();

@@ -87,24 +87,26 @@ pub enum ScriptError {
 }
 
 const READABLE: &str = "the member's user, which is 999 in the image, must be able to read the scripts and their folder (chmod -R a+rX)";
-/// psql's exit status if it cannot connect.
-const NO_CONNECTION: i32 = 2;
+/// How a shell script makes a client connect over TCP.
+const TCP_WORDS: [&str; 5] = [" -h ", "--host", "PGHOST", "localhost", "127.0.0.1"];
 
 /// The usual mistakes that could explain a failure, each after a full stop.
-fn likely_causes(scripts: &[&PathBuf], status: ExitStatus) -> String {
+fn likely_causes(scripts: &[&PathBuf]) -> String {
     let mut causes = String::new();
     for path in scripts {
         let (name, mut start) = (name_of(path), Vec::new());
-        match fs::File::open(path).and_then(|it| it.take(4096).read_to_end(&mut start)) {
-            Err(_) => causes += &format!(". {name} cannot be read: {READABLE}"),
-            Ok(_) if name.ends_with(".sh") && start.windows(2).any(|it| it == b"\r\n") => {
-                causes += &format!(". {name} has Windows line endings (CRLF): save it with LF");
-            }
-            Ok(_) => {}
+        let read = fs::File::open(path).and_then(|it| it.take(1 << 16).read_to_end(&mut start));
+        let text = String::from_utf8_lossy(&start);
+        let has = |word: &str| name.ends_with(".sh") && text.contains(word);
+        if read.is_err() {
+            causes += &format!(". {name} cannot be read: {READABLE}");
+        } else if has("\r\n") {
+            causes += &format!(". {name} has Windows line endings (CRLF): save it with LF");
+        } else if TCP_WORDS.into_iter().any(has) {
+            causes += &format!(
+                ". If {name} could not connect, leave the host (-h) out: PostgreSQL listens only on its Unix socket while the scripts run"
+            );
         }
-    }
-    if status.code() == Some(NO_CONNECTION) {
-        causes += ". If psql could not connect, leave its -h out: PostgreSQL listens only on its Unix socket while the scripts run";
     }
     causes
 }
@@ -181,7 +183,7 @@ pub async fn run(
     kill_guard.disarm();
     match status.success() {
         true => Ok(()),
-        false => Err(ScriptError::Failed(status, likely_causes(&scripts, status))),
+        false => Err(ScriptError::Failed(status, likely_causes(&scripts))),
     }
 }
 
@@ -229,20 +231,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_shell_script_with_windows_line_endings_is_blamed() {
+    fn only_a_shell_script_with_windows_line_endings_or_a_host_is_blamed() {
         let root = tempfile::tempdir().unwrap();
         let scripts = [
             ("a.sh", "true\n"),
             ("b.sh", "true\r\n"),
-            ("c.sql", "SELECT;\r\n"),
+            ("c.sql", "SELECT 'localhost';\r\n"),
+            ("d.sh", "createdb -h db shop\n"),
         ]
         .map(|(name, text)| {
             fs::write(root.path().join(name), text).unwrap();
             root.path().join(name)
         });
         assert_eq!(
-            likely_causes(&scripts.each_ref(), ExitStatus::default()),
-            ". b.sh has Windows line endings (CRLF): save it with LF"
+            likely_causes(&scripts.each_ref()),
+            ". b.sh has Windows line endings (CRLF): save it with LF. If d.sh could not connect, leave the host (-h) out: PostgreSQL listens only \
+             on its Unix socket while the scripts run"
         );
     }
 

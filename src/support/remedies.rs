@@ -27,6 +27,10 @@ const REMEDIES: &Table = &[
         "To let a role read the console's statistics, set PATRONI_POOLER_PARAMETERS={stats_users: NAME}. For commands, use the console's socket",
     ),
     (
+        &["pooler error: no such user"],
+        "Check that the role exists, and has LOGIN and a password that has not expired",
+    ),
+    (
         &["pooler error: query_wait_timeout"],
         "If a primary was serving, the pool was full. Look for long or idle transactions in pg_stat_activity, or raise PATRONI_POOLER_SIZE",
     ),
@@ -46,8 +50,13 @@ pub fn find(table: &Table, error: &str) -> Option<&'static str> {
 /// The error, followed by its remedy if one is known.
 #[must_use]
 pub fn added_to(error: &str) -> String {
-    match find(REMEDIES, error) {
-        Some(remedy) => format!("{}. {remedy}", error.trim_end()),
+    joined(error, find(REMEDIES, error))
+}
+
+#[must_use]
+pub fn joined(error: &str, remedy: Option<&str>) -> String {
+    match remedy {
+        Some(remedy) => format!("{}. {remedy}", error.trim_end().trim_end_matches('.')),
         None => error.to_owned(),
     }
 }

@@ -8,6 +8,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use crate::backup::document::{self, Backups, Range};
+use crate::backup::remedies;
 use crate::cluster::Cluster;
 use crate::peers::{Answer, CallError, Client, Members};
 use crate::support::json_text;
@@ -400,8 +401,7 @@ impl Session<'_> {
                 }
             };
             let trouble = reported.trouble.as_ref().unwrap_or(&cancelled);
-            let remedy = crate::backup::remedies::of(trouble).map(|it| format!(". {it}"));
-            return error(format!("{trouble}{}", remedy.unwrap_or_default()));
+            return error(remedies::added_to(trouble));
         };
         let label = made.label.clone();
         if made.damaged {

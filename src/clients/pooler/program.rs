@@ -50,7 +50,8 @@ pub(super) async fn find() -> anyhow::Result<Program> {
     let Some(program) = places.find_map(|place| Some(place.join(NAME)).filter(|it| it.is_file()))
     else {
         bail!(
-            "PgBouncer is not installed: there is no program {NAME} in PATH or {DEBIAN_BIN_DIR} (Debian's package is called {NAME})"
+            "PgBouncer is not installed: there is no program {NAME} in PATH or {DEBIAN_BIN_DIR} (Debian's package is called {NAME}). Install it, \
+             or turn the pooler off (in the production mode, PATRONI_POOLER_LISTEN=off)"
         );
     };
     let mut asking = binaries::command(&program, ChildKind::Tool);

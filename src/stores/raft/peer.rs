@@ -182,12 +182,19 @@ async fn run(settings: PeerSettings, mut queue: mpsc::Receiver<Call>) {
     let mut backoff = BACKOFF;
     let mut resume = Moment(Duration::ZERO);
     let mut trouble = String::new();
+    // Callers log this when it changes, so it must read the same during the backoff.
+    let not_sent = |trouble: &str| {
+        Err(CallError::NotSent(format!(
+            "{}: {trouble}",
+            settings.address
+        )))
+    };
     while let Some(call) = queue.recv().await {
         if call.reply.is_closed() {
             continue;
         }
         if (settings.clock)() < resume {
-            let _ = call.reply.send(Err(CallError::NotSent(trouble.clone())));
+            let _ = call.reply.send(not_sent(&trouble));
             continue;
         }
         let connected = connect(&settings).await;
@@ -218,10 +225,7 @@ async fn run(settings: PeerSettings, mut queue: mpsc::Receiver<Call>) {
                         .troubles
                         .say_waiting(&settings.address, &trouble, now),
                 }
-                let _ = call.reply.send(Err(CallError::NotSent(format!(
-                    "{}: {trouble}",
-                    settings.address
-                ))));
+                let _ = call.reply.send(not_sent(&trouble));
                 // Add jitter, so that the nodes do not retry in step.
                 resume = now + backoff.step().mul_f64(rand::random_range(0.7..1.3));
             }

@@ -12,6 +12,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use rustix::fs::OFlags;
 use rustix::net::RecvFlags;
+use rustix::process::{Signal, set_parent_process_death_signal};
 
 use super::lifeline;
 use super::message::Message;
@@ -67,7 +68,7 @@ pub struct Guard {
 impl Guard {
     /// Returns the guard of this process. Call it first in the agent, before any child is started.
     ///
-    /// Moves the pipe off standard input and puts /dev/null there, so that no child of the agent inherits it.
+    /// Moves the pipe off standard input and puts /dev/null there, so that no child of the agent inherits it. The agent gets SIGTERM if init dies.
     ///
     /// # Errors
     /// Fails if the pipe that init announced cannot be used.
@@ -75,6 +76,8 @@ impl Guard {
         if !is_guarded() {
             return Ok(Guard::none());
         }
+        // An agent that outlived init would run unguarded, and hold the ports where a service manager can neither stop nor replace it.
+        set_parent_process_death_signal(Some(Signal::TERM)).map_err(io::Error::from)?;
         let pipe = io::stdin().as_fd().try_clone_to_owned()?;
         // An init of another version may have sent no descriptor, or may use a real pipe instead of a socket.
         let entry = lifeline::receive(pipe.as_fd(), RecvFlags::empty());

@@ -146,6 +146,20 @@ fn a_leader_whose_data_is_moved_away_is_stopped_before_another_leads() {
     assert_one_writer(&recorder.finish());
 }
 
+/// systemd knows only init, so it could neither stop nor replace an agent that went on alone.
+#[test]
+fn an_agent_stops_its_server_when_init_is_killed() {
+    let mut cluster = Cluster::start_with(1, &[("PATRONI_GUARD", "on")]);
+    let node = &mut cluster.nodes[0];
+    node.signal(Signal::KILL);
+    node.ended(TIMEOUT);
+    wait_until("PostgreSQL and the agent have ended", TIMEOUT, || {
+        node.postmaster().is_none() && node.status_of("/liveness").is_none()
+    });
+    node.start();
+    cluster.await_primary();
+}
+
 #[test]
 fn a_frozen_agent_never_leaves_two_primaries() {
     short_lease();

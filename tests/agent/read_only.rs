@@ -103,16 +103,11 @@ fn a_new_init_does_not_leave_an_inherited_primary_running_without_the_store() {
     let etcd = Etcd::start();
     let (mut cluster, wires) = Cluster::start_over(&etcd, 1, &[("PATRONI_GUARD", "on")]);
     let node = &mut cluster.nodes[0];
-    let agent = node.guarded_agent();
-    kill_process(agent, Signal::STOP).unwrap();
     assert!(
         node.data().join("patroni.dynamic.json").exists(),
         "nothing shows that this leader has a lease to lose"
     );
-    node.signal(Signal::KILL);
-    node.ended(TIMEOUT);
-    // The agent may have been killed with its parent.
-    let _gone = kill_process(agent, Signal::KILL).is_err();
+    node.kill_howdah();
     wires[0].cut();
     node.query("CREATE TABLE still_a_primary ()");
     node.start();

@@ -299,12 +299,24 @@ impl Node {
         self.ended(TIMEOUT)
     }
 
-    /// Kills every process of this node, as if its machine had failed.
-    pub fn kill(&mut self) {
+    /// Kills the agent and its init, and leaves PostgreSQL running.
+    pub fn kill_howdah(&mut self) {
+        // The agent goes first, because it stops PostgreSQL when init dies. A stopped init starts no other agent.
+        if (self.daemon.as_mut()).is_some_and(|it| matches!(it.try_wait(), Ok(None))) {
+            self.signal(Signal::STOP);
+            if let Some(agent) = self.find_guarded_agent() {
+                let _ = kill_process(agent, Signal::KILL);
+            }
+        }
         if let Some(mut daemon) = self.daemon.take() {
             let _ = daemon.kill();
             let _ = daemon.wait();
         }
+    }
+
+    /// Kills every process of this node, as if its machine had failed.
+    pub fn kill(&mut self) {
+        self.kill_howdah();
         // Kill the postmaster first, so that it starts no new processes.
         if let Some(postmaster) = self.postmaster() {
             let _ = kill_process(postmaster, Signal::KILL);

@@ -58,7 +58,14 @@ impl Fault {
             Fault::Stop => machine.member.stop(),
             Fault::Switchover => {
                 let switchover = ["patronictl", "--strict-exit", "switchover", "--force"];
-                machine.member.exec(&switchover).unwrap();
+                let before = await_whole(&machines.members());
+                // Right after failsafe mode it waits for the members' promises to end, which takes longer than the command waits.
+                if let Err(said) = machine.member.exec(&switchover) {
+                    assert!(said.contains("may still be in progress"), "{said}");
+                    wait_for("the switchover ends", OUTAGE_LIMIT, || {
+                        (await_whole(&machines.members()) != before).then_some(())
+                    });
+                }
             }
             Fault::PowerCut => {
                 // A host without power does not even close its connections.

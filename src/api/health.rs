@@ -3,6 +3,7 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use crate::clients::router::counters::RouterCounters;
 use crate::cluster::{Cluster, lag, wire};
 use crate::percent;
 use crate::types::{Lsn, MemberName, Moment, PgState, Role};
@@ -310,10 +311,15 @@ pub fn readiness(view: &NodeView, now: Moment, query: &Query) -> Result<(), Stri
 /// The routers decide which standby serves reads. So lag counts only until the member `has_joined`, which is what a rolling update waits for.
 pub(super) fn routing_readiness(
     view: &NodeView,
+    router: &RouterCounters,
     now: Moment,
     query: &Query,
     has_joined: &AtomicBool,
 ) -> Result<(), String> {
+    // A standby that is cut off still counts as streaming until wal_receiver_timeout.
+    if router.is_partitioned {
+        return Err("this member's router has closed its port for the primary".to_owned());
+    }
     let streams =
         view.state == PgState::Running && replication_state_text(view) == Some("streaming");
     if !view.is_leader(now) && (!streams || view.fails_clients) {

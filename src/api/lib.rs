@@ -579,7 +579,10 @@ impl Api {
         let view = self.view();
         if segment == "readiness" {
             let ready = match query.get("for") {
-                Some("routing") => health::routing_readiness(&view, now, query, &self.has_joined),
+                Some("routing") => {
+                    let router = self.fresh_router_counters().unwrap_or_default();
+                    health::routing_readiness(&view, &router, now, query, &self.has_joined)
+                }
                 _ => health::readiness(&view, now, query),
             };
             if let Err(reason) = &ready {

@@ -418,9 +418,10 @@ fn readiness_in_order() {
 #[test]
 fn a_router_is_ready_despite_lag_once_its_member_has_joined() {
     let has_joined = false.into();
-    let ready = |view: &NodeView, query| {
-        routing_readiness(view, NOW, &Query::parse(Some(query)), &has_joined).is_ok()
+    let ready_with = |router: &RouterCounters, view: &NodeView, query| {
+        routing_readiness(view, router, NOW, &Query::parse(Some(query)), &has_joined).is_ok()
     };
+    let ready = |view: &NodeView, query| ready_with(&RouterCounters::default(), view, query);
     assert!(!ready(&replica(), "lag=1") && !ready(&without_store(replica()), ""));
     assert!(ready(&replica(), ""));
     assert!(ready(&replica(), "lag=1") && ready(&without_store(replica()), ""));
@@ -430,4 +431,9 @@ fn a_router_is_ready_despite_lag_once_its_member_has_joined() {
         cut_off.postgres.as_mut().unwrap().replication_state,
     ) = (true, None);
     assert!(!ready(&cut_off, ""));
+    let closed = RouterCounters {
+        is_partitioned: true,
+        ..RouterCounters::default()
+    };
+    assert!(!ready_with(&closed, &without_store(replica()), ""));
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use serde::{Deserialize, Serialize};
 
@@ -79,6 +79,7 @@ impl Counts {
 pub(super) struct LiveCounters {
     primary: Counts,
     replica: Counts,
+    pub(super) is_partitioned: AtomicBool,
     pub(super) pooler: SharedCounters,
     pub(super) pooled_limit: Arc<ServerLimit>,
     pub(super) loopback: super::loopback::Loopback,
@@ -97,6 +98,7 @@ impl LiveCounters {
         RouterCounters {
             primary: self.primary.counters(),
             replica: self.replica.counters(),
+            is_partitioned: self.is_partitioned.load(Ordering::Relaxed),
             pooler: self.pooler.get(),
         }
     }
@@ -109,6 +111,9 @@ pub struct RouterCounters {
     pub primary: PortCounters,
     /// The counters of the port for replicas.
     pub replica: PortCounters,
+    /// The port for the primary is closed, because this member is partitioned from the cluster.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_partitioned: bool,
     /// The last figures of the pooler, if the router has one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pooler: Option<PoolerCounters>,

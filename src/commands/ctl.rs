@@ -88,6 +88,9 @@ impl From<crate::stores::DcsError> for Failure {
 /// The error of a command that needs an explicit Citus group.
 const GROUP_MISSING: &str = "For Citus clusters the --group must me specified";
 
+/// How often a command with work for the leader tries to read the store. Each attempt takes up to ten seconds.
+const STORE_ATTEMPTS: u32 = 6;
+
 type Done = Result<(), Failure>;
 
 fn error<T>(text: impl Into<String>) -> Result<T, Failure> {
@@ -381,6 +384,22 @@ impl Target {
             silent: Vec::new(),
             alive: Vec::new(),
         })
+    }
+
+    /// Like [`Target::load`], for a command that has long work for the leader. The load that calls for such work also slows the disks of the embedded
+    /// store, whose election takes several flushes, and the leader goes on meanwhile in failsafe mode.
+    async fn load_for_work(&self) -> Result<View, Failure> {
+        for attempt in 1..STORE_ATTEMPTS {
+            match self.load().await {
+                Err(Failure::Error(why)) if !self.store.is_refused() => {
+                    if attempt == 1 {
+                        tracing::warn!("waiting for the store: {why}");
+                    }
+                }
+                loaded => return loaded,
+            }
+        }
+        self.load().await
     }
 
     /// `loop_wait` of the cluster, in seconds.

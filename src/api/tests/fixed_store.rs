@@ -25,6 +25,8 @@ pub(crate) struct FixedStore {
     pub(crate) groups: Mutex<BTreeMap<u32, Cluster>>,
     pub(crate) written: Mutex<Vec<(Document, String, Expect)>>,
     pub(crate) loads: AtomicUsize,
+    /// This many of the first reads fail.
+    pub(crate) failing_loads: AtomicUsize,
     /// Its reference count shows how many requests are waiting for a store that never answers.
     pub(crate) asking: Arc<()>,
     answers: Answers,
@@ -38,6 +40,7 @@ impl FixedStore {
             groups: Mutex::default(),
             written: Mutex::default(),
             loads: AtomicUsize::new(0),
+            failing_loads: AtomicUsize::new(0),
             asking: Arc::default(),
             answers: Answers::Well,
             changes: watch::channel(0).0,
@@ -67,7 +70,9 @@ impl crate::stores::Dcs for FixedStore {
     }
 
     async fn load(&self, _: Freshness) -> Result<Cluster, DcsError> {
-        self.loads.fetch_add(1, Ordering::SeqCst);
+        if self.loads.fetch_add(1, Ordering::SeqCst) < self.failing_loads.load(Ordering::SeqCst) {
+            return Err(FixedStore::error());
+        }
         match self.answers {
             Answers::Well => Ok(self.cluster.lock().unwrap().clone()),
             Answers::Refuses => Err(FixedStore::error()),

@@ -93,7 +93,7 @@ pub(super) struct Leader {
 impl Leader {
     /// `duty` completes the sentence "only the leader …".
     pub(super) async fn of(target: &Target, duty: &str) -> Result<Leader, Failure> {
-        let view = target.load().await?;
+        let view = target.load_for_work().await?;
         Leader::among(&target.peers(view.system_ids())?, &view.cluster, duty)
     }
 
@@ -363,7 +363,9 @@ impl Session<'_> {
 
     async fn make_backup(&mut self, arguments: Now) -> Done {
         let target = self.open_default(&arguments.cluster).await?;
-        let leader = Leader::of(&target, "takes backups").await?;
+        let view = target.load_for_work().await?;
+        let peers = target.peers(view.system_ids())?;
+        let leader = Leader::among(&peers, &view.cluster, "takes backups")?;
         let name = &leader.name;
         let kind = arguments
             .kind
@@ -376,7 +378,7 @@ impl Session<'_> {
         let (body, is_over) = (json!({ "type": kind }), |reported: Backups| {
             reported.running.is_none().then_some(reported)
         });
-        let mut before: Backups = ask(&target).await?;
+        let mut before: Backups = ask_among(&peers, &view.cluster).await?;
         let mut begun = leader.post("backup", &body, REQUEST_TIMEOUT).await;
         // A cluster begins its first backup unasked, as after a move.
         if before.lacks_first_backup()
@@ -432,10 +434,12 @@ impl Session<'_> {
 /// Fetches the backup report from the leader, or else from any other member.
 pub(super) async fn ask<D: DeserializeOwned>(target: &Target) -> Result<D, Failure> {
     let view = target.load().await?;
-    let peers = target.peers(view.system_ids())?;
-    let cluster = view.cluster;
+    ask_among(&target.peers(view.system_ids())?, &view.cluster).await
+}
+
+async fn ask_among<D: DeserializeOwned>(peers: &Members, cluster: &Cluster) -> Result<D, Failure> {
     let mut failure = Failure::Error("the cluster has no members to ask".to_owned());
-    for member in leader_first(&cluster) {
+    for member in leader_first(cluster) {
         let Some(api_url) = &member.api_url else {
             continue;
         };

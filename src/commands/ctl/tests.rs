@@ -846,6 +846,27 @@ async fn wait_for_members(command: &str, is_paused: bool, is_alive: bool) -> (u8
 }
 
 #[tokio::test]
+async fn work_for_the_leader_outwaits_an_election_in_the_store_and_a_listing_does_not() {
+    use std::sync::atomic::Ordering::SeqCst;
+    let url = stub(&[("POST /keep_backup", 200, "")]).await;
+    let run = async |line: &str, failures: usize| {
+        let mut data = plain();
+        for member in data.members.values_mut() {
+            member.api_url = Some(url.clone());
+        }
+        let store = FixedStore::new(data);
+        store.failing_loads.store(failures, SeqCst);
+        run_with(&store, line, "").await
+    };
+    assert_eq!(run("backup keep x", 5).await.code, 0);
+    for (line, failures) in [("backup keep x", 6), ("list", 1)] {
+        let ran = run(line, failures).await;
+        assert_eq!(ran.code, 1, "{line}");
+        assert!(ran.err.contains("unplugged"), "{}", ran.err);
+    }
+}
+
+#[tokio::test]
 async fn options_are_taken_as_patronis_command_line_takes_them() {
     let store = FixedStore::new(plain());
     // The last occurrence of an option wins, both before and after the command.

@@ -6,6 +6,9 @@ x-variables: &variables
   PATRONI_SCOPE: demo
   PATRONI_APPLICATION_USERNAME: &user app
   PATRONI_APPLICATION_PASSWORD: &password ${PATRONI_APPLICATION_PASSWORD:-demo}
+  # Further roles, and with PATRONI_DATABASES further databases, can be added at any time (docs/roles.md).
+  PATRONI_ROLES: |
+    monitor: {password: "${MONITOR_PASSWORD:-demo}", member_of: [pg_monitor], connection_limit: 5}
   PATRONI_POSTGRESQL_PARAMETERS_WORK_MEM: 8MB
   PATRONI_POSTGRESQL_PARAMETERS_MAX_CONNECTIONS: "100"
   PATRONI_BACKUP_REPOSITORY: /backups

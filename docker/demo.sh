@@ -75,8 +75,8 @@ fi
 # The passwords are generated once and kept until `make demo-down`.
 mkdir -p target
 (umask 077; touch "$secrets")
-for user in SUPERUSER REPLICATION APPLICATION RAFT; do
-    grep -q "^PATRONI_${user}_PASSWORD=" "$secrets" || echo "PATRONI_${user}_PASSWORD=$(password)" >> "$secrets"
+for name in PATRONI_SUPERUSER_PASSWORD PATRONI_REPLICATION_PASSWORD PATRONI_APPLICATION_PASSWORD PATRONI_RAFT_PASSWORD MONITOR_PASSWORD; do
+    grep -q "^$name=" "$secrets" || echo "$name=$(password)" >> "$secrets"
 done
 
 if [ "$action" = down ]; then

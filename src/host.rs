@@ -134,6 +134,8 @@ struct TaskSettings {
     backup: watch::Sender<Option<Arc<config::Backup>>>,
     /// The password with which poolers look users up.
     pooler: watch::Sender<Option<config::Secret>>,
+    /// The declared roles and databases.
+    declared: watch::Sender<Arc<config::declared::Declared>>,
     /// The session on which draining routers are answered.
     held_sorter: crate::postgres::drain::HeldSorter,
     /// The configured settings of PostgreSQL, including those that the running version does not have.

@@ -27,6 +27,7 @@ mod backups;
 mod ciphers;
 mod connections;
 mod dashboard;
+mod declared;
 mod dynamic;
 mod explain;
 mod extraction;
@@ -358,6 +359,7 @@ fn routes(api: &Arc<Api>) -> Router {
         .route("/upgrade", post(upgrade::post))
         .route("/move", post(moving::post))
         .route("/reindex", post(upgrade::reindex))
+        .route("/apply", post(declared::post))
         .route("/sigterm", post(actions::sigterm))
         .route("/ui", post(dashboard::post))
         .route("/replication", delete(replication::delete))

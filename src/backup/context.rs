@@ -38,6 +38,9 @@ pub trait Host: Send + Sync {
     /// Restarts the server with other data if this member is the leader. Returns `None` if the loop has dropped the request.
     async fn restart_with(&self, data: Data) -> Option<RestartOutcome>;
 
+    /// The application's role and the declared ones.
+    fn configured_roles(&self) -> Vec<String>;
+
     fn followed_stanza(&self) -> FollowedStanza;
     fn set_followed_stanza(&self, stanza: FollowedStanza);
 }

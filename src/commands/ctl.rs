@@ -4,6 +4,7 @@
 
 mod actions;
 mod alone;
+mod apply;
 mod backups;
 mod calls;
 mod certificate;
@@ -190,6 +191,8 @@ enum Command {
     Resume(dynamic::Pause),
     /// Edit the dynamic configuration.
     EditConfig(dynamic::EditConfig),
+    /// Make the cluster agree with its declared roles and databases.
+    Apply(apply::Apply),
     /// Give this cluster the defaults that a new one gets.
     AdoptDefaults(defaults::AdoptDefaults),
     /// Show the dynamic configuration.
@@ -606,6 +609,7 @@ impl Session<'_> {
             Command::Extract(extract) => self.extract(extract).await,
             Command::Upgrade(upgrade) => self.upgrade(upgrade).await,
             Command::Move(moving) => Box::pin(self.moving(moving)).await,
+            Command::Apply(arguments) => self.apply(arguments).await,
             Command::Reindex(cluster) => self.reindex(cluster).await,
             Command::Voters(voters) => self.voters(voters).await,
             Command::ContinueAlone(alone) => self.continue_alone(alone).await,

@@ -60,6 +60,10 @@ pub trait Environment {
     fn postgres_bin_dir(&self) -> Option<PathBuf>;
 }
 
+/// The sections with declared roles and databases, whose variables may be faulty without keeping a member from starting.
+const DECLARED_LISTS: [&str; 2] = ["roles", "databases"];
+pub(super) const NOT_A_LIST: &str = "is not a map of names, such as {shop: {…}, reports: {…}}";
+
 const LOOKUP_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(2);
 
 /// The image's volume.
@@ -284,6 +288,10 @@ pub(crate) struct ParsedEnvironment {
     pub origins: BTreeMap<String, String>,
     /// The keys whose variables are invalid and already reported as faults. The empty key stands for all keys.
     pub broken: BTreeSet<String>,
+    /// How the keys of the declared roles and databases were written.
+    pub list_keys: Vec<yaml::Written>,
+    /// Why the variable of a declared list cannot be read. A member starts nevertheless.
+    pub unreadable: BTreeMap<String, Fault>,
     /// Warnings about variables that are in use.
     pub warnings: Vec<String>,
     /// Unknown variables. They are warnings, but are listed with the faults if there are any, because they may be the cause.
@@ -292,6 +300,24 @@ pub(crate) struct ParsedEnvironment {
     pub foreign: Vec<Fault>,
     /// An unknown variable that seems meant for a store. If there is one, no store is chosen by default.
     pub misspelt_store: Option<String>,
+}
+
+impl ParsedEnvironment {
+    /// Parses the variable of a declared list, given as its name and its text.
+    fn take_list(&mut self, section: &str, given: Option<(String, String)>) -> Result<(), Fault> {
+        let Some((name, text)) = given else {
+            return Ok(());
+        };
+        let (list, keys) = syntax::names(&text).map_err(|reason| Fault::new(&name, reason))?;
+        self.list_keys
+            .extend(keys.into_iter().map(|it| yaml::Written {
+                key: format!("{section}.{}", it.key),
+                ..it
+            }));
+        self.origins.insert(section.to_owned(), name);
+        self.settings.insert(section.to_owned(), list.into());
+        Ok(())
+    }
 }
 
 /// Reads all `PATRONI_*` variables; an empty value counts as not set.
@@ -308,7 +334,14 @@ pub(crate) fn read(environment: &dyn Environment, faults: &mut Vec<Fault>) -> Pa
     }
     given.retain(|name, text| is_setting(name, text));
     for row in variables::table() {
-        let (name, text) = match take(row, &mut given, environment) {
+        let taken = take(row, &mut given, environment);
+        if DECLARED_LISTS.contains(&row.key.as_str()) {
+            if let Err(fault) = taken.and_then(|it| reading.take_list(&row.key, it)) {
+                reading.unreadable.insert(row.key.clone(), fault);
+            }
+            continue;
+        }
+        let (name, text) = match taken {
             Ok(None) => continue,
             Ok(Some(found)) => found,
             Err(fault) => {
@@ -442,7 +475,7 @@ pub(super) fn text_of(
 }
 
 /// Why a secret's file cannot be read. A file that root has made is usually closed to the user that runs a container.
-fn unreadable(path: &str, error: &std::io::Error) -> String {
+pub(super) fn unreadable(path: &str, error: &std::io::Error) -> String {
     let user = rustix::process::geteuid().as_raw();
     match error.kind() {
         std::io::ErrorKind::PermissionDenied => format!(
@@ -488,12 +521,18 @@ fn is_setting(name: &str, text: &str) -> bool {
     name.starts_with("PATRONI_") && !text.is_empty() && !is_service_link(name, text)
 }
 
-/// Whether any of these variables is a `PATRONI_*` setting. `PATRONI_EXTENSIONS` does not count: a member without settings keeps its ports closed,
-/// and asking for an extension must not open them.
+/// Whether any of these variables is a `PATRONI_*` setting. Those for the contents do not count: a member without settings keeps its ports closed,
+/// and asking for an extension, a role or a database must not open them.
 pub fn has_settings(variables: &BTreeMap<String, String>) -> bool {
+    const CONTENTS: [&str; 4] = [
+        "PATRONI_EXTENSIONS",
+        "PATRONI_ROLES",
+        "PATRONI_ROLES_FILE",
+        "PATRONI_DATABASES",
+    ];
     variables
         .iter()
-        .any(|(name, text)| is_setting(name, text) && name != "PATRONI_EXTENSIONS")
+        .any(|(name, text)| is_setting(name, text) && !CONTENTS.contains(&name.as_str()))
 }
 
 /// Removes the quoted value from a fault's reason, so that a secret is not shown.

@@ -48,6 +48,17 @@ const EXTENSIONS: [Extension; 12] = [
     },
 ];
 
+/// The name of an extension in `CREATE EXTENSION`, and the library without which it does not work.
+#[must_use]
+pub fn needs(name: &str) -> (&str, Option<&'static str>) {
+    let Some(known) = EXTENSIONS.iter().find(|known| known.name == name) else {
+        return (name, None);
+    };
+    // A library of another name is an optional worker.
+    let library = known.library.filter(|it| Some(*it) == known.sql_name);
+    (known.sql_name.unwrap_or(name), library)
+}
+
 /// Returns the extensions that the setting's value names, and a complaint about each name that is not known.
 #[must_use]
 pub fn read(given: &Value) -> (Vec<Extension>, Vec<String>) {

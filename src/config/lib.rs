@@ -12,6 +12,7 @@ pub mod address;
 pub mod backup;
 pub mod changes;
 pub mod cluster_secret;
+pub mod declared;
 pub mod defaults;
 pub mod dynamic;
 pub mod env;

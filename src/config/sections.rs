@@ -409,6 +409,13 @@ pub fn config(reader: &mut Reader<'_>, source: &Source) -> Option<Config> {
         config.bootstrap.server_options.clear();
     }
     if !is_client {
+        let (users, application) = (
+            &config.postgresql.authentication,
+            &config.bootstrap.application,
+        );
+        let environment = &source.sources.environment;
+        config.bootstrap.declared =
+            super::declared::read(reader, environment, users, application.as_ref()).into();
         passwords(reader, &mut config);
         if is_throwaway && config.may_have_other_members() {
             reader.fault(

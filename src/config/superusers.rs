@@ -1,5 +1,7 @@
 //! The superusers of existing data, and which of them the agent uses.
 
+use std::num::NonZeroU32;
+
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use ring::{digest, hmac, pbkdf2};
@@ -35,28 +37,54 @@ impl Superusers {
     }
 }
 
+/// A role can give itself a verifier with any number of iterations, and checking that must not take the agent minutes.
+const MAX_ITERATIONS: u32 = 1_000_000;
+
+/// The parts of a SCRAM verifier with which a password is checked.
+struct Verifier {
+    iterations: NonZeroU32,
+    salt: Vec<u8>,
+    stored_key: Vec<u8>,
+}
+
+impl Verifier {
+    /// Parses `SCRAM-SHA-256$<iterations>:<salt>$<StoredKey>:<ServerKey>`.
+    fn parse(text: &str) -> Option<Verifier> {
+        let (parameters, keys) = text.strip_prefix("SCRAM-SHA-256$")?.split_once('$')?;
+        let ((iterations, salt), keys) = (parameters.split_once(':')?, keys.split_once(':')?);
+        let key =
+            |text| (STANDARD.decode(text).ok()).filter(|it| it.len() == digest::SHA256_OUTPUT_LEN);
+        key(keys.1)?;
+        Some(Verifier {
+            iterations: iterations.parse().ok()?,
+            salt: STANDARD.decode(salt).ok()?,
+            stored_key: key(keys.0)?,
+        })
+    }
+}
+
+/// Whether PostgreSQL would take this text for a SCRAM verifier. It takes any other for a password.
+#[must_use]
+pub fn is_verifier(text: &str) -> bool {
+    Verifier::parse(text).is_some()
+}
+
 /// Whether `password` matches `stored`, a role's `rolpassword`. Returns `None` if that cannot be determined.
 pub fn is_password(stored: &str, password: &str) -> Option<bool> {
-    // SCRAM-SHA-256$<iterations>:<salt>$<StoredKey>:<ServerKey>
-    let (parameters, keys) = stored.strip_prefix("SCRAM-SHA-256$")?.split_once('$')?;
-    let (iterations, salt) = parameters.split_once(':')?;
-    let salt = STANDARD.decode(salt).ok()?;
-    let stored_key = STANDARD.decode(keys.split_once(':')?.0).ok()?;
-    // SCRAM normalises a non-ASCII password first, which this function does not do.
-    if !password.is_ascii() {
-        return None;
-    }
+    let verifier = Verifier::parse(stored).filter(|it| it.iterations.get() <= MAX_ITERATIONS)?;
+    // Like PostgreSQL, use a password that cannot be normalised as it is.
+    let password = stringprep::saslprep(password).unwrap_or(password.into());
     let mut salted = [0; digest::SHA256_OUTPUT_LEN];
     pbkdf2::derive(
         pbkdf2::PBKDF2_HMAC_SHA256,
-        iterations.parse().ok()?,
-        &salt,
+        verifier.iterations,
+        &verifier.salt,
         password.as_bytes(),
         &mut salted,
     );
     let key = hmac::Key::new(hmac::HMAC_SHA256, &salted);
     let client_key = hmac::sign(&key, b"Client Key");
-    Some(digest::digest(&digest::SHA256, client_key.as_ref()).as_ref() == stored_key)
+    Some(digest::digest(&digest::SHA256, client_key.as_ref()).as_ref() == verifier.stored_key)
 }
 
 #[cfg(test)]
@@ -68,6 +96,11 @@ mod tests {
         let stored = postgres_protocol::password::scram_sha_256(b"it's");
         assert_eq!(is_password(&stored, "it's"), Some(true));
         assert_eq!(is_password(&stored, "its"), Some(false));
+        let endless = stored.replace("$4096:", "$4000000000:");
+        assert_eq!(is_password(&endless, "it's"), None);
+        let stored = postgres_protocol::password::scram_sha_256("ﬁ\u{a0}ö".as_bytes());
+        assert_eq!(is_password(&stored, "ﬁ\u{a0}ö"), Some(true));
+        assert_eq!(is_password(&stored, "ﬁ ä"), Some(false));
         assert_eq!(is_password("md5c7a1", "its"), None);
         assert_eq!(is_password("SCRAM-SHA-256$many:x$y:z", "its"), None);
     }

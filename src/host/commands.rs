@@ -58,6 +58,27 @@ impl Host {
                 tokio::task::spawn_local(async move { send(reply, facts.await) });
                 false
             }
+            Command::Apply { confirmed, reply } => {
+                let settings = self.task_settings.postgres.borrow().clone();
+                let (declared, view) = (
+                    self.loaded.config.bootstrap.declared.clone(),
+                    self.view.borrow().clone(),
+                );
+                tokio::task::spawn_local(async move {
+                    let outcome = super::tasks::declared::command(
+                        &declared,
+                        &settings,
+                        &view,
+                        confirmed.as_deref(),
+                    )
+                    .await;
+                    send(
+                        reply,
+                        outcome.map_err(|it| crate::support::causes::line(&it)),
+                    );
+                });
+                false
+            }
             Command::EndIdle { clients, reply } => {
                 let settings = self.task_settings.postgres.borrow().clone();
                 tokio::task::spawn_local(async move {

@@ -4,6 +4,7 @@
 mod archiving;
 mod copy;
 mod create;
+mod declared;
 mod import;
 mod launch;
 mod logical_slots;

@@ -45,6 +45,7 @@ impl Host {
         let mut advice =
             super::tasks::variables::advice(&config, &self.applied.previous_variables, stored);
         advice.extend(crate::config::side_effects::exposed_secrets(stored));
+        let (compares, view) = (logs_in, self.view.borrow().clone());
         let logs_in = logs_in && !crate::moving::is_closed(stored);
         let has_primary = self.dynamic.standby_cluster.is_none();
         let is_applying =
@@ -65,7 +66,18 @@ impl Host {
                 (has_primary && role != Role::Missing).then_some(())?;
                 try_ports(&config, &settings, role).await
             };
-            let (server, failed_login) = tokio::join!(asking, trying);
+            let comparing = async {
+                match compares {
+                    true => {
+                        super::tasks::declared::advice(&config.bootstrap.declared, &settings, &view)
+                            .await
+                    }
+                    false => Vec::new(),
+                }
+            };
+            let (server, failed_login, of_entries) =
+                tokio::join!(asking, trying, Box::pin(comparing));
+            advice.extend(of_entries);
             let server = server.map_err(|error| failure.unwrap_or_else(|| causes::line(&error)));
             let mark = spawn_blocking_with(&settings.data_dir, |it| Ok(Release::of_data(it))).await;
             // This file system is in memory, so the call cannot hang. One without a limit reports no blocks.

@@ -180,6 +180,8 @@ impl Host {
         }
         let settings = crate::api::Settings::from_config(&self.loaded.config);
         self.task_settings.api.send_replace(Arc::new(settings));
+        let declared = self.loaded.config.bootstrap.declared.clone();
+        self.task_settings.declared.send_replace(declared);
         self.apply_configuration(agent);
         self.instance.force_reload();
     }

@@ -7,6 +7,7 @@ pub(super) mod citus;
 mod contexts;
 pub(super) mod copy;
 pub(super) mod custody;
+pub(super) mod declared;
 pub(super) mod live;
 pub(super) mod membership;
 pub(super) mod pooler;
@@ -19,11 +20,14 @@ pub(super) mod statistics;
 pub(super) mod upgrade;
 pub(super) mod variables;
 
+use anyhow::Context as _;
 use howdah_member::task::update_report;
 use tokio::sync::watch;
 
 use crate::peers::Client;
 use crate::postgres::Settings;
+use crate::postgres::files::conninfo::Upstream;
+use crate::postgres::sql::Target;
 use crate::view::node::{CommandSender, ViewReceiver};
 
 /// A task's connection to the rest of the agent.
@@ -42,5 +46,24 @@ impl Context {
     /// The settings in force for reaching the local server.
     fn settings(&self) -> Settings {
         self.settings.borrow().clone()
+    }
+
+    /// The leader's server, for the superuser.
+    fn primary(&self) -> anyhow::Result<Target> {
+        let (view, settings) = (self.view.borrow(), self.settings());
+        let cluster = view
+            .current_cluster(crate::clock::now())
+            .context("the store does not answer")?;
+        let leader = cluster
+            .leader_member()
+            .context("the cluster has no leader")?;
+        if leader.name == view.name {
+            return Ok(Target::local(&settings));
+        }
+        let address = Upstream::from_url(leader.conn_url.as_deref().unwrap_or_default())?;
+        Ok(
+            Target::remote(&address, &settings.database, &settings.superuser)
+                .of_system(view.system_id.clone()),
+        )
     }
 }

@@ -23,6 +23,7 @@ pub mod comparison;
 pub mod conflicts;
 pub mod control;
 pub mod copies;
+pub mod declared;
 pub mod directory;
 pub mod drain;
 pub mod exposure;

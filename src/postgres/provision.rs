@@ -83,32 +83,40 @@ pub async fn database(settings: &Settings, name: &str) -> Result<(), BootstrapEr
     created.await.map_err(|source| failed(name, source))
 }
 
-/// Creates the application's role and database, and makes the role the owner of the database and of its schema `public`. A role or database that
-/// exists already is altered to match, except that with `keeps_owners` such a database stays as it is.
+/// Creates the application's role, or alters it to match.
 ///
 /// # Errors
 /// The server cannot be reached or rejects a statement.
-pub async fn application(
+pub async fn application_role(
+    settings: &Settings,
+    application: &Application,
+) -> Result<(), BootstrapError> {
+    let connected = session(settings, &settings.database).await;
+    let server = connected.map_err(|source| failed(&application.database, source))?;
+    let password = application.password.as_ref().map(Secret::expose);
+    let role = create_role(server.client(), &application.username, password, "").await;
+    role.map_err(|source| BootstrapError::User {
+        user: application.username.clone(),
+        source,
+    })
+}
+
+/// Creates the application's database, and makes its role the owner of the database and of its schema `public`. A database that exists already is
+/// altered to match, unless `keeps_owners` is set.
+///
+/// # Errors
+/// The server cannot be reached or rejects a statement.
+pub async fn application_database(
     settings: &Settings,
     application: &Application,
     keeps_owners: bool,
 ) -> Result<(), BootstrapError> {
-    let Application {
-        username,
-        password,
-        database,
-        ..
-    } = application;
-    let owner = quote_identifier(username);
-    let connected = session(settings, &settings.database).await;
-    let server = connected.map_err(|source| failed(database, source))?;
-    let password = password.as_ref().map(Secret::expose);
-    let role = create_role(server.client(), username, password, "").await;
-    role.map_err(|source| BootstrapError::User {
-        user: username.clone(),
-        source,
-    })?;
+    let (owner, database) = (
+        quote_identifier(&application.username),
+        &application.database,
+    );
     let created = async {
+        let server = session(settings, &settings.database).await?;
         if keeps_owners && has_database(&server, database).await? {
             return Ok(());
         }

@@ -11,6 +11,7 @@ use std::process::ExitStatus;
 use tokio::process::Command;
 
 use crate::config::Secret;
+use crate::config::declared::Declared;
 use crate::process::binaries::{self, ChildKind, KillOnDrop};
 use crate::{LocalHost, Settings};
 
@@ -90,14 +91,60 @@ const READABLE: &str = "the member's user, which is 999 in the image, must be ab
 /// How a shell script makes a client connect over TCP.
 const TCP_WORDS: [&str; 5] = [" -h ", "--host", "PGHOST", "localhost", "127.0.0.1"];
 
+/// How many entries a message names.
+const MAX_NAMED_ENTRIES: usize = 10;
+
+fn start_of(script: &Path) -> io::Result<String> {
+    let mut start = Vec::new();
+    fs::File::open(script)?
+        .take(1 << 16)
+        .read_to_end(&mut start)?;
+    Ok(String::from_utf8_lossy(&start).into_owned())
+}
+
+/// The declared entries that a script may have tried to create again, after a full stop. If no script's text shows which, it may be any.
+fn collisions(scripts: &[&PathBuf], declared: &Declared) -> String {
+    let text = String::from_iter(scripts.iter().filter_map(|it| start_of(it).ok())).to_lowercase();
+    let roles = (declared.roles.entries.keys()).map(|name| {
+        (
+            "role",
+            name,
+            &["create role", "create user", "createuser"][..],
+        )
+    });
+    let databases = (declared.databases.entries.keys())
+        .map(|name| ("database", name, &["create database", "createdb"][..]));
+    let mut entries = Vec::from_iter(roles.chain(databases));
+    let is_created = |(_, name, commands): &(&str, &String, &[&str])| {
+        let after = commands.iter().flat_map(|it| text.split(it).skip(1));
+        let words = after
+            .flat_map(|rest| rest.split([';', '\n']).take(1))
+            .flat_map(|it| it.split([' ', '"', '\'']));
+        words.into_iter().any(|word| word == name.to_lowercase())
+    };
+    if entries.iter().any(is_created) {
+        entries.retain(is_created);
+    }
+    let named = entries
+        .iter()
+        .take(MAX_NAMED_ENTRIES)
+        .map(|(kind, name, _)| format!("the {kind} {name:?}"));
+    match Vec::from_iter(named).join(", ") {
+        named if named.is_empty() => named,
+        named => format!(
+            ". If it says that a name already exists: PATRONI_ROLES and PATRONI_DATABASES are applied before the scripts, and have created {named}. \
+             Remove that from the script or from the list"
+        ),
+    }
+}
+
 /// The usual mistakes that could explain a failure, each after a full stop.
 fn likely_causes(scripts: &[&PathBuf]) -> String {
     let mut causes = String::new();
     for path in scripts {
-        let (name, mut start) = (name_of(path), Vec::new());
-        let read = fs::File::open(path).and_then(|it| it.take(1 << 16).read_to_end(&mut start));
-        let text = String::from_utf8_lossy(&start);
-        let has = |word: &str| name.ends_with(".sh") && text.contains(word);
+        let (name, read) = (name_of(path), start_of(path));
+        let has =
+            |word: &str| name.ends_with(".sh") && read.as_ref().is_ok_and(|it| it.contains(word));
         if read.is_err() {
             causes += &format!(". {name} cannot be read: {READABLE}");
         } else if has("\r\n") {
@@ -150,6 +197,7 @@ pub async fn run(
     database: &str,
     scripts: &[PathBuf],
     official: bool,
+    declared: &Declared,
 ) -> Result<(), ScriptError> {
     let is_script = |path: &&PathBuf| {
         path.is_file() && EXTENSIONS.iter().any(|end| name_of(path).ends_with(end))
@@ -183,7 +231,10 @@ pub async fn run(
     kill_guard.disarm();
     match status.success() {
         true => Ok(()),
-        false => Err(ScriptError::Failed(status, likely_causes(&scripts))),
+        false => Err(ScriptError::Failed(
+            status,
+            likely_causes(&scripts) + &collisions(&scripts, declared),
+        )),
     }
 }
 

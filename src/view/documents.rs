@@ -185,3 +185,13 @@ pub struct ConfigCheck {
     /// A line for each value that PostgreSQL would reject.
     pub refused: Vec<String>,
 }
+
+/// `POST /apply`.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Applied {
+    /// Identifies the differences, for the request that removes them.
+    pub digest: String,
+    #[serde(flatten)]
+    pub outcome: crate::postgres::declared::Outcome,
+}

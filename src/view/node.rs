@@ -492,6 +492,12 @@ pub enum Command {
         /// Receives whether the job has started, or why not.
         reply: oneshot::Sender<ReinitializeOutcome>,
     },
+    /// List how the server differs from the declared roles and databases, or remove the differences.
+    Apply {
+        /// The digest of the differences that the caller has agreed to remove.
+        confirmed: Option<String>,
+        reply: oneshot::Sender<Result<crate::postgres::declared::Outcome, String>>,
+    },
     /// Check which values of this dynamic configuration the local PostgreSQL would reject.
     CheckSettings {
         document: Map<String, Value>,

@@ -27,6 +27,7 @@ mod configuration;
 mod consumers;
 mod copies;
 mod damage;
+mod declared;
 mod defaults;
 mod disk;
 mod drivers;

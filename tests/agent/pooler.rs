@@ -19,7 +19,7 @@ const CLIENTS: usize = 6;
 const SWITCHOVERS: usize = 4;
 
 /// The directory of a PgBouncer that is recent enough.
-fn program() -> String {
+pub(crate) fn program() -> String {
     let found = Command::new("tests/pgbouncer.sh").output().unwrap();
     let said = String::from_utf8_lossy(&found.stderr);
     assert!(found.status.success(), "{said}");

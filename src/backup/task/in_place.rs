@@ -8,11 +8,13 @@ use anyhow::{Context as _, anyhow, bail};
 use tokio::sync::oneshot;
 use tokio::task::spawn_blocking;
 
+use crate::Host;
 use crate::clock;
 use crate::config::Backup;
 use crate::ha::decision::Data;
 use crate::options::{Address, WorkDirectory};
 use crate::postgres::bootstrap;
+use crate::postgres::declared::restore::keep_passwords;
 use crate::postgres::directory::Removal;
 use crate::postgres::directory::exchange::Replacement;
 use crate::postgres::sql::Target;
@@ -113,7 +115,7 @@ impl BackupWorker {
                 .context("PostgreSQL is not running")?;
             let new =
                 NewTimeline::plan(settings, &task.found, own, cluster.next_timeline(data, own))?;
-            let done = prepare(backup, settings, &task, &new).await?;
+            let done = prepare(backup, settings, &task, &new, &*context.host).await?;
             let taken = new.finish(&Address::of(backup, &settings.data_dir)).await?;
             let reserve = |it: &mut Primaries| match it.timelines.insert(data.clone(), taken) {
                 last if last >= Some(taken)
@@ -333,6 +335,7 @@ async fn prepare(
     settings: &Settings,
     task: &Task,
     new: &NewTimeline<'_>,
+    host: &dyn Host,
 ) -> anyhow::Result<(Vec<String>, Vec<String>)> {
     let dir = Replacement::Restore.staging_path(&settings.data_dir);
     let work_dir = place(&settings.data_dir);
@@ -352,7 +355,11 @@ async fn prepare(
         new.prepare()
             .context("write the history files of the earlier timelines")
     };
-    let done = recovery.run(before, finish).await?;
+    let after = async |scratch: &Settings| {
+        let warnings = keep_passwords(settings, scratch, &host.configured_roles()).await?;
+        Ok((finish(scratch).await?, warnings))
+    };
+    let ((disabled, of_roles), warnings) = recovery.run(before, after).await?;
     let wal = crate::postgres::wal::directory_of(&dir);
     // Mark the history, so that a timeline begun by this restore can be distinguished in the archive from one begun by a failover.
     spawn_blocking(move || {
@@ -361,7 +368,7 @@ async fn prepare(
     })
     .await??;
     spawn_blocking(move || directory::remove(&work_dir, Removal::Scratch)).await??;
-    Ok(done)
+    Ok((disabled, [warnings, of_roles].concat()))
 }
 
 /// Gives the member's own roles their current passwords on the scratch server.

@@ -113,7 +113,14 @@ pub fn run(
     let mut trial = Validator {
         config,
         probes,
-        errors: Vec::new(),
+        errors: Vec::from_iter(
+            config
+                .bootstrap
+                .declared
+                .faults
+                .iter()
+                .map(ToString::to_string),
+        ),
         warnings,
     };
     trial.files(&dynamic);

@@ -1,6 +1,6 @@
 //! Parses the value of one variable.
 
-use serde_json::Value;
+use serde_json::{Map, Value};
 
 use super::super::variables::Kind;
 use super::super::{value, yaml};
@@ -83,6 +83,25 @@ pub fn dict(text: &str) -> Result<Value, String> {
         (Ok(Value::Object(map)), _) | (Err(_), Ok(Value::Object(map))) => Ok(Value::Object(map)),
         (Err(error), _) => Err(format!("is not a map: {error}")),
         _ => Err("is not a map".to_owned()),
+    }
+}
+
+/// Parses a YAML map of names whose braces may be left out, and tells how its keys were written. An error shows nothing of the text.
+pub(super) fn names(text: &str) -> Result<(Map<String, Value>, Vec<yaml::Written>), String> {
+    let wrong = match yaml::parse_with_keys(text) {
+        Ok((Value::Object(map), keys)) => return Ok((map, keys)),
+        Ok((Value::Null, _)) => return Ok(Default::default()),
+        Ok(_) if text.trim().starts_with(['"', '\'']) => {
+            return Err(super::QUOTED_VALUE_HINT.to_owned());
+        }
+        Ok(_) => return Err(super::NOT_A_LIST.to_owned()),
+        Err(yaml::YamlError { line, column, .. }) => format!(
+            "is not YAML in line {line}, near column {column}; a value with punctuation needs quotes"
+        ),
+    };
+    match yaml::parse_with_keys(&format!("{{{text}\n}}")) {
+        Ok((Value::Object(map), keys)) if !text.trim().starts_with('{') => Ok((map, keys)),
+        _ => Err(wrong),
     }
 }
 

@@ -2,9 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use serde_json::{Map, Value, json};
 
+use super::super::declared::Declared;
 use super::super::official::{Access, OfficialImageSettings};
 use super::super::reader::Reader;
 use super::super::{Secret, Source, value};
@@ -96,6 +98,8 @@ pub struct Bootstrap {
     pub database: Option<String>,
     /// The role and database to create for applications.
     pub application: Option<Application>,
+    /// The sections `roles` and `databases`. Unlike the rest, they also apply to a cluster that exists.
+    pub declared: Arc<Declared>,
     /// Directory of scripts that are run once.
     pub scripts: Option<PathBuf>,
     /// Whether the member is configured like the image `postgres`. A new cluster then starts as in that image, because clients wait for it in the
@@ -236,6 +240,7 @@ pub(super) fn bootstrap(
         is_password_for_new: false,
         database: official.database.clone().or_else(|| official.user.clone()),
         application: application(reader),
+        declared: Arc::default(),
         scripts: reader.path("bootstrap.scripts").or_else(|| {
             let is_ours = source.host.is_image;
             is_ours.then(|| PathBuf::from("/docker-entrypoint-initdb.d"))

@@ -96,4 +96,11 @@ pub(super) fn add(rows: &mut Rows) {
         .named("APPLICATION_DATABASE")
         .computed("the name of the role")
         .about("Database owned by the application role.");
+
+    rows.add("roles", Dict)
+        .secret()
+        .about("[Roles](roles.md) to create and keep, such as `{reports: {password_file: /run/secrets/reports}}`.");
+    rows.add("databases", Dict).about(
+        "[Databases](roles.md) to create, such as `{shop: {owner: shop, extensions: [pg_trgm]}}`.",
+    );
 }

@@ -16,6 +16,7 @@ use crate::host::instance::plan::{Layout, Restored, StartAs};
 use crate::host::instance::server_files::ServerFiles;
 use crate::host::job::Ended;
 use crate::postgres::copies;
+use crate::postgres::declared::Occasion;
 use crate::postgres::directory;
 use crate::postgres::files::params::{Parameters, PendingRestart};
 use crate::postgres::needs::Needs;
@@ -55,12 +56,12 @@ impl JobContext {
         for warning in &self.plan.bootstrap.warnings {
             tracing::warn!("{warning}");
         }
-        if let Some(restore) = self.own_backups().await?.as_ref().or(self
-            .plan
-            .bootstrap
-            .restore
-            .as_ref())
-        {
+        // A cluster that comes back from its own backups is not new, and nobody may be there to correct an entry.
+        if let Some(restore) = self.own_backups().await? {
+            return self.restore_cluster(&restore).await;
+        }
+        self.refuse_faulty_entries()?;
+        if let Some(restore) = &self.plan.bootstrap.restore {
             return self.restore_cluster(restore).await;
         }
         self.create_empty().await
@@ -183,10 +184,21 @@ impl JobContext {
             None => None,
         };
         let official = bootstrap.official;
-        self.populate(&closed.settings, !official).await?;
+        let occasion = match imported {
+            Some(_) => Occasion::ForeignData,
+            None => Occasion::BeforeScripts,
+        };
+        self.populate(&closed.settings, occasion, !official).await?;
         let database = bootstrap.database.as_deref();
         let database = database.unwrap_or(&closed.settings.database);
-        scripts::run(&closed.settings, database, scripts, official).await?;
+        scripts::run(
+            &closed.settings,
+            database,
+            scripts,
+            official,
+            &bootstrap.declared,
+        )
+        .await?;
         if official {
             self.add_replication_users(&closed.settings).await?;
         }
@@ -227,6 +239,7 @@ impl JobContext {
     pub(super) async fn populate(
         &self,
         settings: &Settings,
+        occasion: Occasion,
         replicates: bool,
     ) -> anyhow::Result<()> {
         let session = Target::local(settings)
@@ -236,11 +249,16 @@ impl JobContext {
             .await
             .context("connect to the new cluster")?;
         bootstrap::create_superuser(session.client(), settings).await?;
+        if let Some(application) = &self.plan.bootstrap.application {
+            provision::application_role(settings, application).await?;
+        }
+        // An entry may name the application's role, and may give the databases below their locale.
+        self.apply_declared(settings, occasion).await?;
         if let Some(database) = &self.plan.bootstrap.database {
             provision::database(settings, database).await?;
         }
         if let Some(application) = &self.plan.bootstrap.application {
-            provision::application(
+            provision::application_database(
                 settings,
                 application,
                 self.for_import().new_move().is_some(),
@@ -327,7 +345,7 @@ impl JobContext {
             if is_copy {
                 copies::disable(settings).await?;
             }
-            self.populate(settings, true).await
+            self.populate(settings, Occasion::ForeignData, true).await
         };
         let recovered = recovered.await;
         // Restore pg_hba.conf after a failure too: if `config_dir` is outside the data directory, the next attempt would find the file.

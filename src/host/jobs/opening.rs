@@ -7,6 +7,7 @@ use anyhow::Context as _;
 use crate::config::defaults::Release;
 use crate::host::defaults::raise_mark;
 use crate::host::instance::plan::StartAs;
+use crate::postgres::declared::Occasion;
 use crate::postgres::directory::{self, FillMethod};
 use crate::postgres::files::params::PendingRestart;
 use crate::postgres::provision::{self, PrivateServer};
@@ -49,6 +50,7 @@ impl JobContext {
         }
         let needs_server = contents != InitialContents::Scripted
             || !plan.effective.extensions.creatable.is_empty()
+            || !plan.bootstrap.declared.is_empty()
             || plan.pooler_password.is_some()
             || plan.citus.is_some();
         let private = match needs_server {
@@ -116,7 +118,12 @@ impl JobContext {
     /// Creates the users, extensions and roles that `contents` lack. `settings` describes how to reach the server.
     async fn set_up(&self, settings: &Settings, contents: InitialContents) -> anyhow::Result<()> {
         if contents == InitialContents::None {
-            self.populate(settings, true).await?;
+            self.populate(settings, Occasion::BeforeScripts, true)
+                .await?;
+        }
+        if contents != InitialContents::Imported {
+            self.apply_declared(settings, Occasion::AfterScripts)
+                .await?;
         }
         // This comes after the scripts, which may create the same extensions without IF NOT EXISTS.
         if let Some(application) = &self.plan.bootstrap.application {

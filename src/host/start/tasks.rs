@@ -10,7 +10,8 @@ use crate::backup;
 use crate::config::Config;
 use crate::ha::observation::FormerStore;
 use crate::host::tasks::{
-    self, citus::Citus, custody::Custody, membership::Membership, variables::Variables,
+    self, citus::Citus, custody::Custody, declared::Declarations, membership::Membership,
+    variables::Variables,
 };
 use crate::host::{Signals, TaskSettings};
 use crate::stores::Store;
@@ -70,6 +71,10 @@ pub(super) async fn start(
         context.settings.clone(),
     ));
     spawn_local(variables.keep(context.clone()));
+    let (declared, lists) = watch::channel(config.bootstrap.declared.clone());
+    let declarations = unless_stopped(signals, Declarations::read(config)).await?;
+    spawn_local(declarations.keep(lists.clone(), context.clone()));
+    let for_backups = context.for_backups(view, config, lists);
     spawn_local(tasks::certificates::follow(context.clone()));
     spawn_local(tasks::prewarm::keep_warm(context.clone()));
     spawn_local(tasks::statistics::recount_after_promotions(context.clone()));
@@ -84,10 +89,10 @@ pub(super) async fn start(
     if let Some(followed) = config.bootstrap.restore.clone().filter(|it| it.follow) {
         spawn_local(backup::task::followed_stanza::watch(
             followed,
-            context.for_backups(view),
+            for_backups.clone(),
         ));
     }
-    let backups = backup::task::start(context.for_backups(view), store.clone(), backup_config);
+    let backups = backup::task::start(for_backups, store.clone(), backup_config);
     view.send_modify(|view| {
         let mut next = (**view).clone();
         next.live = Some(live);
@@ -104,6 +109,7 @@ pub(super) async fn start(
             api: api.settings.clone(),
             backup,
             pooler,
+            declared,
             held_sorter: crate::postgres::drain::HeldSorter::default(),
             parameters,
         },

@@ -4,10 +4,11 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use howdah_member::task::ViewReceiver;
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 
 use super::Context;
 use crate::backup::{self, FollowedStanza};
+use crate::config::declared::Declared;
 use crate::config::{Config, Dynamic};
 use crate::ha::decision::Data;
 use crate::host::instance::effective::Effective;
@@ -15,7 +16,12 @@ use crate::types::Role;
 use crate::view::node::{Command, CommandSender, RestartOutcome, ViewSender};
 
 impl Context {
-    pub(in crate::host) fn for_backups(&self, view: &ViewSender) -> backup::Context {
+    pub(in crate::host) fn for_backups(
+        &self,
+        view: &ViewSender,
+        config: &Config,
+        declared: watch::Receiver<Arc<Declared>>,
+    ) -> backup::Context {
         backup::Context {
             view: ViewReceiver::new(self.view.clone()),
             settings: self.settings.clone(),
@@ -23,6 +29,12 @@ impl Context {
             host: Arc::new(BackupHost {
                 commands: self.commands.clone(),
                 view: view.clone(),
+                application: config
+                    .bootstrap
+                    .application
+                    .as_ref()
+                    .map(|it| it.username.clone()),
+                declared,
             }),
         }
     }
@@ -45,6 +57,8 @@ fn wake(commands: &CommandSender) {
 struct BackupHost {
     commands: CommandSender,
     view: ViewSender,
+    application: Option<String>,
+    declared: watch::Receiver<Arc<Declared>>,
 }
 
 #[async_trait]
@@ -58,6 +72,12 @@ impl backup::Host for BackupHost {
         let command = Command::RestartWith { data, reply };
         self.commands.send(command).await.ok()?;
         outcome.await.ok()
+    }
+
+    fn configured_roles(&self) -> Vec<String> {
+        let declared = self.declared.borrow();
+        let names = self.application.iter().chain(declared.roles.entries.keys());
+        names.cloned().collect()
     }
 
     fn followed_stanza(&self) -> FollowedStanza {

@@ -16,9 +16,7 @@ use crate::config::changes::Untried;
 use crate::config::defaults::Release;
 use crate::config::{Config, Dynamic, Secret, changes};
 use crate::host::log_dedup::LogDedup;
-use crate::postgres::files::conninfo::Upstream;
 use crate::postgres::files::validate;
-use crate::postgres::sql::Target;
 use crate::postgres::{Settings, application};
 use crate::stores::{Document, Expect, Freshness, Refusal, Store, Write};
 use crate::types::PgState;
@@ -206,25 +204,13 @@ impl Variables {
         let Some((role, password)) = self.changed_password() else {
             return Ok(false);
         };
-        let (view, settings) = (context.view.borrow().clone(), context.settings());
-        let cluster = view
-            .current_cluster(clock::now())
+        let view = context.view.borrow().clone();
+        view.current_cluster(clock::now())
             .context("the store does not answer")?;
         if !has_own_roles(&view) {
             return Ok(false);
         }
-        let leader = cluster
-            .leader_member()
-            .context("the cluster has no leader")?;
-        let target = match leader.name == view.name {
-            true => Target::local(&settings),
-            false => {
-                let address = Upstream::from_url(leader.conn_url.as_deref().unwrap_or_default())?;
-                Target::remote(&address, &settings.database, &settings.superuser)
-                    .of_system(view.system_id.clone())
-            }
-        };
-        let setting = application::set_password(target, role, password);
+        let setting = application::set_password(context.primary()?, role, password);
         let before = tokio::time::timeout(PASSWORD_TIMEOUT, setting)
             .await
             .context("the leader does not commit it")??;

@@ -30,7 +30,7 @@ pub(super) struct Login {
     verifier: Option<String>,
 }
 
-/// `is_password` compares only ASCII.
+/// Released versions have recorded a password in this form.
 fn as_ascii(password: &Secret) -> String {
     hexadecimal(password.expose().as_bytes())
 }

@@ -27,6 +27,7 @@ pub(crate) fn cases() -> Vec<Case> {
         https_is_used_by_probes_monitor_and_members,
         clients_reach_the_pooler,
         values_reach_the_member_as_they_were_written,
+        roles_get_their_passwords_from_secrets,
         pods_and_services_fit_their_platform,
         a_cluster_secret_is_the_whole_configuration,
         upgrades_that_would_harm_a_running_cluster_are_refused,
@@ -622,6 +623,45 @@ async fn values_reach_the_member_as_they_were_written() -> Outcome {
     );
     ensure!(config.backup.is_some_and(|it| it.schedule.is_none()));
     ensure!(config.bootstrap.dcs["postgresql"]["parameters"]["max_slot_wal_keep_size"] == "1280MB");
+    Ok(())
+}
+
+async fn roles_get_their_passwords_from_secrets() -> Outcome {
+    let values = [
+        "roles.shop.passwordSecret.name=words,roles.shop.passwordSecret.key=shop,roles.reports.connection_limit=10",
+        "databases.shop.owner=shop,databases.shop.extensions={pg_trgm}",
+    ];
+    let objects = objects_of(&values).await?;
+    let pod = pod(&objects)?;
+    let mount =
+        json!({"name": "role-passwords", "mountPath": "/etc/role-passwords", "readOnly": true});
+    ensure!(has(&pod["spec"]["containers"][0]["volumeMounts"], &mount));
+    let source = json!({"secret": {"name": "words", "optional": true, "items": [{"key": "shop", "path": "words/shop"}]}});
+    let mut volumes = pod["spec"]["volumes"]
+        .as_array()
+        .context("no volumes")?
+        .iter();
+    ensure!(volumes.any(|it| has(&it["projected"]["sources"], &source)));
+
+    let declared = loaded(&environment(pod, "10.1.2.3")?)?.bootstrap.declared;
+    ensure!(declared.roles.entries["reports"].connection_limit == Some(10));
+    ensure!(declared.databases.entries["shop"].extensions == ["pg_trgm"]);
+    // Only a pod has the file.
+    let faults = format!("{:?}", declared.faults);
+    ensure!(
+        faults.contains("cannot read /etc/role-passwords/words/shop"),
+        "{faults}"
+    );
+    for (twice, told) in [
+        ("roles.shop.password=x", "another password"),
+        ("variables.PATRONI_DATABASES=x", "also given"),
+    ] {
+        let refused = rendered("demo", &[values[0], values[1], twice]).await?;
+        ensure!(
+            refused.as_ref().is_err_and(|it| it.contains(told)),
+            "{refused:?}"
+        );
+    }
     Ok(())
 }
 

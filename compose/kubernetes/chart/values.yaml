@@ -80,6 +80,12 @@ monitorLabels: {}
 # The PodMonitor's `tlsConfig`, with `https`. Prometheus connects to a pod's address, so it needs `serverName` as well as `ca`.
 monitorTLS: {}
 
+# Roles and databases, as in docs/roles.md. A role's `passwordSecret` names the Secret and the key that hold its password, for example:
+#   roles: {shop: {passwordSecret: {name: shop-roles, key: shop}}}
+#   databases: {shop: {owner: shop, extensions: [pg_trgm]}}
+roles: {}
+databases: {}
+
 # Any other variables from docs/settings.md, for example PATRONI_TTL: "20". A value may be a map or a list.
 variables: {}
 # Names of Secrets that hold more variables, such as bucket credentials.

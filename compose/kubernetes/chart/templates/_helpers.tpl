@@ -69,7 +69,7 @@ spec:
 
 {{/* A chart cannot read its own values.yaml, so this repeats its keys. Released charts took misspellings of those after the bar. */}}
 {{- define "howdah.knownValues" -}}
-replicas image imagePullPolicy imagePullSecrets clusterSecret secret storage storage.size storage.class resources sharedMemory nodeSelector tolerations extraVolumes extraVolumeMounts store pooler https backups backups.repository backups.claim monitor monitorTLS variables variablesFrom | resourceName assignedUser affinity topologySpreadConstraints priorityClassName podLabels podAnnotations serviceAccountName serviceAccountAnnotations serviceType serviceAnnotations monitorLabels
+replicas image imagePullPolicy imagePullSecrets clusterSecret secret storage storage.size storage.class resources sharedMemory nodeSelector tolerations extraVolumes extraVolumeMounts store pooler https backups backups.repository backups.claim monitor monitorTLS variables variablesFrom | resourceName assignedUser affinity topologySpreadConstraints priorityClassName podLabels podAnnotations serviceAccountName serviceAccountAnnotations serviceType serviceAnnotations monitorLabels roles databases
 {{- end }}
 
 {{/*

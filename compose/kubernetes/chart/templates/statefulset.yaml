@@ -21,6 +21,28 @@
 {{- fail "secret and clusterSecret are both set: remove secret, because the passwords are derived from clusterSecret" }}
 {{- end }}
 {{- end }}
+{{- $roles := dict }}
+{{- $passwordFiles := dict }}
+{{- range $role, $entry := .Values.roles }}
+{{- $entry = $entry | default dict | deepCopy }}
+{{- with $entry.passwordSecret }}
+{{- if or (hasKey $entry "password") (hasKey $entry "password_file") }}
+{{- fail (printf "roles: %s has a passwordSecret and another password; remove one of them" $role) }}
+{{- end }}
+{{- $path := printf "%s/%s" .name .key }}
+{{- $_ := set $passwordFiles $path . }}
+{{- $_ = set $entry "password_file" (print "/etc/role-passwords/" $path) }}
+{{- end }}
+{{- $_ := set $roles $role (omit $entry "passwordSecret") }}
+{{- end }}
+{{- range $variable, $list := dict "PATRONI_ROLES" $roles "PATRONI_DATABASES" .Values.databases }}
+{{- if and $list (hasKey $variables $variable) }}
+{{- fail (printf "variables: %s is also given as the value %s; remove one of them" $variable (trimPrefix "PATRONI_" $variable | lower)) }}
+{{- else if $list }}
+{{- /* Kubernetes expands $(NAME) in a variable, and reads $$ as $. */}}
+{{- $_ := set $variables $variable (toRawJson $list | replace "$" "$$") }}
+{{- end }}
+{{- end }}
 {{- include "howdah.checkSpelling" . }}
 {{- if not (has .Values.store (list "kubernetes" "members" "other")) }}
 {{- fail (printf "store is %q; it can be kubernetes, members or other" .Values.store) }}
@@ -274,6 +296,9 @@ spec:
             {{- if .Values.clusterSecret }}
             - {name: cluster-secret, mountPath: /etc/cluster-secret, readOnly: true}
             {{- end }}
+            {{- if $passwordFiles }}
+            - {name: role-passwords, mountPath: /etc/role-passwords, readOnly: true}
+            {{- end }}
             {{- with .Values.extraVolumeMounts }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
@@ -290,6 +315,16 @@ spec:
         # The file belongs to root and the pod's fsGroup. Mode 288 is 0440.
         - name: cluster-secret
           secret: {secretName: {{ . | quote }}, defaultMode: 288, items: [{key: secret, path: secret}]}
+        {{- end }}
+        {{- if $passwordFiles }}
+        # The Secrets are optional, so that a missing one costs a member with data only that role's entry, and not its start.
+        - name: role-passwords
+          projected:
+            defaultMode: 288
+            sources:
+              {{- range $path, $source := $passwordFiles }}
+              - secret: {name: {{ $source.name | quote }}, optional: true, items: [{key: {{ $source.key | quote }}, path: {{ $path | quote }}}]}
+              {{- end }}
         {{- end }}
         {{- with .Values.extraVolumes }}
         {{- toYaml . | nindent 8 }}

@@ -737,6 +737,13 @@ impl Node {
         Some(written.ok()?.data)
     }
 
+    /// Whether the log has lost entries that the snapshot covers.
+    #[cfg(test)]
+    pub(super) fn has_purged(&self) -> bool {
+        self.raft()
+            .is_some_and(|raft| raft.metrics().borrow().purged.is_some())
+    }
+
     /// The term of the leader that this node knows.
     #[cfg(test)]
     pub(super) fn term(&self) -> Option<u64> {

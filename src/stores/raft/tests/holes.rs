@@ -32,6 +32,14 @@ impl Nodes {
 
     /// Stops a node whose log is purged, and takes its snapshot away or puts an `older` one in its place.
     async fn down_with_hole(&mut self, index: usize, older: Option<&[u8]>) {
+        // The snapshot is written in the background, and a whole log has no hole without it.
+        until("its log is purged", || async {
+            let mut running = self.running();
+            running
+                .any(|(at, it)| at == index && it.0.node.has_purged())
+                .then_some(())
+        })
+        .await;
         self.down(index).await;
         let path = self.disks[index].path();
         until("its directory is free", || async {

@@ -21,11 +21,11 @@ use crate::types::PgState;
 use crate::view::node::NodeView;
 use file::File;
 
+/// The delay grows by this with every failure.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// The delay grows by its first value with every so many failures. A failure to reach the primary is logged from then on, because a rollout has
-/// moments without a leader.
-const QUICK_ATTEMPTS: u32 = 10;
-const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(20);
+/// So many failures to reach the primary are not logged, because a rollout has moments without a leader.
+const SILENT_FAILURES: u32 = 5;
 /// Shorter than the time that `check` has for a member's facts.
 const COMPARISON_TIMEOUT: Duration = Duration::from_secs(7);
 
@@ -128,7 +128,7 @@ impl Declarations {
         declared: &Arc<Declared>,
         context: &Context,
     ) -> Result<(), watch::error::RecvError> {
-        let (mut view, mut failures) = (context.view.clone(), 0);
+        let mut view = context.view.clone();
         let leader =
             |it: &NodeView| Some(it.snapshot.as_ref()?.cluster.leader.as_ref()?.name.clone());
         // The data directory may be written only while its server runs.
@@ -140,9 +140,10 @@ impl Declarations {
                     self.hold(hold, declared).await;
                     return std::future::pending().await;
                 }
+                let mut failures = 0;
                 while !self.attempt(declared, context, failures).await {
                     failures += 1;
-                    let delay = RETRY_DELAY.saturating_mul(1 + failures / QUICK_ATTEMPTS);
+                    let delay = RETRY_DELAY.saturating_mul(failures);
                     tokio::time::sleep(delay.min(MAX_RETRY_DELAY)).await;
                 }
             };
@@ -179,7 +180,7 @@ impl Declarations {
                 let line = format!(
                     "cannot apply the declared roles and databases yet, and will keep trying: {why}"
                 );
-                if failures >= QUICK_ATTEMPTS && self.logged.insert(line.clone()) {
+                if failures >= SILENT_FAILURES && self.logged.insert(line.clone()) {
                     tracing::warn!("{line}");
                 }
                 return false;

@@ -8,6 +8,9 @@ use super::{Occasion, Run, Step, catalog, connect};
 use crate::config::declared::Database;
 use crate::config::extensions;
 use crate::sql::{Session, SqlError, quote_identifier, quote_literal};
+use crate::types::PgVersion;
+
+const FIRST_WITH_CASCADE: PgVersion = PgVersion(90_600);
 
 /// Whether two names of a locale or an encoding differ at most in their spelling, as `en_US.UTF-8` and `en_US.utf8` do.
 fn are_same(left: &str, right: &str) -> bool {
@@ -233,11 +236,16 @@ impl Run {
         extension: &str,
     ) -> Result<Result<(), String>, SqlError> {
         // The session's search_path has only pg_catalog. With CASCADE, an extension that names its own schema overrides this one.
+        let cascade = if self.catalog.version >= FIRST_WITH_CASCADE {
+            " CASCADE"
+        } else {
+            ""
+        };
         let step = Step {
             difference: format!("the database {name:?} lacks the extension {extension:?}"),
             done: format!("created the extension {extension:?} in the database {name:?}"),
             statement: format!(
-                "CREATE EXTENSION IF NOT EXISTS {} SCHEMA public CASCADE",
+                "CREATE EXTENSION IF NOT EXISTS {} SCHEMA public{cascade}",
                 quote_identifier(extension)
             ),
             verifier: None,

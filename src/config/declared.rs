@@ -265,8 +265,11 @@ impl Sections<'_> {
                 keys: value.as_object().unwrap_or(&no_keys),
                 written: &written,
             };
-            let (shown, outcome) = match name.split_once(':').filter(|_| value.is_null()) {
-                Some((name, _)) => (name, Err("needs a space after its colon".to_owned())),
+            let (shown, outcome) = match name.split_once([':', '=']).filter(|_| value.is_null()) {
+                Some((name, _)) => (
+                    name,
+                    Err("needs a colon and a space after its name".to_owned()),
+                ),
                 None => (
                     name.as_str(),
                     entry.check(value, keys).and_then(|()| read(&entry)),

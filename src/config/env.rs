@@ -524,7 +524,8 @@ fn is_setting(name: &str, text: &str) -> bool {
 /// Whether any of these variables is a `PATRONI_*` setting. Those for the contents do not count: a member without settings keeps its ports closed,
 /// and asking for an extension, a role or a database must not open them.
 pub fn has_settings(variables: &BTreeMap<String, String>) -> bool {
-    const CONTENTS: [&str; 4] = [
+    const CONTENTS: [&str; 5] = [
+        "PATRONI_DATABASES_FILE",
         "PATRONI_EXTENSIONS",
         "PATRONI_ROLES",
         "PATRONI_ROLES_FILE",

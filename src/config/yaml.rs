@@ -13,6 +13,9 @@ pub const MAX_DEPTH: usize = 100;
 const MAX_NODES: usize = 200_000;
 const MAX_BYTES: usize = super::text::MAX_BYTES;
 
+/// It does not name the tag, which may be a password without quotes.
+const UNKNOWN_TAG: &str = "this tag is not supported; put a text that begins with ! in quotes";
+
 /// Why a text is not YAML, and where.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("line {line}, column {column}: {reason}")]
@@ -265,7 +268,7 @@ fn only_own_tag(tag: Option<&Tag>, own: &str, span: &Span) -> Result<(), YamlErr
     if is_own || is_non_specific {
         Ok(())
     } else {
-        Err(at(span, format!("the tag {tag} is not supported")))
+        Err(at(span, UNKNOWN_TAG))
     }
 }
 
@@ -286,7 +289,7 @@ fn scalar(
         return if tag.suffix == "!" || (tag.handle == "!" && tag.suffix.is_empty()) {
             Ok(Value::String(text.to_owned()))
         } else {
-            Err(at(span, format!("the tag {tag} is not supported")))
+            Err(at(span, UNKNOWN_TAG))
         };
     }
     let wrong = || at(span, format!("{text:?} is not a valid !!{}", tag.suffix));

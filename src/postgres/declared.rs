@@ -8,18 +8,17 @@ mod memory;
 mod record;
 pub mod restore;
 mod roles;
+mod turn;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::bail;
 use serde::{Deserialize, Serialize};
 
 use super::Settings;
 use super::bootstrap::suppress_logging;
 use super::sql::{Session, SqlError, Target};
-use crate::clock;
 use crate::config::declared::Declared;
 use catalog::Catalog;
 use memory::Keys;
@@ -28,16 +27,9 @@ use record::Record;
 
 /// The time for one statement. A commit may wait for a standby, and an extension's script may be long.
 const STATEMENT_TIMEOUT: Duration = Duration::from_secs(600);
-/// The advisory lock by which members take turns: "howdah" in ASCII.
-const LOCK: i64 = 0x686f_7764_6168;
-const LOCK_TIMEOUT: Duration = Duration::from_secs(20);
-const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Ends the session of a member that has died or frozen, so that its locks are freed. It also keeps a verifier out of `pg_stat_activity`.
-const SESSION_SQL: &str = "SELECT set_config(name, value, false) FROM (VALUES ('lock_timeout', '10s'), ('track_activities', 'off'), \
-    ('tcp_keepalives_idle', '10'), ('tcp_keepalives_interval', '5'), ('tcp_keepalives_count', '3'), ('tcp_user_timeout', '30s'), \
-    ('idle_in_transaction_session_timeout', '1min'), ('idle_session_timeout', '11min')) w (name, value) \
-    WHERE name IN (SELECT name FROM pg_settings)";
+/// Limits the wait for locks, and keeps a verifier out of `pg_stat_activity`.
+const SESSION_SQL: &str = "SET lock_timeout = '10s'; SET track_activities = off";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Occasion {
@@ -48,9 +40,9 @@ pub enum Occasion {
     ForeignData,
     /// A member applies what has changed for it.
     Change,
-    /// The same for a member without others, whose changes are all that the cluster's record has.
+    /// The same for a member without others and without a memory. All that the cluster's record has are its own changes.
     ChangeAlone,
-    /// A standby that the primary does not admit learns from its own server which of its changes others have applied.
+    /// A member that cannot write to the primary learns from its own server which of its keys the cluster has.
     Follow,
     /// Lists the differences, and changes nothing.
     Compare,
@@ -168,20 +160,6 @@ async fn connect(target: &Target, occasion: Occasion) -> Result<Session, SqlErro
     Ok(session)
 }
 
-async fn lock(session: &Session) -> anyhow::Result<()> {
-    let until = clock::now() + LOCK_TIMEOUT;
-    let taken = format!("SELECT WHERE pg_try_advisory_lock({LOCK})");
-    while session.query(&taken, &[]).await?.is_empty() {
-        if clock::now() > until {
-            bail!(
-                "another member is applying its entries, and holds an advisory lock on the primary"
-            );
-        }
-        tokio::time::sleep(LOCK_POLL_INTERVAL).await;
-    }
-    Ok(())
-}
-
 impl Run {
     /// Waits for this member's turn, and reads the server's state. The caller then saves [`Run::memory`], which names what is about to be applied.
     pub async fn begin(
@@ -197,7 +175,9 @@ impl Run {
         }
         let session = connect(&target, occasion).await?;
         if occasion.writes() {
-            lock(&session).await?;
+            if !occasion.is_bootstrap() {
+                turn::take(&session).await?;
+            }
             record::provide(&session).await?;
         }
         let (key, record) = record::read(&session).await?;

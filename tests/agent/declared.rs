@@ -108,7 +108,7 @@ fn a_new_cluster_has_its_entries_before_it_is_ready_and_shows_no_password() {
          readers: {{login: false, member_of: pg_read_all_data}}\nreports: {{password: '{verifier}', connection_limit: 3}}"
     );
     let databases = "{'Shop \"ö\"': {owner: 'Ö \"x''; --', extensions: [absent, pg_cron, earthdistance, pg_trgm, pg_stat_statements]}, \
-        archive: {owner: app, icu_locale: sv-SE}, old: {locale: C, encoding: LATIN1}, late: {owner: scripted}}";
+        archive: {owner: app, icu_locale: sv-SE}, old: {locale: C, encoding: ISO88591}, late: {owner: scripted}}";
     let cluster = with_script(
         "CREATE ROLE scripted;\n\\c archive\nCREATE TABLE t (); GRANT SELECT ON t TO readers;\n\\c \"Shop \"\"ö\"\"\"\nCREATE EXTENSION pg_trgm;",
         &[
@@ -161,7 +161,10 @@ fn a_new_cluster_has_its_entries_before_it_is_ready_and_shows_no_password() {
     assert_has(&node.log(), &problems);
     let said = checked(node);
     assert_has(&said, &problems);
-    assert!(!said.contains("patronictl apply"), "{said}");
+    assert!(
+        !said.contains("patronictl apply") && !said.contains("is declared with"),
+        "{said}"
+    );
     let recorded = node
         .sql_in("'Shop \"ö\"'", "SELECT query FROM pg_stat_statements")
         .unwrap();
@@ -201,8 +204,8 @@ fn a_new_cluster_refuses_a_faulty_entry_and_a_member_with_data_skips_it() {
         &[(ROLES, "shop: {password: hush, member_of: [pg_monitor]}")],
     );
     let node = &mut cluster.nodes[0];
-    node.query("CREATE ROLE admin SUPERUSER");
-    let faulty = "{shop: {password_file: /absent}, admin: {password: hush}, good: {password: hush, member_of: [admin]}}";
+    node.query("CREATE ROLE admin SUPERUSER; CREATE ROLE admins IN ROLE admin");
+    let faulty = "{shop: {password_file: /absent}, admin: {password: hush}, good: {password: hush, member_of: [admin, admins]}}";
     restart_with(node, &[(ROLES, faulty)]);
     await_password(node, "good", "hush");
     node.await_log("cannot be a member");

@@ -42,7 +42,8 @@ fn a_faulty_entry_is_named_and_skipped_and_no_password_is_shown() {
         ("x: {superuser: true}", "x", "unknown key superuser"),
         ("x: {password: a,hush}", "x", "needs quotes"),
         ("x: {password:hush}", "x", "unknown key"),
-        ("x:hush", "x", "space after its colon"),
+        ("x:hush", "x", "a colon and a space"),
+        ("x=hush", "x", "a colon and a space"),
         ("x: hush", "x", "is not a map"),
         ("x: {password: 007}", "x", "in quotes"),
         ("x: {password: yes}", "x", "in quotes"),
@@ -103,8 +104,11 @@ fn a_list_that_cannot_be_read_omits_nothing() {
         );
         assert!(declared.is_empty() && !declared.roles.omits("x"));
     }
-    let absent = load(&[("PATRONI_ROLES_FILE", "/absent")]);
-    assert_eq!(absent.bootstrap.declared.faults.len(), 1);
+    let absent = load(&[
+        ("PATRONI_ROLES_FILE", "/absent"),
+        ("PATRONI_DATABASES_FILE", "/absent"),
+    ]);
+    assert_eq!(absent.bootstrap.declared.faults.len(), 2);
     assert_eq!(absent.open_ports(), None);
 }
 

@@ -100,7 +100,7 @@ pub(super) fn add(rows: &mut Rows) {
     rows.add("roles", Dict)
         .secret()
         .about("[Roles](roles.md) to create and keep, such as `{reports: {password_file: /run/secrets/reports}}`.");
-    rows.add("databases", Dict).about(
+    rows.add("databases", Dict).secret().about(
         "[Databases](roles.md) to create, such as `{shop: {owner: shop, extensions: [pg_trgm]}}`.",
     );
 }

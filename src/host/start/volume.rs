@@ -15,7 +15,7 @@ pub(super) fn examine(config: &Config) -> anyhow::Result<()> {
     match directory::contents(data_dir) {
         Ok(Contents::Cluster(_)) if bootstrap.official || has_scripts() => tracing::info!(
             "Skipping initialization: the volume already has a database, so POSTGRES_USER, POSTGRES_PASSWORD, POSTGRES_DB and init scripts change \
-             nothing. To add a role or a database, use SQL. To begin again, start with an empty volume"
+             nothing. To add a role or a database, use PATRONI_ROLES and PATRONI_DATABASES. To begin again, start with an empty volume"
         ),
         Ok(Contents::Unrecognised) if !data_dir.join("base").exists() => tracing::warn!(
             "{} has files but no database, so none is created there. Take those files away, or set PGDATA to a folder below it. Mount a \

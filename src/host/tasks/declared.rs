@@ -17,15 +17,15 @@ use crate::postgres::Settings;
 use crate::postgres::declared::{Memory, Occasion, Outcome, Run};
 use crate::postgres::sql::{SqlError, Target};
 use crate::support::causes;
-use crate::types::PgState;
+use crate::types::{Moment, PgState};
 use crate::view::node::NodeView;
 use file::File;
 
 /// The delay grows by this with every failure.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(20);
-/// So many failures to reach the primary are not logged, because a rollout has moments without a leader.
-const SILENT_FAILURES: u32 = 5;
+/// A failure to reach the primary is logged after this time, because a rollout has moments without a leader.
+const SILENT_TIME: Duration = Duration::from_secs(15);
 /// Shorter than the time that `check` has for a member's facts.
 const COMPARISON_TIMEOUT: Duration = Duration::from_secs(7);
 
@@ -137,11 +137,11 @@ impl Declarations {
             let before = situation(&*view.wait_for(|it| started(it).is_some()).await?);
             let working = async {
                 if let Some(hold) = before.0 {
-                    self.hold(hold, declared).await;
+                    self.hold(hold, declared, &context.settings()).await;
                     return std::future::pending().await;
                 }
-                let mut failures = 0;
-                while !self.attempt(declared, context, failures).await {
+                let (mut failures, since) = (0, clock::now());
+                while !self.attempt(declared, context, since).await {
                     failures += 1;
                     let delay = RETRY_DELAY.saturating_mul(failures);
                     tokio::time::sleep(delay.min(MAX_RETRY_DELAY)).await;
@@ -155,7 +155,7 @@ impl Declarations {
         }
     }
 
-    async fn hold(&mut self, hold: Hold, declared: &Declared) {
+    async fn hold(&mut self, hold: Hold, declared: &Arc<Declared>, settings: &Settings) {
         let line = format!("changes of the declared roles and databases wait, because {hold}");
         if hold != Hold::Unknown && self.logged.insert(line.clone()) {
             tracing::info!("{line}");
@@ -163,7 +163,28 @@ impl Declarations {
         if hold == Hold::Move || (hold == Hold::Standby && self.is_restored) {
             self.file.memory().withhold_databases(declared);
         }
-        self.file.save().await;
+        // The source writes the record. After a promotion, only what has changed on this member since may override it.
+        if matches!(hold, Hold::Move | Hold::Standby) {
+            self.file.note_source();
+            self.file.save().await;
+            if let Err(error) = self.follow(declared, settings).await {
+                tracing::debug!("cannot read the record of the source: {error:#}");
+            }
+        }
+    }
+
+    async fn follow(
+        &mut self,
+        declared: &Arc<Declared>,
+        settings: &Settings,
+    ) -> anyhow::Result<Outcome> {
+        self.run(
+            Target::local(settings),
+            settings,
+            declared,
+            Occasion::Follow,
+        )
+        .await
     }
 
     /// Returns whether nothing is left to do.
@@ -171,7 +192,7 @@ impl Declarations {
         &mut self,
         declared: &Arc<Declared>,
         context: &Context,
-        failures: u32,
+        since: Moment,
     ) -> bool {
         let outcome = match self.apply(declared, context).await {
             Ok(outcome) => outcome,
@@ -180,7 +201,7 @@ impl Declarations {
                 let line = format!(
                     "cannot apply the declared roles and databases yet, and will keep trying: {why}"
                 );
-                if failures >= SILENT_FAILURES && self.logged.insert(line.clone()) {
+                if clock::now().since(since) > SILENT_TIME && self.logged.insert(line.clone()) {
                     tracing::warn!("{line}");
                 }
                 return false;
@@ -202,42 +223,43 @@ impl Declarations {
         declared: &Arc<Declared>,
         context: &Context,
     ) -> anyhow::Result<Outcome> {
-        let (settings, memory) = (context.settings(), self.file.memory().clone());
-        let occasion = if self.is_alone {
-            Occasion::ChangeAlone
-        } else {
-            Occasion::Change
+        let occasion = match self.is_alone && self.file.has_no_past() {
+            true => Occasion::ChangeAlone,
+            false => Occasion::Change,
         };
-        let is_refusal =
-            |error: &anyhow::Error| error.downcast_ref().is_some_and(SqlError::is_refusal);
-        let (mut run, refusal) = match Run::begin(
-            context.primary()?,
-            &settings,
+        let settings = context.settings();
+        let refusal = match self
+            .run(context.primary()?, &settings, declared, occasion)
+            .await
+        {
+            Err(error) if error.downcast_ref().is_some_and(SqlError::is_refusal) => error,
+            outcome => return outcome,
+        };
+        match self.follow(declared, &settings).await? {
+            outcome if !outcome.needs_primary => Ok(outcome),
+            _ => Err(refusal).context("the leader does not admit this member's superuser, so the change waits until a leader has it too"),
+        }
+    }
+
+    async fn run(
+        &mut self,
+        target: Target,
+        settings: &Settings,
+        declared: &Arc<Declared>,
+        occasion: Occasion,
+    ) -> anyhow::Result<Outcome> {
+        let mut run = Run::begin(
+            target,
+            settings,
             declared,
             occasion,
-            memory.clone(),
+            self.file.memory().clone(),
         )
-        .await
-        {
-            Err(error) if is_refusal(&error) => {
-                let local = Run::begin(
-                    Target::local(&settings),
-                    &settings,
-                    declared,
-                    Occasion::Follow,
-                    memory,
-                );
-                (local.await?, Some(error))
-            }
-            run => (run?, None),
-        };
+        .await?;
         self.remember(&run).await;
         run.finish().await?;
         self.remember(&run).await;
-        match refusal.filter(|_| run.outcome.needs_primary) {
-            Some(error) => Err(error).context("the leader does not admit this member's superuser, so the change waits until a leader has it too"),
-            None => Ok(run.outcome),
-        }
+        Ok(run.outcome)
     }
 
     async fn remember(&mut self, run: &Run) {
@@ -277,12 +299,12 @@ pub(in crate::host) async fn advice(
         Err(_) => Some("that takes too long".to_owned()),
     };
     let outcome = run.map(|it| it.outcome).unwrap_or_default();
-    lines.extend(
-        outcome
-            .differences
-            .iter()
-            .map(|it| format!("{}; `patronictl apply` changes that", it.what)),
-    );
+    lines.extend(outcome.differences.iter().map(|it| {
+        format!(
+            "{}; `patronictl apply` shows the statement for that",
+            it.what
+        )
+    }));
     lines.extend(outcome.notes.iter().chain(outcome.problems()).cloned());
     lines.extend(failure.map(|why| format!("not every declared role and database was compared: {why}. `patronictl apply` lists the differences")));
     lines

@@ -115,8 +115,21 @@ impl Run {
 
     async fn compare_database(&mut self, name: &str, database: &Database) -> Result<(), SqlError> {
         let actual = &self.catalog.databases[name];
+        let mut encoding = database.encoding.clone();
+        // An encoding may have several names.
+        if let Some(declared) = encoding
+            .as_ref()
+            .filter(|it| !are_same(it, &actual.encoding))
+        {
+            let is_alias = "SELECT WHERE pg_char_to_encoding($1::text::name) = pg_char_to_encoding($2::text::name)";
+            let rows = self
+                .session
+                .query(is_alias, &[declared, &actual.encoding])
+                .await?;
+            encoding.take_if(|_| !rows.is_empty());
+        }
         for (key, declared, actual) in [
-            ("encoding", &database.encoding, actual.encoding.as_str()),
+            ("encoding", &encoding, actual.encoding.as_str()),
             ("locale", &database.locale, actual.locale.as_str()),
             (
                 "icu_locale",

@@ -1,12 +1,12 @@
-//! Carries passwords and the cluster's record into the data of a restore in place, so that it brings back no retired password.
+//! Carries the declared roles and the cluster's record into the data of a restore in place, so that it brings back no retired password or right.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::record::{self, Record};
-use super::{Occasion, catalog, connect};
+use super::{Occasion, catalog, connect, roles};
 use crate::Settings;
 use crate::config::Secret;
-use crate::sql::{Target, quote_identifier, quote_literal};
+use crate::sql::{Session, Target, quote_identifier, quote_literal};
 use crate::support::causes;
 
 /// What the running server has just before the restore.
@@ -28,7 +28,8 @@ async fn read(running: &Settings) -> anyhow::Result<Present> {
     })
 }
 
-/// Gives the roles in `names`, and all that were ever declared, the verifiers that they have on the running server. Returns warnings for the user.
+/// Gives the roles in `names`, and all that were ever declared, the verifiers and the declared keys that they have on the running server.
+/// Returns warnings for the user.
 ///
 /// # Errors
 /// The restored server cannot be reached or rejects a statement.
@@ -37,7 +38,7 @@ pub async fn keep_passwords(
     restored: &Settings,
     names: &[String],
 ) -> anyhow::Result<Vec<String>> {
-    let mut present = match read(running).await {
+    let present = match read(running).await {
         Ok(present) => present,
         Err(_) if names.is_empty() => return Ok(Vec::new()),
         Err(error) => {
@@ -59,21 +60,27 @@ pub async fn keep_passwords(
     let target = Target::local(restored).statement_limit(None);
     let session = connect(&target, Occasion::ForeignData).await?;
     let (roles, mut warnings) = (catalog::roles(&session).await?, Vec::new());
-    for name in names {
-        match (present.roles.get(&name), roles.get(&name)) {
-            (Some(now), Some(then)) if now.verifier != then.verifier => {
+    for name in &names {
+        match (present.roles.get(name), roles.get(name)) {
+            (Some(now), then) => {
+                let recorded = present.record.roles.get(name);
+                let is_declared = |it| recorded.is_some_and(|role| role.attributes.contains_key(it));
+                let kept = now.attributes.iter().filter(|(it, _)| then.is_none() || is_declared(*it));
+                let clauses = String::from_iter(kept.map(|(it, value)| roles::clause(*it, value)));
                 let verifier = now.verifier.as_ref().map(|it| quote_literal(it.expose()));
-                let (role, verifier) = (quote_identifier(&name), verifier.as_deref().unwrap_or("NULL"));
-                session.execute(&format!("ALTER ROLE {role} PASSWORD {verifier}")).await?;
+                let verb = if then.is_some() { "ALTER" } else { "CREATE" };
+                let (role, verifier) = (quote_identifier(name), verifier.as_deref().unwrap_or("NULL"));
+                if !clauses.is_empty() || then.is_none_or(|it| it.verifier != now.verifier) {
+                    session.execute(&format!("{verb} ROLE {role}{clauses} PASSWORD {verifier}")).await?;
+                }
             }
-            // A role that the record lacks is created again from its entry.
-            (Some(_), None) => drop(present.record.roles.remove(&name)),
             (None, Some(_)) => warnings.push(format!(
                 "the role {name:?} had been dropped, and is back with the password of the restored moment"
             )),
-            (Some(_), Some(_)) | (None, None) => {}
+            (None, None) => {}
         }
     }
+    warnings.extend(keep_memberships(&session, &present).await?);
     let databases = catalog::databases(&session).await?;
     let is_lost =
         |name: &&String| present.databases.contains_key(*name) && !databases.contains_key(*name);
@@ -84,6 +91,37 @@ pub async fn keep_passwords(
     if let Some(key) = &present.key {
         record::set_key(&session, key).await?;
         record::write(&session, &present.record).await?;
+    }
+    Ok(warnings)
+}
+
+/// Makes each membership that a list has ever named what it is on the running server. Returns warnings.
+async fn keep_memberships(session: &Session, present: &Present) -> anyhow::Result<Vec<String>> {
+    let (restored, mut statements) = (catalog::roles(session).await?, Vec::new());
+    for (name, recorded) in &present.record.roles {
+        let Some((now, then)) = present.roles.get(name).zip(restored.get(name)) else {
+            continue;
+        };
+        for group in recorded.member_of.keys() {
+            let (role, quoted) = (quote_identifier(name), quote_identifier(group));
+            match (
+                now.member_of.contains(group),
+                then.member_of.contains(group),
+            ) {
+                (true, false) => statements.push(format!("GRANT {quoted} TO {role}")),
+                // A grant may be the reverse of one that has to go first.
+                (false, true) => statements.insert(0, format!("REVOKE {quoted} FROM {role}")),
+                (true, true) | (false, false) => {}
+            }
+        }
+    }
+    let mut warnings = Vec::new();
+    for statement in statements {
+        match session.execute(&statement).await {
+            Err(error) if error.is_connection() => return Err(error.into()),
+            Err(error) => warnings.push(format!("a declared membership is as it was at the restored moment, because {statement} fails: {error}")),
+            Ok(()) => {}
+        }
     }
     Ok(warnings)
 }

@@ -1,12 +1,14 @@
 //! The steps for roles: their creation, their attributes and their memberships.
 
+use std::collections::BTreeSet;
+
 use postgres_protocol::password::{md5, scram_sha_256};
 
 use super::memory::{self, Keys, Verdict};
 use super::record::{self, Attribute, Membership};
 use super::{Occasion, Run, Step, catalog};
 use crate::config::Secret;
-use crate::config::declared::Password;
+use crate::config::declared::{Password, is_own_role};
 use crate::config::superusers::is_password;
 use crate::sql::quote_identifier;
 
@@ -14,7 +16,7 @@ use crate::sql::quote_identifier;
 const ROLES_PER_TRANSACTION: usize = 50;
 
 /// The words of `CREATE ROLE` and `ALTER ROLE` for an attribute.
-fn clause(attribute: Attribute, value: &str) -> String {
+pub(super) fn clause(attribute: Attribute, value: &str) -> String {
     let not = if value == "false" { "NO" } else { "" };
     match attribute {
         Attribute::Login => format!(" {not}LOGIN"),
@@ -51,12 +53,31 @@ impl Run {
     }
 
     fn is_reserved(&self, name: &str) -> bool {
-        self.own_roles.iter().any(|it| it == name)
+        is_own_role(name)
+            || self.own_roles.iter().any(|it| it == name)
             || self
                 .catalog
                 .roles
                 .get(name)
                 .is_some_and(|it| it.is_superuser)
+    }
+
+    /// The reserved role that a member of this group could become with `SET ROLE`.
+    fn reserved_through<'a>(&'a self, group: &'a str) -> Option<&'a str> {
+        let (mut seen, mut open) = (BTreeSet::new(), vec![group]);
+        while let Some(name) = open.pop() {
+            if self.is_reserved(name) {
+                return Some(name);
+            }
+            let groups = self
+                .catalog
+                .roles
+                .get(name)
+                .into_iter()
+                .flat_map(|it| &it.member_of);
+            open.extend(groups.map(String::as_str).filter(|it| seen.insert(*it)));
+        }
+        None
     }
 
     async fn role(&mut self, name: &str, keys: &Keys) -> anyhow::Result<()> {
@@ -263,6 +284,12 @@ impl Run {
         if self.defers() {
             return Ok(false);
         }
+        if let Some(reserved) = self.reserved_through(group).filter(|_| is_wanted) {
+            self.outcome.failures.push(format!(
+                "the role {name:?} cannot be a member of {group:?}, because {reserved:?} is a superuser or one of Howdah's own roles; remove it from member_of"
+            ));
+            return Ok(false);
+        }
         let has_it = self
             .catalog
             .roles
@@ -270,12 +297,6 @@ impl Run {
             .map(|it| it.member_of.contains(group));
         let (role, quoted) = (quote_identifier(name), quote_identifier(group));
         let (state, step) = match (is_wanted, has_it) {
-            (true, _) if self.is_reserved(group) => {
-                self.outcome.failures.push(format!(
-                    "the role {name:?} cannot be a member of {group:?}, which is a superuser or one of Howdah's own roles; remove it from member_of"
-                ));
-                return Ok(false);
-            }
             (true, Some(false)) if !self.catalog.roles.contains_key(group) => {
                 self.outcome.failures.push(format!(
                     "the role {name:?} cannot be a member of {group:?}, which does not exist; declare that role, or correct member_of"

@@ -4,6 +4,7 @@ use std::fs;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::SeqCst};
 
 use howdah::config::cluster_secret::ClusterSecret;
+use rustix::process::Signal;
 use testkit::port::free_port;
 
 use super::{
@@ -272,4 +273,42 @@ fn nothing_is_dropped_by_omission_and_a_kill_is_made_good() {
             .count(),
         1
     );
+}
+
+#[test]
+fn neither_an_ordinary_role_nor_a_frozen_member_holds_up_a_change() {
+    let dir = crate::backups::repository();
+    let file = dir.path().join("password");
+    fs::write(&file, "hush-1").unwrap();
+    let roles = format!(
+        "{{shop: {{password: hush-1}}, filed: {{password_file: {}}}}}",
+        file.display()
+    );
+    let (mut cluster, [leader, one, _]) = start_production(&[(ROLES, &roles)]);
+    let port = cluster.nodes[leader].port;
+    let holders = |password| {
+        let query = "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND granted";
+        login(port, ("shop", password), "postgres", query).unwrap()
+    };
+    let hold = |key: &str| {
+        let holding = format!("SELECT pg_advisory_lock({key}), pg_sleep(600)");
+        std::thread::spawn(move || login(port, ("shop", "hush-1"), "postgres", &holding))
+    };
+    let (blocker, bystander) = (hold("x'686f77646168'::bigint"), hold("x'77646168'::bigint"));
+    wait_until("both hold their locks", TIMEOUT, || {
+        holders("hush-1") == "2"
+    });
+    roll(&mut cluster.nodes[one], "shop: {password: hush-2}");
+    assert!(blocker.join().unwrap().is_err() && !bystander.is_finished());
+
+    let many = String::from_iter((0..200).map(|n| format!("d{n}: {{}}\n")));
+    restart_with(&mut cluster.nodes[one], &[(DATABASES, &many)]);
+    cluster.nodes[one].await_log("created the database \"d1\"");
+    cluster.nodes[one].signal_all(Signal::STOP);
+    assert_eq!(holders("hush-2"), "2");
+    fs::write(&file, "hush-2").unwrap();
+    cluster.nodes[leader].signal(Signal::HUP);
+    wait_until("the leader has had its turn", 2 * TIMEOUT, || {
+        admits(&cluster.nodes[leader], "filed", "hush-2")
+    });
 }

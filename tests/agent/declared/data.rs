@@ -21,7 +21,10 @@ fn a_restore_in_place_brings_back_no_retired_password_and_no_empty_database() {
     let dir = repository();
     let variables = [
         at(dir.path()),
-        (ROLES, "shop: {password: hush-1}"),
+        (
+            ROLES,
+            "shop: {password: hush-1, createdb: true, member_of: [pg_write_all_data]}",
+        ),
         ("PATRONI_APPLICATION_USERNAME", "app"),
         ("PATRONI_APPLICATION_PASSWORD", "hush-1"),
     ];
@@ -31,18 +34,24 @@ fn a_restore_in_place_brings_back_no_retired_password_and_no_empty_database() {
     cluster.nodes[leader].query("SELECT pg_create_restore_point('then')");
     cluster.nodes[leader].query("ALTER ROLE app PASSWORD 'hush-2'");
     let later = [
-        (ROLES, "{shop: {password: hush-2}, later: {password: hush}}"),
+        (
+            ROLES,
+            "{shop: {password: hush-2, createdb: false}, later: {password: hush, member_of: [shop]}}",
+        ),
         (DATABASES, "later: {}"),
     ];
     restart_with(&mut cluster.nodes[1 - leader], &later);
     cluster.nodes[1 - leader].await_log("created the database");
+    cluster.nodes[leader].query("ALTER ROLE later PASSWORD 'hush-by-hand'");
 
     let said = restore_in_place(&cluster.nodes[leader], &["--to-name", "then"]).unwrap();
     assert_has(&said, &["\"later\" did not exist at the restored moment"]);
     let node = &cluster.nodes[leader];
     assert!(admits(node, "app", "hush-2") && admits(node, "shop", "hush-2"));
     cluster.nodes[1 - leader].await_log("\"later\" is missing");
-    assert!(admits(node, "later", "hush") && !has_database(node, "later"));
+    assert!(admits(node, "later", "hush-by-hand") && !has_database(node, "later"));
+    let rights = "SELECT rolcreatedb, pg_has_role(oid, 'pg_write_all_data', 'member'), pg_has_role('later', oid, 'member') FROM pg_roles WHERE rolname = 'shop'";
+    assert_eq!(node.query(rights), "f|f|t");
     restart_with(
         &mut cluster.nodes[1 - leader],
         &[(ROLES, "shop: {password: hush-3}")],
@@ -120,4 +129,38 @@ fn a_move_gets_its_roles_after_the_cutover_and_no_database() {
         node.await_log("\"absent\" is missing");
     }
     assert_has(&checked(node), &["\"absent\" does not exist"]);
+}
+
+#[test]
+fn a_promoted_standby_cluster_applies_its_own_changes_and_reverts_none_of_its_source() {
+    let old = (ROLES, "{shop: {password: hush-1}, own: {password: hush-1}}");
+    let mut source = Cluster::start_with(1, &[old]);
+    let mut standby = Cluster::prepare(1);
+    let (node, port) = (&mut standby.nodes[0], source.nodes[0].port.to_string());
+    set(
+        node,
+        &[
+            old,
+            ("PATRONI_STANDBY_CLUSTER_HOST", "127.0.0.1"),
+            ("PATRONI_STANDBY_CLUSTER_PORT", &port),
+        ],
+    );
+    node.start();
+    let file = node.data().join("pg_replslot/howdah.declared");
+    wait_until("the standby has read the record", TIMEOUT, || {
+        std::fs::read_to_string(&file).is_ok_and(|it| it.contains("\"password\""))
+    });
+    restart_with(
+        node,
+        &[(ROLES, "{shop: {password: hush-1}, own: {password: hush-2}}")],
+    );
+    restart_with(
+        &mut source.nodes[0],
+        &[(ROLES, "{shop: {password: hush-2}, own: {password: hush-1}}")],
+    );
+    await_password(node, "shop", "hush-2");
+    assert!(admits(node, "own", "hush-1"));
+    standby.configure_at(0, r#"{"standby_cluster": null}"#);
+    await_password(&standby.nodes[0], "own", "hush-2");
+    assert!(admits(&standby.nodes[0], "shop", "hush-2"));
 }

@@ -33,6 +33,8 @@ struct Contents {
     roles: BTreeSet<String>,
     databases: BTreeSet<String>,
     memory: Memory,
+    /// The member has been in a standby cluster or a move, where another cluster writes the record.
+    has_had_source: bool,
 }
 
 fn note<T>(names: &mut BTreeSet<String>, list: &List<T>, kind: &str) -> Vec<String> {
@@ -65,6 +67,15 @@ impl File {
 
     pub(super) fn memory(&mut self) -> &mut Memory {
         &mut self.contents.memory
+    }
+
+    pub(super) fn note_source(&mut self) {
+        self.contents.has_had_source = true;
+    }
+
+    /// Whether nothing says that the record has other values than this member has applied.
+    pub(super) fn has_no_past(&self) -> bool {
+        self.contents.memory == Memory::default() && !self.contents.has_had_source
     }
 
     /// Returns a sentence for each name that has left its list.

@@ -1,0 +1,56 @@
+//! Members apply their entries one after the other, by an advisory lock that lasts as long as the session.
+
+use std::time::Duration;
+
+use anyhow::bail;
+
+use crate::clock;
+use crate::sql::Session;
+
+/// "howdah" in ASCII.
+const LOCK: i64 = 0x686f_7764_6168;
+const TIMEOUT: Duration = Duration::from_secs(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Ends the session of a member that has died or frozen. One that only waits for a long extension loses its turn too, and takes another.
+const LIMITS_SQL: &str = "SELECT set_config(name, value, false) FROM (VALUES ('tcp_keepalives_idle', '10'), ('tcp_keepalives_interval', '5'), \
+    ('tcp_keepalives_count', '3'), ('tcp_user_timeout', '30s'), ('idle_in_transaction_session_timeout', '30s'), ('idle_session_timeout', '30s')) \
+    w (name, value) WHERE name IN (SELECT name FROM pg_settings)";
+
+pub(super) async fn take(session: &Session) -> anyhow::Result<()> {
+    session.execute(LIMITS_SQL).await?;
+    let until = clock::now() + TIMEOUT;
+    let taken = format!("SELECT WHERE pg_try_advisory_lock({LOCK})");
+    let sessions = format!(
+        "FROM pg_locks JOIN pg_stat_activity USING (pid) JOIN pg_roles r ON r.oid = usesysid WHERE locktype = 'advisory' AND database = datid \
+         AND datname = current_database() AND objsubid = 1 AND classid = {} AND objid = {}",
+        LOCK >> 32,
+        LOCK & 0xffff_ffff
+    );
+    // Any role may take an advisory lock, and one whose password has leaked must not hold up its own change.
+    let end_others =
+        format!("SELECT usename, pg_terminate_backend(pid) {sessions} AND NOT rolsuper");
+    while session.query(&taken, &[]).await?.is_empty() {
+        for role in session
+            .simple(&end_others)
+            .await?
+            .iter()
+            .filter_map(|it| it.first()?.as_ref())
+        {
+            tracing::warn!(
+                "ended a session of the role {role:?}, which had taken Howdah's advisory lock {LOCK}"
+            );
+        }
+        if clock::now() > until {
+            let holders =
+                super::catalog::names(session, &format!("SELECT pid {sessions} AND granted"))
+                    .await?;
+            let pid = Vec::from_iter(holders).join(", ");
+            bail!(
+                "another member is applying its entries, in the primary's process {pid}; if that member is frozen, run SELECT pg_terminate_backend({pid})"
+            );
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    Ok(())
+}

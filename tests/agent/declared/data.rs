@@ -97,6 +97,7 @@ fn a_restored_or_imported_cluster_creates_no_database_unasked() {
 #[test]
 fn a_move_gets_its_roles_after_the_cutover_and_no_database() {
     let source = Cluster::start(1);
+    source.nodes[0].query("CREATE DATABASE stock");
     let address = format!(
         "postgresql://postgres:super@127.0.0.1:{}",
         source.nodes[0].port
@@ -122,7 +123,8 @@ fn a_move_gets_its_roles_after_the_cutover_and_no_database() {
         "{refused}"
     );
     wait_until("the cutover succeeds", 2 * TIMEOUT, || {
-        ctl(node, &["move", "cutover", "--force"]).is_ok()
+        let cutover = ctl(node, &["move", "cutover", "--force"]);
+        cutover.inspect_err(|why| println!("{why}")).is_ok()
     });
     await_password(node, "shop", "hush");
     for node in &cluster.nodes {

@@ -5,6 +5,7 @@ use std::process::Command;
 use rustix::process::Signal;
 
 use crate::cluster::{Cluster, TIMEOUT, short_lease, wait_until};
+use crate::restore::ctl;
 
 /// The directory of this version's programs.
 pub(crate) fn fetch(version: &str) -> String {
@@ -24,6 +25,14 @@ fn works_on(version: &str) {
     let variables = [
         ("PATRONI_POSTGRESQL_BIN_DIR", programs.trim()),
         ("PATRONI_SYNCHRONOUS_MODE", "true"),
+        (
+            "PATRONI_ROLES",
+            "{shop: {password: hush, member_of: [readers]}, readers: {login: false}}",
+        ),
+        (
+            "PATRONI_DATABASES",
+            "shop: {owner: shop, locale: C, extensions: [plpgsql]}",
+        ),
         // Every version has this method.
         (
             "PATRONI_BOOTSTRAP_PG_HBA",
@@ -58,6 +67,13 @@ fn works_on(version: &str) {
         (leader, synchronous.unwrap())
     };
     let (leader, synchronous) = settle(&cluster, 1);
+    let node = &cluster.nodes[leader];
+    node.sql_in("shop", "SET ROLE shop; CREATE SCHEMA own")
+        .unwrap();
+    assert_eq!(
+        ctl(node, &["apply"]).unwrap(),
+        "There is nothing to apply\n"
+    );
     assert!(
         cluster.nodes[leader]
             .query("SHOW server_version")

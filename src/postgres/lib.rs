@@ -119,8 +119,8 @@ pub struct Settings {
     pub krbsrvname: Option<String>,
     /// `postgresql.pg_ctl_timeout`: how long a start may take.
     pub pg_ctl_timeout: Duration,
-    /// How long a local connection may take, if the usual limit does not suit this server.
-    pub connect_timeout: Option<Duration>,
+    /// How long a local connection or a statement may take, if the usual limits do not suit this server.
+    pub answer_timeout: Option<Duration>,
 }
 
 impl Settings {
@@ -217,7 +217,7 @@ impl Settings {
             shared_pgpass: None,
             krbsrvname: None,
             pg_ctl_timeout: Duration::from_secs(60),
-            connect_timeout: None,
+            answer_timeout: None,
         }
     }
 }

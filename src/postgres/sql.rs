@@ -97,7 +97,8 @@ impl Target {
         Target {
             detour,
             data_dir: Some(settings.data_dir.clone()),
-            connect_limit: settings.connect_timeout.unwrap_or(CONNECT_TIMEOUT),
+            connect_limit: settings.answer_timeout.unwrap_or(CONNECT_TIMEOUT),
+            statement_limit: settings.answer_timeout.or(target.statement_limit),
             ..target
         }
     }

@@ -116,7 +116,7 @@ impl Cluster {
             shared_pgpass: None,
             krbsrvname: None,
             pg_ctl_timeout: Duration::from_secs(60),
-            connect_timeout: None,
+            answer_timeout: None,
         };
         let arguments = [
             "listen_addresses=127.0.0.1".to_owned(),

@@ -777,3 +777,19 @@ async fn the_files_show_a_logical_slot_and_the_catalogs_a_closed_database() {
         (vec!["closed".to_owned()], vec![])
     );
 }
+
+#[tokio::test]
+async fn a_server_that_may_be_slow_gets_more_time_for_a_statement() {
+    drop_root();
+    let cluster = Cluster::create();
+    cluster.start().await;
+    let slow = Settings {
+        answer_timeout: Some(Duration::from_secs(120)),
+        ..cluster.settings.clone()
+    };
+    for (settings, is_answered) in [(&cluster.settings, false), (&slow, true)] {
+        let session = Target::local(settings).connect().await.unwrap();
+        let slept = session.execute("SELECT pg_sleep(3.5)").await;
+        assert_eq!(slept.is_ok(), is_answered, "{slept:?}");
+    }
+}

@@ -75,7 +75,7 @@ impl RestoredServer {
         Ok(RestoredServer {
             settings: Settings {
                 // The server runs at low priority, so a busy machine makes it slow to answer.
-                connect_timeout: Some(Duration::from_secs(120)),
+                answer_timeout: Some(Duration::from_secs(120)),
                 ..scratch::settings(settings, data_dir, dir)
             },
             dir: dir.to_owned(),

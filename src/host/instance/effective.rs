@@ -533,7 +533,7 @@ fn typed(config: &Config, section: Map<String, Value>, warnings: &mut Vec<String
         shared_pgpass: local.shared_pgpass.clone(),
         krbsrvname: read.text("krbsrvname"),
         pg_ctl_timeout: read.pg_ctl_timeout(),
-        connect_timeout: None,
+        answer_timeout: None,
     };
     let (mut pg_hba, mut pg_ident) = (read.lines("pg_hba"), read.lines("pg_ident"));
     if let Some(production) = &config.production {

@@ -516,7 +516,7 @@ pub mod tests {
             source: None,
             krbsrvname: None,
             pg_ctl_timeout: Duration::from_secs(60),
-            connect_timeout: None,
+            answer_timeout: None,
         }
     }
 

@@ -71,9 +71,7 @@ impl Site {
         self.take(Step::Undo)?;
         // The standby has been cloned, because the WAL after the kept backup is gone. It keeps only one former directory.
         self.await_standby()?;
-        for member in self.members() {
-            shell(&member.dir, "rm -rf data.unrewindable");
-        }
+        self.delete_unrewindable();
         Ok(())
     }
 

@@ -182,6 +182,8 @@ impl Site {
         self.archive_all()?;
         self.take(Step::Write(1))?;
         self.await_standby()?;
+        // An earlier restore may have had the standby cloned.
+        self.delete_unrewindable();
         let (from, then) = (self.model.all().end - 1, self.model.last().seen.clone());
         snapshot(&self.cluster.nodes, |node| node.dir.join("snapshot"));
         for _ in 0..3 {
@@ -236,14 +238,8 @@ impl Site {
         // A standby that starts after the repositories are back replays the abandoned history, and keeps that data aside. It keeps only one such
         // directory, so an operator has to delete it before the next.
         self.await_standby()?;
-        for kept in self
-            .members()
-            .iter()
-            .map(|it| it.dir.join("data.unrewindable"))
-        {
-            if is_blind && kept.exists() {
-                fs::remove_dir_all(kept).unwrap();
-            }
+        if is_blind {
+            self.delete_unrewindable();
         }
         self.has_its_backups(New::Any)?;
         self.is_all_restored()

@@ -62,6 +62,17 @@ impl Site {
         )
     }
 
+    /// Does an operator's duty after a clone, because a member keeps only one former data directory.
+    pub(crate) fn delete_unrewindable(&self) {
+        let kept = self
+            .members()
+            .iter()
+            .map(|it| it.dir.join("data.unrewindable"));
+        for kept in kept.filter(|it| it.exists()) {
+            std::fs::remove_dir_all(kept).unwrap();
+        }
+    }
+
     /// Has the standby take over. Everything that waited for the archive then must get there.
     pub(crate) fn new_leader(&mut self, is_lost: bool, lags: bool) -> Checked<()> {
         self.await_standby()?;

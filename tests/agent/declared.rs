@@ -312,6 +312,20 @@ fn what_was_done_by_hand_stays_until_it_is_applied() {
 }
 
 #[test]
+fn an_extension_may_take_longer_than_an_idle_member_keeps_its_turn() {
+    let cluster = Cluster::start_with(1, &[(DATABASES, "{shop: {extensions: [cube]}, zoo: {}}")]);
+    let node = &cluster.nodes[0];
+    let slow = "DROP EXTENSION cube; CREATE FUNCTION slow() RETURNS event_trigger LANGUAGE plpgsql AS 'BEGIN PERFORM pg_sleep(33); END'; \
+        CREATE EVENT TRIGGER slow ON ddl_command_start WHEN TAG IN ('CREATE EXTENSION') EXECUTE FUNCTION slow()";
+    node.sql_in("shop", slow).unwrap();
+    node.query("DROP DATABASE zoo");
+    assert_has(
+        &ctl(node, &["apply", "--force"]).unwrap(),
+        &["2 statements"],
+    );
+}
+
+#[test]
 fn an_owner_gets_no_code_run_as_the_superuser() {
     let roles = (ROLES, "shop: {password: hush}");
     let mut cluster = Cluster::start_with(1, &[roles, (DATABASES, "shop: {owner: shop}")]);

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{Occasion, Run, Step, catalog, connect};
+use super::{Occasion, Run, Step, catalog, connect, turn};
 use crate::config::declared::Database;
 use crate::config::extensions;
 use crate::sql::{Session, SqlError, quote_identifier, quote_literal};
@@ -186,7 +186,11 @@ impl Run {
         done.retain(|it| !due.contains(&it));
         if !due.is_empty()
             && !self.defers()
-            && let Err(error) = self.create_extensions(name, &due, &mut done).await
+            && let Err(error) = turn::keep_during(
+                &self.session.clone(),
+                self.create_extensions(name, &due, &mut done),
+            )
+            .await
         {
             let why = format!("the extensions of the database {name:?} cannot be applied: {error}");
             self.outcome.failed_extensions.push(why);

@@ -5,14 +5,16 @@ use std::time::Duration;
 use anyhow::bail;
 
 use crate::clock;
-use crate::sql::Session;
+use crate::sql::{Session, SqlError};
 
 /// "howdah" in ASCII.
 const LOCK: i64 = 0x686f_7764_6168;
 const TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Well below the limit on idle time in [`LIMITS_SQL`].
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Ends the session of a member that has died or frozen. One that only waits for a long extension loses its turn too, and takes another.
+/// Ends the session of a member that has died or frozen.
 const LIMITS_SQL: &str = "SELECT set_config(name, value, false) FROM (VALUES ('tcp_keepalives_idle', '10'), ('tcp_keepalives_interval', '5'), \
     ('tcp_keepalives_count', '3'), ('tcp_user_timeout', '30s'), ('idle_in_transaction_session_timeout', '30s'), ('idle_session_timeout', '30s')) \
     w (name, value) WHERE name IN (SELECT name FROM pg_settings)";
@@ -53,4 +55,21 @@ pub(super) async fn take(session: &Session) -> anyhow::Result<()> {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     Ok(())
+}
+
+/// Keeps the session from being idle, while `work` runs in another one.
+pub(super) async fn keep_during<T>(
+    session: &Session,
+    work: impl Future<Output = Result<T, SqlError>>,
+) -> Result<T, SqlError> {
+    let keeping = async {
+        loop {
+            tokio::time::sleep(KEEPALIVE_INTERVAL).await;
+            session.execute("SELECT").await?;
+        }
+    };
+    tokio::select! {
+        done = work => done,
+        lost = keeping => lost,
+    }
 }

@@ -181,6 +181,13 @@ impl Target {
             .any(|it| it != super::wire::Ping::NoResponse)
     }
 
+    /// Keeps the session, with its locks, until the server's shutdown ends it. Other local sessions leave before that ([`Stopping`]).
+    #[must_use]
+    pub fn until_shutdown(mut self) -> Target {
+        self.data_dir = None;
+        self
+    }
+
     /// Fires no login triggers. It needs a superuser, and PostgreSQL 17.
     #[must_use]
     pub fn without_triggers(mut self) -> Target {

@@ -14,7 +14,7 @@ use crate::config::Backup;
 use crate::ha::decision::Data;
 use crate::options::{Address, WorkDirectory};
 use crate::postgres::bootstrap;
-use crate::postgres::declared::restore::keep_passwords;
+use crate::postgres::declared::restore::{RoleLock, keep_passwords};
 use crate::postgres::directory::Removal;
 use crate::postgres::directory::exchange::Replacement;
 use crate::postgres::sql::Target;
@@ -40,8 +40,7 @@ use crate::support::threads::spawn_blocking_with;
 use howdah_member::dcs::Freshness;
 
 /// Proof that the restored files are beside the data directory and have been recovered to the target.
-#[derive(Debug)]
-pub(super) struct Restored(());
+pub(super) struct Restored(RoleLock);
 
 /// A restore that has passed the checks.
 struct Task {
@@ -129,7 +128,7 @@ impl BackupWorker {
             anyhow::Ok(done)
         };
         match self.run_while_answering(preparing, &busy).await {
-            Ok((disabled, warnings)) => {
+            Ok((restored, disabled, warnings)) => {
                 for warning in &warnings {
                     tracing::warn!("{warning}");
                 }
@@ -138,7 +137,7 @@ impl BackupWorker {
                         (restore.disabled, restore.warnings) = (disabled, warnings);
                     }
                 });
-                Some(Restored(()))
+                Some(restored)
             }
             Err(obstacle) => {
                 clear(settings).await;
@@ -153,7 +152,7 @@ impl BackupWorker {
         &mut self,
         backup: &Backup,
         settings: &Settings,
-        _restored: Restored,
+        Restored(roles): Restored,
     ) {
         if let Err(error) = mark_last_commit(settings).await {
             tracing::warn!(
@@ -164,6 +163,7 @@ impl BackupWorker {
         let asking = host.restart_with(Data::Restored);
         let busy = RequestOutcome::Trouble("the cluster is being restored".to_owned());
         let outcome = self.run_while_answering(asking, &busy).await;
+        drop(roles);
         let kept = Replacement::Restore.kept_path(&settings.data_dir);
         let looked_at = kept.clone();
         let is_exchanged = spawn_blocking(move || looked_at.exists()).await;
@@ -336,7 +336,7 @@ async fn prepare(
     task: &Task,
     new: &NewTimeline<'_>,
     host: &dyn Host,
-) -> anyhow::Result<(Vec<String>, Vec<String>)> {
+) -> anyhow::Result<(Restored, Vec<String>, Vec<String>)> {
     let dir = Replacement::Restore.staging_path(&settings.data_dir);
     let work_dir = place(&settings.data_dir);
     // The scratch server keeps its WAL but does not archive it; the member's own server does that later. The archive must not contain the WAL of a
@@ -356,10 +356,10 @@ async fn prepare(
             .context("write the history files of the earlier timelines")
     };
     let after = async |scratch: &Settings| {
-        let warnings = keep_passwords(settings, scratch, &host.configured_roles()).await?;
-        Ok((finish(scratch).await?, warnings))
+        let kept = keep_passwords(settings, scratch, &host.configured_roles()).await?;
+        Ok((finish(scratch).await?, kept))
     };
-    let ((disabled, of_roles), warnings) = recovery.run(before, after).await?;
+    let ((disabled, (roles, of_roles)), warnings) = recovery.run(before, after).await?;
     let wal = crate::postgres::wal::directory_of(&dir);
     // Mark the history, so that a timeline begun by this restore can be distinguished in the archive from one begun by a failover.
     spawn_blocking(move || {
@@ -368,7 +368,7 @@ async fn prepare(
     })
     .await??;
     spawn_blocking(move || directory::remove(&work_dir, Removal::Scratch)).await??;
-    Ok((disabled, [warnings, of_roles].concat()))
+    Ok((Restored(roles), disabled, [warnings, of_roles].concat()))
 }
 
 /// Gives the member's own roles their current passwords on the scratch server.

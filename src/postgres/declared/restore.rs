@@ -1,35 +1,61 @@
 //! Carries the declared roles and the cluster's record into the data of a restore in place, so that it brings back no retired password or right.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use super::record::{self, Record};
 use super::{Occasion, catalog, connect, roles};
 use crate::Settings;
 use crate::config::Secret;
-use crate::sql::{Session, Target, quote_identifier, quote_literal};
+use crate::sql::{Session, SqlError, Target, quote_identifier, quote_literal};
 use crate::support::causes;
+
+/// The time for a statement on the running server, which includes the wait for open transactions that have changed a role.
+const STATEMENT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Holds up changes of roles, memberships and the record, but no login.
+const LOCK_SQL: &str = "BEGIN; LOCK pg_authid, pg_auth_members, pg_shdescription IN SHARE MODE";
+
+/// Keeps the running server's roles as they were read, until it is dropped or that server stops. The restore would undo a later change.
+#[derive(Default)]
+pub struct RoleLock {
+    _session: Option<Session>,
+}
 
 /// What the running server has just before the restore.
 struct Present {
+    lock: Result<RoleLock, SqlError>,
     key: Option<Secret>,
     record: Record,
     roles: BTreeMap<String, catalog::Role>,
     databases: BTreeMap<String, catalog::Database>,
 }
 
-async fn read(running: &Settings) -> anyhow::Result<Present> {
-    let session = Target::local(running).connect().await?;
+/// Returns `None` if there is nothing to keep.
+async fn read(running: &Settings, names: &[String]) -> anyhow::Result<Option<Present>> {
+    let target = Target::local(running).statement_limit(Some(STATEMENT_TIMEOUT));
+    let session = target.until_shutdown().connect().await?;
+    if names.is_empty() && record::read(&session).await? == (None, Record::default()) {
+        return Ok(None);
+    }
+    let locked = session.execute(LOCK_SQL).await;
+    if locked.is_err() {
+        session.execute("ROLLBACK").await?;
+    }
     let (key, record) = record::read(&session).await?;
-    Ok(Present {
+    Ok(Some(Present {
         key,
         record,
         roles: catalog::roles(&session).await?,
         databases: catalog::databases(&session).await?,
-    })
+        lock: locked.map(|()| RoleLock {
+            _session: Some(session),
+        }),
+    }))
 }
 
 /// Gives the roles in `names`, and all that were ever declared, the verifiers and the declared keys that they have on the running server.
-/// Returns warnings for the user.
+/// Returns the lock to hold until that server has stopped, and warnings for the user.
 ///
 /// # Errors
 /// The restored server cannot be reached or rejects a statement.
@@ -37,30 +63,41 @@ pub async fn keep_passwords(
     running: &Settings,
     restored: &Settings,
     names: &[String],
-) -> anyhow::Result<Vec<String>> {
-    let present = match read(running).await {
-        Ok(present) => present,
-        Err(_) if names.is_empty() => return Ok(Vec::new()),
-        Err(error) => {
-            return Ok(vec![format!(
+) -> anyhow::Result<(RoleLock, Vec<String>)> {
+    let present = match read(running, names).await {
+        Ok(Some(present)) => present,
+        Err(error) if !names.is_empty() => {
+            let warning = format!(
                 "the roles {names:?} have the passwords of the restored moment, because their present ones cannot be read: {}. \
                  `patronictl check` names those that differ",
                 causes::line(&error)
-            )]);
+            );
+            return Ok((RoleLock::default(), vec![warning]));
         }
+        Ok(None) | Err(_) => return Ok(Default::default()),
     };
-    let names: BTreeSet<String> = names
-        .iter()
-        .chain(present.record.roles.keys())
-        .cloned()
-        .collect();
-    if names.is_empty() && present.key.is_none() {
-        return Ok(Vec::new());
-    }
+    let mut warnings = carry_over(&present, restored, names).await?;
+    let lock = present.lock.unwrap_or_else(|error| {
+        warnings.push(format!(
+            "a password that was changed in the last seconds before the restore may be the old one again, because the roles could not be locked: \
+             {error}. `patronictl check` names those that differ"
+        ));
+        RoleLock::default()
+    });
+    Ok((lock, warnings))
+}
+
+/// Returns warnings.
+async fn carry_over(
+    present: &Present,
+    restored: &Settings,
+    names: &[String],
+) -> anyhow::Result<Vec<String>> {
+    let names = BTreeSet::from_iter(names.iter().chain(present.record.roles.keys()));
     let target = Target::local(restored).statement_limit(None);
     let session = connect(&target, Occasion::ForeignData).await?;
     let (roles, mut warnings) = (catalog::roles(&session).await?, Vec::new());
-    for name in &names {
+    for name in names {
         match (present.roles.get(name), roles.get(name)) {
             (Some(now), then) => {
                 let recorded = present.record.roles.get(name);
@@ -80,7 +117,7 @@ pub async fn keep_passwords(
             (None, None) => {}
         }
     }
-    warnings.extend(keep_memberships(&session, &present).await?);
+    warnings.extend(keep_memberships(&session, present).await?);
     let databases = catalog::databases(&session).await?;
     let is_lost =
         |name: &&String| present.databases.contains_key(*name) && !databases.contains_key(*name);

@@ -2,7 +2,9 @@
 
 use howdah::config::cluster_secret::ClusterSecret;
 
-use super::{DATABASES, ROLES, admits, assert_has, await_password, checked, restart_with, set};
+use super::{
+    DATABASES, ROLES, admits, assert_has, await_password, checked, login, restart_with, set,
+};
 use crate::backups::{at, repository};
 use crate::best_copy::prepare;
 use crate::cluster::{Cluster, Node, TIMEOUT, wait_until};
@@ -57,6 +59,47 @@ fn a_restore_in_place_brings_back_no_retired_password_and_no_empty_database() {
         &[(ROLES, "shop: {password: hush-3}")],
     );
     await_password(&cluster.nodes[leader], "shop", "hush-3");
+}
+
+#[test]
+fn a_restore_in_place_keeps_a_password_of_its_last_moment_or_says_that_it_may_not() {
+    let dir = repository();
+    let cluster = Cluster::start_with(1, &[at(dir.path()), (ROLES, "shop: {password: hush-0}")]);
+    let node = &cluster.nodes[0];
+    node.await_backups(&["full"]);
+    let restore = |name| restore_in_place(node, &["--to-name", name]).unwrap();
+    let mark = |name| node.query(&format!("SELECT pg_create_restore_point('{name}')"));
+    let remove_old_data = || std::fs::remove_dir_all(node.data().with_extension("before-restore"));
+
+    mark("first");
+    let (said, refused) = std::thread::scope(|scope| {
+        let restoring = scope.spawn(|| restore("first"));
+        let change = |n| node.sql_in("postgres", &format!("ALTER ROLE shop PASSWORD 'hush-{n}'"));
+        let refused = (1..).find(|n| restoring.is_finished() || change(*n).is_err());
+        (restoring.join().unwrap(), refused.unwrap())
+    });
+    assert!(!said.contains("shop"), "{said}");
+    // The stop may have ended the last session between its commit and its answer.
+    let has = |n| admits(node, "shop", &format!("hush-{n}"));
+    assert!(refused > 1 && (has(refused - 1) || has(refused)));
+
+    remove_old_data().unwrap();
+    mark("second");
+    node.query("ALTER ROLE shop PASSWORD 'hush-kept'");
+    std::thread::scope(|scope| {
+        let open = "BEGIN; ALTER ROLE shop PASSWORD 'hush-open'; SELECT pg_sleep(300)";
+        scope.spawn(|| login(node.port, ("shop", "hush-kept"), "postgres", open).unwrap_err());
+        wait_until("the transaction is open", TIMEOUT, || {
+            node.query("SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'PgSleep'") == "1"
+        });
+        assert_has(&restore("second"), &["in the last seconds"]);
+    });
+    assert!(admits(node, "shop", "hush-kept"));
+
+    remove_old_data().unwrap();
+    mark("third");
+    node.query("COMMENT ON ROLE howdah_record IS 'unreadable'");
+    assert_has(&restore("third"), &["[\"shop\"]", "cannot be read"]);
 }
 
 #[test]

@@ -20,7 +20,9 @@ pub(crate) fn pointed(world: &mut World, node: usize, upstream: &Upstream) {
     // then nothing must be streamed from it. An upstream chosen by `replicatefrom` is treated like a standby leader, because it may just have been a
     // primary.
     let by_tag = world.nodes[node].tags.replicatefrom.as_ref() == Some(name);
-    let is_primary = !theirs.recovery && !theirs.standby_signal && !by_tag;
+    // A standby restarts with the upstream that it has been compared with, and cannot know that the disk there has gone back to a snapshot.
+    let has_gone_back = theirs.is_reverted && mine.follows.as_ref() == Some(upstream);
+    let is_primary = !theirs.recovery && !theirs.standby_signal && !by_tag && !has_gone_back;
     let waits = theirs.is_prefix_of(mine) || !mine.may_stream_from(theirs);
     // In a standby cluster, histories are compared with the remote primary's. No comparison can distinguish two timelines with the same number and
     // the same start.

@@ -44,6 +44,19 @@ fn the_chart_loses_no_row_through_an_update_scaling_a_drain_and_a_reinstall() {
     step("an update from the last release", &|| {
         upgrade(&cluster, "image=howdah:pg17")
     });
+    step("a role and a database are declared", &|| {
+        cluster.kubectl("create secret generic demo-roles --from-literal=shop=retired");
+        let role = "roles.shop.passwordSecret.name=demo-roles,roles.shop.passwordSecret.key=shop";
+        upgrade(&cluster, &format!("{role},databases.shop.owner=shop"));
+    });
+    step("the role's Secret changes", &|| {
+        cluster.kubectl(r#"patch secret demo-roles -p '{"stringData": {"shop": "choose-one"}}'"#);
+        cluster.kubectl("rollout restart statefulset demo");
+        cluster.kubectl("rollout status statefulset demo");
+    });
+    let declared = Clients::start(cluster.expose("demo", 5432), "shop");
+    declared.await_steady();
+    declared.assert_nothing_lost();
     step("from three members to five", &|| {
         upgrade(&cluster, "replicas=5")
     });

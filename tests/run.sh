@@ -69,8 +69,8 @@ wanted() {
     return 1
 }
 
-# with_drivers: succeeds if the tests with clients in other languages may be selected.
-with_drivers() {
+# is_thorough: succeeds if the tests that need clients in other languages, or the last release, may be selected. A plain `make test` has neither.
+is_thorough() {
     wanted agent e2e && [[ -z ${GATE:-} || -n ${SLICES:-} ]]
 }
 
@@ -109,9 +109,9 @@ packages() {
         ! wanted agent e2e chaos || missing /sbin/mkfs.ext4 e2fsprogs
         ! wanted unit postgres agent archive dcs interop e2e chaos demo || missing /usr/lib/postgresql/15/bin/postgres postgresql-15
         ! wanted agent archive || missing pgbackrest pgbackrest
-        ! wanted agent || missing xz xz-utils
+        ! wanted agent tidy || missing xz xz-utils
         ! wanted agent || missing /usr/lib/postgresql/15/lib/pg_cron.so postgresql-15-cron
-        if with_drivers; then
+        if is_thorough; then
             missing javac default-jdk-headless
             missing node nodejs
             missing go golang-go
@@ -162,9 +162,14 @@ fetch() {
     local places=
     ! wanted interop e2e || places=patroni
     ! wanted e2e || places="$places testcontainers"
-    ! with_drivers || places="$places drivers s3 other-drivers"
+    ! is_thorough || places="$places drivers s3 other-drivers"
     # shellcheck disable=SC2086  # a list
     [ -z "$places" ] || { ended packages && tests/interop/fetch.sh $places; }
+}
+
+# Builds the last release ahead of the tests that run it, whose time limits do not allow for that.
+last_release() {
+    if is_thorough || [[ " ${TIERS:-} " == *" kubelet "* ]]; then tests/last-release.sh; fi
 }
 
 form() {
@@ -249,6 +254,7 @@ tests_of() {
     shift 2
     [ "$name" != unit ] || filter="kind(lib) or kind(bin)"
     [ "$name" != archive ] || filter="$filter and not test(whatever_is_offered)"
+    is_thorough || filter="($filter) and not test(/^last_release::/)"
     # shellcheck disable=SC2046  # a list
     cargo-nextest nextest run --binaries-metadata "$logs/binaries.json" --cargo-metadata "$logs/packages.json" --color never \
         --test-threads "$threads" --retries "${RETRIES:-0}" --filterset "$filter" "$@" $(selected "$name")
@@ -321,7 +327,7 @@ export HOWDAH_IMAGE=${HOWDAH_IMAGE:-howdah-test:pg17}
 export TIERS=${TIERS:-} E2E_THREADS=${E2E_THREADS:-}
 [ -n "$TIERS" ] || unset TIERS
 [ -n "$E2E_THREADS" ] || unset E2E_THREADS
-export -f wanted with_drivers selected missing packages bases fetch majors servers form image kubernetes simulator sim ended program_of tests_of dcs agent archive interop e2e demo chaos kubelet
+export -f wanted is_thorough selected missing packages bases fetch last_release majors servers form image kubernetes simulator sim ended program_of tests_of dcs agent archive interop e2e demo chaos kubelet
 
 NICE=0 do_beside packages
 if wanted archive e2e chaos demo kubelet; then
@@ -330,6 +336,7 @@ if wanted archive e2e chaos demo kubelet; then
 fi
 ! wanted agent interop e2e || NICE=5 do_beside fetch
 ! wanted dcs interop e2e chaos || do_beside kubernetes
+NICE=5 do_beside last_release
 export BINARY=${BINARY:-target/debug/howdah}
 # The oldest image needs a binary that is linked against its C library. Once that is here it is always used, because a change compiles everything.
 if wanted e2e || [ -d target/glibc ] || wanted archive chaos demo kubelet; then
@@ -347,6 +354,7 @@ ended packages
 # Wait for the one-time builds. They use all the CPU, which would make the tests miss their deadlines.
 ! wanted archive e2e chaos demo kubelet || ended servers >/dev/null
 ! wanted dcs interop e2e chaos || ended kubernetes >/dev/null
+ended last_release >/dev/null 2>&1 || { tail "$logs/beside-last_release.log"; echo "0 passed, 1 failed: the last release is not built"; exit 1; }
 echo "compiled ($SECONDS s)"
 ! wanted sim || do_beside simulator sim
 ! wanted form || do_beside form

@@ -1,7 +1,6 @@
 //! `patronictl check` against a real member.
 
 use crate::cluster::{Cluster, TIMEOUT, wait_until};
-use crate::releases::Release;
 use crate::restore::ctl;
 
 #[test]
@@ -56,47 +55,6 @@ fn findings_are_listed_until_they_are_put_right() {
         ctl(node, &["check"])
             .unwrap_err()
             .contains("): full_page_writes is off")
-    );
-}
-
-#[test]
-fn different_builds_are_named_until_the_update_is_done() {
-    let printed = |program: &str, arguments: &[&str]| {
-        String::from_utf8(
-            std::process::Command::new(program)
-                .args(arguments)
-                .output()
-                .unwrap()
-                .stdout,
-        )
-        .unwrap()
-    };
-    let version = printed(env!("CARGO_BIN_EXE_howdah"), &["--version"]);
-    let commit = version.trim().split_once(") commit ").unwrap().1;
-    assert_eq!(printed("git", &["cat-file", "-t", commit]), "commit\n");
-
-    let (mut cluster, released) = (Cluster::prepare(2), Release::unpack("d313282"));
-    let old = &mut cluster.nodes[1];
-    (old.environment, old.program) = (old.variables(), Some(vec![released.program()]));
-    cluster.nodes.iter_mut().for_each(|node| node.start());
-    cluster.await_healthy();
-    let said = ctl(&cluster.nodes[0], &["check"]).unwrap_err();
-    let builds = format!(
-        "(0.1.0 on {}; {} commit {commit} on {})",
-        cluster.nodes[1].name,
-        env!("CARGO_PKG_VERSION"),
-        cluster.nodes[0].name
-    );
-    assert!(said.contains(&builds), "{said}");
-
-    assert!(cluster.nodes[1].stop().success());
-    cluster.nodes[1].program = None;
-    cluster.nodes[1].start();
-    cluster.await_healthy();
-    let said = ctl(&cluster.nodes[0], &["check"]).unwrap_err();
-    assert!(
-        said.contains("api-tls") && !said.contains("different builds"),
-        "{said}"
     );
 }
 

@@ -1,7 +1,6 @@
 //! A cluster keeps the defaults that it was created with, until an operator adopts newer ones.
 
 use std::fs;
-use std::path::PathBuf;
 use std::process::Command;
 
 use howdah::config::cluster_secret::ClusterSecret;
@@ -9,7 +8,6 @@ use howdah::config::defaults;
 
 use crate::best_copy::{ALL, app, await_leader, await_rows, prepare};
 use crate::cluster::{Cluster, Node, PROGRAMS, TIMEOUT, wait_until};
-use crate::releases::Release;
 use crate::restore::ctl;
 
 const SAMPLE_RULES: &str = "{postgresql: {pg_hba: [host all all all scram-sha-256, host replication replicator all scram-sha-256]}}";
@@ -36,13 +34,13 @@ fn admits_without_tls(node: &Node) -> bool {
         .success()
 }
 
-/// Restarts the members one at a time with this program, or with the current one.
-fn restart_each(cluster: &mut Cluster, program: Option<PathBuf>) {
+/// Restarts the members one at a time, and calls `meanwhile` for each while it is stopped.
+fn restart_each(cluster: &mut Cluster, meanwhile: fn(&Node)) {
     let leader = await_leader(cluster, &ALL);
     for at in cluster.others(leader).into_iter().chain([leader]) {
         let node = &mut cluster.nodes[at];
         assert!(node.stop().success());
-        node.program = program.clone().map(|it| vec![it]);
+        meanwhile(node);
         node.start();
         await_rows(cluster, &ALL, "0");
     }
@@ -50,13 +48,10 @@ fn restart_each(cluster: &mut Cluster, program: Option<PathBuf>) {
 
 #[test]
 fn an_older_cluster_keeps_its_rules_until_it_adopts_the_new_ones() {
-    let released = Release::unpack("1b3dd43");
     let mut cluster = prepare(&ClusterSecret::generate());
     for node in &mut cluster.nodes {
         node.environment
             .insert("PATRONI_CONFIGURATION".to_owned(), SAMPLE_RULES.to_owned());
-        node.environment = node.variables();
-        node.program = Some(vec![released.program()]);
         node.start();
     }
     app(
@@ -65,6 +60,8 @@ fn an_older_cluster_keeps_its_rules_until_it_adopts_the_new_ones() {
     )
     .unwrap();
     await_rows(&cluster, &ALL, "0");
+    let older = ["edit-config", "--force", "-p", "log_line_prefix=null"];
+    ctl(&cluster.nodes[0], &older).unwrap();
     for node in &cluster.nodes {
         let file = node.data().join("postgresql.base.conf");
         fs::write(
@@ -73,7 +70,12 @@ fn an_older_cluster_keeps_its_rules_until_it_adopts_the_new_ones() {
         )
         .unwrap();
     }
-    restart_each(&mut cluster, None);
+    restart_each(&mut cluster, |node| {
+        fs::remove_file(node.data().join("howdah.defaults")).unwrap();
+        let rules = node.data().join("pg_hba.conf");
+        let sample = fs::read_to_string(&rules).unwrap() + "host all all all scram-sha-256\n";
+        fs::write(rules, sample).unwrap();
+    });
 
     let standby = cluster.others(await_leader(&cluster, &ALL))[0];
     let replaced = &mut cluster.nodes[standby];
@@ -87,15 +89,10 @@ fn an_older_cluster_keeps_its_rules_until_it_adopts_the_new_ones() {
     let said = ctl(&cluster.nodes[0], &["adopt-defaults", "--force"]).unwrap();
     assert!(said.contains("clients need TLS"), "{said}");
     wait_until("the members have the mark", TIMEOUT, || is_marked(&cluster));
-    restart_each(&mut cluster, None);
+    restart_each(&mut cluster, |_| {});
     assert!(!cluster.nodes.iter().any(admits_without_tls));
     assert_eq!(
         app(&cluster.nodes[0], "SHOW log_line_prefix").unwrap(),
         "mine"
     );
-
-    let previous = Release::unpack("d313282");
-    restart_each(&mut cluster, Some(previous.program()));
-    assert!(is_marked(&cluster));
-    assert!(!cluster.nodes.iter().any(admits_without_tls));
 }

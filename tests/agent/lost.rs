@@ -11,7 +11,6 @@ use crate::bucket::Bucket;
 use crate::cluster::{Cluster, Node, TIMEOUT, short_lease, wait_until};
 use crate::copies::{archive_everything, copy_of, prepare_copy};
 use crate::etcd::Etcd;
-use crate::releases::Release;
 use crate::stanzas::{WORDS, await_writes, restored, write};
 
 /// Kills the members, and empties their volumes.
@@ -270,18 +269,6 @@ fn a_job_that_starts_anew_leaves_the_last_backups_alone() {
     first.nodes[0].await_backups(&["full"]);
     await_record(&first.nodes[0]);
     nights(dir.path(), first, &[START_ANEW]);
-}
-
-#[test]
-fn a_job_that_copied_a_cluster_under_f936d37_goes_on_unchanged() {
-    let (dir, release) = (repository(), Release::unpack("f936d37"));
-    let source = Cluster::start_with(1, &[at(dir.path())]);
-    source.nodes[0].await_backups(&["full"]);
-    let mut first = prepare_copy(dir.path(), "nightly", &[]);
-    let node = &mut first.nodes[0];
-    (node.environment, node.program) = (node.variables(), Some(vec![release.program()]));
-    node.start();
-    nights(dir.path(), first, &[]);
 }
 
 #[test]

@@ -7,9 +7,9 @@ use serde_json::json;
 
 use crate::backups::{at, files, repository};
 use crate::cluster::{Cluster, Node, TIMEOUT, give, wait_until};
-use crate::releases::Release;
+use crate::copies::archive_everything;
 use crate::restore::ctl;
-use crate::stanzas::{WORDS, await_writes, restored, start_as, write};
+use crate::stanzas::{WORDS, await_writes, restored, stored_member, write};
 
 const FEW: [(&str, &str); 2] = [
     ("PATRONI_BACKUP_KEEP", "1"),
@@ -23,26 +23,29 @@ fn restore(node: &Node, target: &[&str]) -> Result<String, String> {
     Ok(node.query(WORDS))
 }
 
-fn released(dir: &Path, release: &Release, variables: &[(&str, &str)]) -> Cluster {
-    let mut cluster = Cluster::prepare(1);
-    for (name, value) in [&[at(dir), ("PATRONI_BACKUP_SCHEDULE", "off")], variables].concat() {
-        cluster.nodes[0]
-            .environment
-            .insert(name.to_owned(), value.to_owned());
-    }
-    start_as(&mut cluster, release);
-    cluster
-}
+const UNSCHEDULED: (&str, &str) = ("PATRONI_BACKUP_SCHEDULE", "off");
 
-fn restart_as(node: &mut Node, release: Option<&Release>) {
+fn restart(node: &mut Node) {
     node.stop();
-    node.program = release.map(|it| vec![it.program()]);
     node.start();
     await_writes(node);
 }
 
-/// Keeps a backup with the word `old`, and lets everything expire up to one on timeline 3 with `new` too. Returns their labels.
-fn outlive_a_backup(node: &mut Node) -> (String, String) {
+/// Makes the last restore look like one from before version 0.3.0, whose history file does not say where the abandoned WAL ends.
+fn remove_noted_end(node: &Node, dir: &Path) {
+    let mut histories = [files(&node.data().join("pg_wal")), files(dir)].concat();
+    histories.retain(|it| it.ends_with("00000002.history"));
+    assert_eq!(histories.len(), 2);
+    for file in histories {
+        let text = fs::read_to_string(&file).unwrap();
+        let (note, entry) = text.split_once('\n').unwrap();
+        assert!(note.starts_with("# The next entry is a restore"), "{text}");
+        fs::write(file, entry).unwrap();
+    }
+}
+
+/// Keeps a backup with the word `old`, and lets everything expire up to one on timeline 3 with `new` too. Returns the kept one's label.
+fn outlive_a_backup(node: &mut Node) -> String {
     write(node, "old");
     let kept = node.back_up();
     ctl(node, &["backup", "keep", &kept]).unwrap();
@@ -54,22 +57,23 @@ fn outlive_a_backup(node: &mut Node) -> (String, String) {
         await_writes(node);
     }
     write(node, "new");
-    (kept, node.back_up())
+    node.back_up();
+    kept
 }
 
 #[test]
 fn a_cluster_that_a_release_has_taken_to_a_lower_timeline_keeps_its_backups_and_is_told() {
-    let (dir, release) = (repository(), Release::unpack("8a725f0b"));
-    let mut cluster = released(dir.path(), &release, &FEW);
-    let node = &mut cluster.nodes[0];
-    let (kept, later) = outlive_a_backup(node);
-    assert_eq!(restore(node, &["--to-backup", &kept]).unwrap(), "old");
-    restart_as(node, None);
+    let (dir, variables) = (repository(), [FEW[0], FEW[1], UNSCHEDULED]);
+    let mut cluster = stored_member("8a725f0b/lower-timeline.tar.xz", dir.path(), &variables);
+    let (node, later) = (&mut cluster.nodes[0], "20270105-041429F");
+    node.start();
+    await_writes(node);
+    assert_eq!(node.query(WORDS), "old");
     node.back_up();
     node.back_up();
     write(node, "since");
-    assert!(dir.path().join("backup/demo").join(&later).exists());
-    assert!(ctl(node, &["backup", "list"]).unwrap().contains(&later));
+    assert!(dir.path().join("backup/demo").join(later).exists());
+    assert!(ctl(node, &["backup", "list"]).unwrap().contains(later));
     let refusal = restore(node, &["--undo"]).unwrap_err();
     let remedy: Vec<&str> = refusal
         .split('`')
@@ -84,12 +88,11 @@ fn a_cluster_that_a_release_has_taken_to_a_lower_timeline_keeps_its_backups_and_
 }
 
 #[test]
-fn a_kept_backup_outlives_its_own_restore_and_the_release_goes_on_from_there() {
-    let (dir, release) = (repository(), Release::unpack("8a725f0b"));
-    let mut cluster = released(dir.path(), &release, &FEW);
+fn a_kept_backup_outlives_its_own_restore() {
+    let dir = repository();
+    let mut cluster = Cluster::start_with(1, &[at(dir.path()), FEW[0], FEW[1], UNSCHEDULED]);
     let node = &mut cluster.nodes[0];
-    let (kept, _) = outlive_a_backup(node);
-    restart_as(node, None);
+    let kept = outlive_a_backup(node);
     assert_eq!(restore(node, &["--to-backup", &kept]).unwrap(), "old");
     write(node, "between");
     node.back_up();
@@ -101,27 +104,30 @@ fn a_kept_backup_outlives_its_own_restore_and_the_release_goes_on_from_there() {
             .contains("have expired")
     );
     assert_eq!(restore(node, &["--to-backup", &kept]).unwrap(), "old");
-    restart_as(node, Some(&release));
-    write(node, "released");
+    write(node, "last");
     assert_eq!(restore(node, &["--undo"]).unwrap(), "between old");
 }
 
 #[test]
 fn an_undo_changes_nothing_unless_it_reaches_the_end() {
-    let (dir, release) = (repository(), Release::unpack("8a725f0b"));
-    let mut cluster = released(dir.path(), &release, &[]);
+    let dir = repository();
+    let mut cluster = Cluster::start_with(1, &[at(dir.path()), UNSCHEDULED]);
     let node = &mut cluster.nodes[0];
     write(node, "a");
     let label = node.back_up();
     write(node, "b");
-    // The first restore is the release's.
     for word in ["c", "d"] {
         write(node, "filler");
         let lost = node.query("SELECT pg_walfile_name(pg_create_restore_point('lost'))");
         write(node, word);
         let before = node.query(WORDS);
         assert_eq!(restore(node, &["--to-backup", &label]).unwrap(), "a");
-        restart_as(node, None);
+        let is_noted = word == "d";
+        if !is_noted {
+            archive_everything(node);
+            remove_noted_end(node, dir.path());
+        }
+        restart(node);
         let mut end = files(&dir.path().join("archive"));
         end.retain(|it| {
             it.file_name()
@@ -133,7 +139,10 @@ fn an_undo_changes_nothing_unless_it_reaches_the_end() {
         end.iter()
             .for_each(|it| fs::rename(it, hidden(it)).unwrap());
         let refusal = restore(node, &["--undo"]).unwrap_err();
-        assert!(refusal.contains("but the archive ends at"), "{refusal}");
+        let (written, _) = refusal
+            .split_once("but the archive ends at")
+            .expect(&refusal);
+        assert_eq!(written.contains(" on timeline "), is_noted, "{refusal}");
         assert_eq!(node.query(WORDS), "a");
         end.iter()
             .for_each(|it| fs::rename(hidden(it), it).unwrap());
@@ -145,7 +154,7 @@ fn an_undo_changes_nothing_unless_it_reaches_the_end() {
 #[test]
 fn wal_dates_a_restore_whatever_time_its_history_file_has() {
     let dir = repository();
-    let cluster = Cluster::start_with(1, &[at(dir.path()), ("PATRONI_BACKUP_SCHEDULE", "off")]);
+    let cluster = Cluster::start_with(1, &[at(dir.path()), UNSCHEDULED]);
     let node = &cluster.nodes[0];
     let a_second_later = || {
         let then = node.query("SELECT now() + '1 s'");
@@ -194,7 +203,7 @@ fn an_unrelated_repository_is_left_out_but_one_that_is_away_holds_the_wal() {
     for (name, value) in [at(theirs.path()), second] {
         node.environment.insert(name.to_owned(), value.to_owned());
     }
-    restart_as(node, None);
+    restart(node);
     write(node, "own");
     node.back_up();
     assert!(

@@ -5,7 +5,6 @@ use testkit::safety::Rule;
 
 use crate::cluster::{Cluster, Node, TIMEOUT, wait_until};
 use crate::etcd::{Etcd, Wire};
-use crate::releases::Release;
 use crate::restore::ctl;
 use crate::slots::await_turns;
 
@@ -40,25 +39,20 @@ fn a_member_leads_there_only_once_its_peers_have_followed() {
 }
 
 #[test]
-fn a_released_members_peers_are_known_and_a_failover_gives_them_up() {
-    let (mut cluster, etcd, released) = (
-        Cluster::prepare(2),
-        Etcd::start(),
-        Release::unpack("d313282"),
-    );
+fn the_peers_of_data_without_a_record_are_known_and_a_failover_gives_them_up() {
+    let (mut cluster, etcd) = (Cluster::prepare(2), Etcd::start());
     for node in &mut cluster.nodes {
         node.environment.insert(
             "PATRONI_RAFT_DATA_DIR".to_owned(),
             format!("{}/raft", node.dir.display()),
         );
-        node.environment = node.variables();
-        node.program = Some(vec![released.program()]);
         node.start();
     }
     cluster.await_healthy();
     cluster.nodes.iter_mut().for_each(Node::kill);
     let (node, wire) = (&mut cluster.nodes[0], etcd.wire());
-    node.program = None;
+    // Data from before version 0.2.0 lacks this file.
+    std::fs::remove_file(node.data().join("pg_replslot/howdah.membership")).unwrap();
     start_on(node, &wire);
     node.await_log(WAITS);
     ctl(

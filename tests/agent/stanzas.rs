@@ -5,10 +5,11 @@ use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::process::Command;
 
+use testkit::releases::stored;
+
 use crate::backups::{at, files, repository};
 use crate::cluster::{Cluster, Node, TIMEOUT, as_database_user, give, wait_until};
 use crate::copies::{archive_everything, copy_of};
-use crate::releases::Release;
 
 pub(crate) const WORDS: &str = "SELECT string_agg(word, ' ' ORDER BY word) FROM words";
 
@@ -55,12 +56,54 @@ fn clone_of(of: &Node, dir: &Path) -> Cluster {
     clone
 }
 
-pub(crate) fn start_as(cluster: &mut Cluster, release: &Release) {
+/// Unpacks an archive of `tests/released` into a member, which is not started, and into the repository `dir`.
+pub(crate) fn stored_member(archive: &str, dir: &Path, variables: &[(&str, &str)]) -> Cluster {
+    let mut cluster = Cluster::prepare(1);
     let node = &mut cluster.nodes[0];
-    node.environment = node.variables();
-    node.program = Some(vec![release.program()]);
-    node.start();
-    await_writes(node);
+    for (part, place) in [("member", node.dir.as_path()), ("repository", dir)] {
+        let mut unpack = Command::new("tar");
+        unpack.args(["-xJ", "--strip-components=1", part]);
+        unpack.stdin(fs::File::open(stored(archive)).unwrap());
+        let unpacked = as_database_user(unpack.current_dir(place)).status();
+        assert!(unpacked.unwrap().success());
+    }
+    for (name, value) in [&[at(dir)], variables].concat() {
+        node.environment.insert(name.to_owned(), value.to_owned());
+    }
+    cluster
+}
+
+/// Promotes a clone without Howdah, and lets it archive a word and a backup, as a server that knows nothing of the stanza's owner does.
+fn write_beside(clone: &Node, dir: &Path, word: &str) {
+    let (home, data) = (clone.dir.display(), clone.data());
+    let settings = [
+        ("PGDATA", data.display().to_string()),
+        ("PGHOST", home.to_string()),
+        ("PGPORT", clone.port.to_string()),
+        ("PGUSER", "postgres".to_owned()),
+        ("PGBACKREST_STANZA", "demo".to_owned()),
+        ("PGBACKREST_REPO1_PATH", dir.display().to_string()),
+        ("PGBACKREST_PG1_PATH", data.display().to_string()),
+        ("PGBACKREST_PG1_SOCKET_PATH", home.to_string()),
+        ("PGBACKREST_PG1_PORT", clone.port.to_string()),
+        ("PGBACKREST_PG1_USER", "postgres".to_owned()),
+        ("PGBACKREST_LOCK_PATH", home.to_string()),
+        ("PGBACKREST_LOG_LEVEL_FILE", "off".to_owned()),
+    ];
+    let script = format!(
+        r#"PATH=$0:$PATH
+        echo 'local all all trust' >$PGDATA/pg_hba.conf
+        pg_ctl start -l server.log -o "-k $PGHOST -p $PGPORT -c hba_file=$PGDATA/pg_hba.conf -c archive_command='pgbackrest archive-push %p'"
+        pg_ctl promote
+        psql -Xc "INSERT INTO words VALUES ('{word}')"
+        pgbackrest backup --type=full --start-fast --no-expire-auto
+        pg_ctl stop"#
+    );
+    let mut shell = Command::new("sh");
+    shell.args(["-ec", &script, crate::cluster::PROGRAMS]);
+    shell.envs(settings).current_dir(&clone.dir);
+    let output = as_database_user(&mut shell).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
 }
 
 pub(crate) fn await_writes(node: &Node) {
@@ -100,24 +143,10 @@ fn forge(node: &Node, segment: &str, offset: u64) {
 
 #[test]
 fn a_stanza_that_two_clusters_of_a_release_have_shared_is_sorted_out() {
-    let (dir, release) = (repository(), Release::unpack("1b3dd43"));
+    let dir = repository();
     let dir = dir.path();
-    let mut cluster = Cluster::prepare(1);
-    let (name, value) = at(dir);
-    cluster.nodes[0]
-        .environment
-        .insert(name.to_owned(), value.to_owned());
-    start_as(&mut cluster, &release);
-    let production = &mut cluster.nodes[0];
-    production.await_backups(&["full"]);
-    write(production, "before");
-    let mut staging = clone_of(production, dir);
-    start_as(&mut staging, &release);
-    write(&staging.nodes[0], "staging");
-    let label = staging.nodes[0].back_up();
-    write(production, "later");
-    write(&staging.nodes[0], "too");
-    drop(staging);
+    let mut cluster = stored_member("1b3dd43/shared-stanza.tar.xz", dir, &[]);
+    let (production, label) = (&mut cluster.nodes[0], "20270105-041424F");
 
     let refusal = restored(dir, &[]).unwrap_err();
     assert!(
@@ -125,15 +154,13 @@ fn a_stanza_that_two_clusters_of_a_release_have_shared_is_sorted_out() {
         "{refusal}"
     );
 
-    production.stop();
-    production.program = None;
     production.start();
     await_writes(production);
     write(production, "upgraded");
     await_foreign(production, 1);
     take(production);
     await_foreign(production, 0);
-    assert!(!production.backups()["backups"].to_string().contains(&label));
+    assert!(!production.backups()["backups"].to_string().contains(label));
     assert_eq!(restored(dir, &[]).unwrap(), "before later upgraded");
     assert_eq!(
         restored(dir, &[("PATRONI_RESTORE_TARGET_TIMELINE", "2")]).unwrap(),
@@ -143,7 +170,7 @@ fn a_stanza_that_two_clusters_of_a_release_have_shared_is_sorted_out() {
 
 #[test]
 fn neither_a_follower_nor_expiry_takes_a_foreign_timeline_for_the_owners() {
-    let (dir, release) = (repository(), Release::unpack("1b3dd43"));
+    let dir = repository();
     let dir = dir.path();
     let cluster = Cluster::start_with(
         1,
@@ -169,10 +196,8 @@ fn neither_a_follower_nor_expiry_takes_a_foreign_timeline_for_the_owners() {
             .join("howdah.newest_history")
             .exists()
     );
-    let mut staging = clone_of(production, dir);
-    start_as(&mut staging, &release);
-    write(&staging.nodes[0], "staging");
-    staging.nodes[0].back_up();
+    let staging = clone_of(production, dir);
+    write_beside(&staging.nodes[0], dir, "staging");
     await_foreign(production, 1);
     write(production, "later");
     has("before later");

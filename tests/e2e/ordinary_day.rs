@@ -6,7 +6,6 @@ use howdah::config::cluster_secret::ClusterSecret;
 
 use crate::docker::{Container, Lab, docker, image, wait_until};
 use crate::production::PATIENCE;
-use crate::released::Released;
 
 /// How a client reaches the cluster. `ask` runs statements as the application.
 const CLIENT: &str = r#"export PGHOST=db1,db2,db3 PGPORT=5000 PGUSER=app PGPASSWORD=word PGDATABASE=app PGSSLMODE=require
@@ -67,7 +66,7 @@ fn passes(member: &Container, check: &str) -> bool {
 }
 
 impl Day {
-    fn begin(lab: &Lab, program: &str) -> Day {
+    fn begin(lab: &Lab) -> Day {
         let options = [
             "-ePATRONI_SUPERUSER_PASSWORD=old",
             "-ePATRONI_SCOPE=old",
@@ -89,7 +88,7 @@ impl Day {
             "-ePATRONI_IMPORT_FROM=postgresql://postgres:old@old",
             "-ePATRONI_POSTGRESQL_CALLBACKS_ON_ROLE_CHANGE=sh -c 'echo $1 >/var/lib/postgresql/role'",
         ];
-        let members = ["db1", "db2", "db3"].map(|name| lab.run(name, program, &options, &[]));
+        let members = ["db1", "db2", "db3"].map(|name| lab.run(name, &image(), &options, &[]));
         let day = Day {
             old,
             members,
@@ -239,9 +238,10 @@ impl Day {
     }
 }
 
-/// Returns the chores that fail with this image.
-fn failures(lab: &Lab, program: &str) -> Vec<&'static str> {
-    let mut day = Day::begin(lab, program);
+#[test]
+fn nothing_fails_and_nothing_warns() {
+    let lab = Lab::new("day");
+    let mut day = Day::begin(&lab);
     day.work();
     day.extract();
     day.switch_over_and_back_up();
@@ -250,21 +250,6 @@ fn failures(lab: &Lab, program: &str) -> Vec<&'static str> {
     for (chore, output) in &day.failed {
         println!("--- {chore} has failed\n{output}");
     }
-    day.failed.iter().map(|(chore, _)| *chore).collect()
-}
-
-#[test]
-fn nothing_fails_and_nothing_warns() {
-    assert_eq!(failures(&Lab::new("day"), &image()), [""; 0]);
-}
-
-/// This shows that the chores can fail.
-#[test]
-fn d313282_has_its_known_faults() {
-    let lab = Lab::new("released-day");
-    let released = Released::build(&lab, "d313282");
-    assert_eq!(
-        failures(&lab, &released.0),
-        ["tenants", "pg_dumpall", "vacuumdb", "log"]
-    );
+    let failed: Vec<&str> = day.failed.iter().map(|(chore, _)| *chore).collect();
+    assert_eq!(failed, [""; 0]);
 }

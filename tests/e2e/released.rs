@@ -1,23 +1,19 @@
-//! Compatibility with a released version. Its stored data opens intact, and a running cluster can be updated from it and rolled back.
+//! What any release has stored opens whole. `tests/released/README.md` says what is in each archive.
 
-use std::time::Duration;
+mod declared;
+mod updates;
 
-use howdah::clock;
 use howdah::config::cluster_secret::ClusterSecret;
 use serde_json::Value;
+use testkit::releases::stored;
 
-use testkit::judge::{assert_one_steady_writer, longest_gap, missing};
-use testkit::recorder::Recorder;
-use testkit::safety::Rule;
+use crate::cluster::{Node, TIMEOUT, await_healthy, await_quorum, primary};
+use crate::docker::{Container, Lab, docker, image, wait_until};
 
-use crate::cluster::{Cluster, Node, Store, TIMEOUT, await_healthy, await_quorum, primary};
-use crate::docker::{Container, Lab, docker, docker_output, image, wait_for, wait_until};
-
-const RELEASED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/released");
 const VOLUME: &str = "/var/lib/postgresql";
 
 /// Creates a volume for each name and returns the mount options. The script `unpack` fills each from `archive`, with the name in `$volume`.
-fn volumes(lab: &Lab, archive: &str, names: &[&str], unpack: &str) -> Vec<String> {
+pub(crate) fn volumes(lab: &Lab, archive: &str, names: &[&str], unpack: &str) -> Vec<String> {
     names
         .iter()
         .map(|name| {
@@ -25,7 +21,7 @@ fn volumes(lab: &Lab, archive: &str, names: &[&str], unpack: &str) -> Vec<String
             let options = ["-v", &mount, "--entrypoint", "sleep"];
             let helper = lab.run(&format!("unpack-{name}"), &image(), &options, &["infinity"]);
             let to = format!("{}:/tmp/archive", helper.full);
-            docker(&["cp", &format!("{RELEASED}/{archive}"), &to]);
+            docker(&["cp", &stored(archive), &to]);
             helper
                 .shell(&format!("cd {VOLUME} && volume={name} && {unpack}"))
                 .unwrap();
@@ -370,13 +366,12 @@ fn three_members_of_f936d37_open() {
     assert!(history.contains("pg2"), "{history}");
 }
 
-/// Unpacks the volumes of a release's three members in the production mode. Returns what starts one of them from an image, with `more` variables.
+/// Unpacks the volumes of a release's three members in the production mode. Returns what starts one of them from an image, with more variables.
 fn production_volumes(
     lab: &Lab,
     release: &str,
     names: [&str; 3],
-    more: &[&str],
-) -> impl Fn(usize, &str) -> Node {
+) -> impl Fn(usize, &str, &[String]) -> Node {
     let archive = &format!("{release}/three.tar.xz");
     let unpack = "tar -xJOf /tmp/archive $volume.tar | tar -x";
     let repository = volumes(lab, archive, &["backups"], unpack)[0].replace(VOLUME, "/backups");
@@ -389,7 +384,7 @@ fn production_volumes(
     .replace(VOLUME, "/etc/howdah");
     let mounts = volumes(lab, archive, &names, unpack);
     let members = format!("PATRONI_MEMBERS={}", names.join(","));
-    move |at, image| {
+    move |at, image, more| {
         let variables = [
             members.as_str(),
             "PATRONI_SECRET_FILE=/etc/howdah/secret",
@@ -405,7 +400,8 @@ fn production_volumes(
             "-v",
             &secrets,
         ];
-        options.extend(variables.iter().chain(more).flat_map(|it| ["-e", it]));
+        let more = more.iter().map(String::as_str);
+        options.extend(variables.into_iter().chain(more).flat_map(|it| ["-e", it]));
         Node {
             container: lab.run(names[at], image, &options, &[]),
             password: String::new(),
@@ -422,11 +418,18 @@ fn three_in_production(
     more: &[&str],
     (slots, successor): (usize, &str),
 ) -> Vec<Node> {
-    let start = production_volumes(lab, release, names, more);
-    let nodes: Vec<Node> = (0..3).map(|at| start(at, &image())).collect();
-    await_healthy(&nodes);
-    await_quorum(&nodes);
-    for node in &nodes {
+    let start = production_volumes(lab, release, names);
+    let more: Vec<String> = more.iter().map(ToString::to_string).collect();
+    let nodes: Vec<Node> = (0..3).map(|at| start(at, &image(), &more)).collect();
+    assert_whole(&nodes, system, (slots, successor));
+    nodes
+}
+
+/// The checks of [`three_in_production`].
+fn assert_whole(nodes: &[Node], system: &str, (slots, successor): (usize, &str)) {
+    await_healthy(nodes);
+    await_quorum(nodes);
+    for node in nodes {
         assert_eq!(sql(node, SYSTEM), system);
         let log = node.container.logs();
         assert!(
@@ -460,7 +463,7 @@ fn three_in_production(
             );
         }
     }
-    let leader = primary(&nodes);
+    let leader = primary(nodes);
     assert_eq!(configuration(leader)["ttl"], 21);
     assert_eq!(sql(leader, "show work_mem"), "5MB");
     let history = leader.get("/history").unwrap().1;
@@ -472,12 +475,11 @@ fn three_in_production(
     for name in ["db1", "db2", "db3", "db4"] {
         assert_eq!(
             voters.contains(&format!("{name}:2222")),
-            names.contains(&name),
+            nodes.iter().any(|it| it.name() == name),
             "{voters}"
         );
     }
     the_archive_goes_on(leader);
-    nodes
 }
 
 #[test]
@@ -530,153 +532,21 @@ fn three_members_of_d313282_open_and_archive_what_was_left() {
     }
 }
 
-/// The variables with which the members of `8a725f0b` were started, apart from the source of their move.
-const VARIABLES_OF_8A725F0B: [&str; 4] = [
-    "PATRONI_APPLICATION_USERNAME=app",
-    "PATRONI_APPLICATION_PASSWORD=app-password",
-    "PATRONI_TTL=25",
-    "PATRONI_POSTGRESQL_PARAMETERS_WORK_MEM=5MB",
-];
-
 #[test]
 fn three_members_of_8a725f0b_open_with_their_variables_and_their_move() {
     let lab = Lab::new("three-8a725f0b");
     let (release, names) = (("8a725f0b", "7726371039505350689"), ["db1", "db2", "db3"]);
-    let nodes = three_in_production(&lab, release, names, &VARIABLES_OF_8A725F0B, (1, "db2"));
+    // The variables with which the members were started, apart from the source of their move.
+    let more = [
+        "PATRONI_APPLICATION_USERNAME=app",
+        "PATRONI_APPLICATION_PASSWORD=app-password",
+        "PATRONI_TTL=25",
+        "PATRONI_POSTGRESQL_PARAMETERS_WORK_MEM=5MB",
+    ];
+    let nodes = three_in_production(&lab, release, names, &more, (1, "db2"));
     let leader = primary(&nodes);
     assert_kept(&leader.container, "20270103-002554F");
     assert_eq!(configuration(leader)["adopted_defaults"], "0.2.0");
     let status = leader.container.shell("patronictl move status").unwrap();
     assert!(status.contains("guarding"), "{status}");
-}
-
-#[test]
-fn members_of_the_last_release_and_of_this_build_take_over_from_each_other() {
-    let lab = Lab::new("mixed-8a725f0b");
-    let (released, this) = (Released::build(&lab, "8a725f0b"), image());
-    let start = production_volumes(
-        &lab,
-        "8a725f0b",
-        ["db1", "db2", "db3"],
-        &VARIABLES_OF_8A725F0B,
-    );
-    let mut nodes: Vec<Node> = (0..3).map(|at| start(at, &released.0)).collect();
-    let through_router = |node: &Node, statement: &str| {
-        let address = format!(
-            "host={} port=5000 user=app password=app-password connect_timeout=5",
-            node.name()
-        );
-        node.container
-            .exec(&["psql", &address, "-XwAtqc", statement])
-    };
-    // Both standbys get the other build than the leader has, so whichever takes over is of that build.
-    for (round, image) in [&this, &released.0].into_iter().enumerate() {
-        await_healthy(&nodes);
-        let leader = nodes.iter().position(Node::is_primary).unwrap();
-        for at in (0..3).filter(|at| *at != leader) {
-            nodes[at].container.stop();
-            docker(&["rm", &nodes[at].container.full]);
-            nodes[at] = start(at, image);
-            await_healthy(&nodes);
-        }
-        await_quorum(&nodes);
-        assert!(nodes[leader].is_primary());
-        let standby = &nodes[(leader + 1) % 3];
-        let write = format!("create table if not exists round{round} as select 1 id");
-        wait_until("the router passes a write on", TIMEOUT, || {
-            through_router(standby, &write).is_ok()
-        });
-        nodes[leader].container.kill();
-        let write = format!(
-            "insert into round{round} select 2 returning (select min(id) from round{round})"
-        );
-        let first = wait_for("a standby takes over", TIMEOUT, || {
-            through_router(standby, &write).ok()
-        });
-        assert_eq!(first.trim(), "1", "the acknowledged row");
-        nodes[leader].container.start();
-    }
-    await_healthy(&nodes);
-}
-
-/// An image with the released binary. Dropping this removes the image.
-pub(crate) struct Released(pub(crate) String);
-
-impl Released {
-    pub(crate) fn build(lab: &Lab, release: &str) -> Released {
-        let options = ["--entrypoint", "sleep", "--user", "0"];
-        let helper = lab.run("builder", &image(), &options, &["infinity"]);
-        let to = format!("{}:/tmp/howdah.xz", helper.full);
-        docker(&["cp", &format!("{RELEASED}/{release}/howdah.xz"), &to]);
-        helper
-            .shell("xz -dc /tmp/howdah.xz >/tmp/new && chmod 755 /tmp/new && mv /tmp/new /usr/local/bin/howdah && rm /tmp/howdah.xz")
-            .unwrap();
-        let name = format!("{}-program", lab.network());
-        // The released image had no entry point. `env` has the same effect, because it only runs the command.
-        let entry = r#"ENTRYPOINT ["env"]"#;
-        let changes = [
-            "-c",
-            entry,
-            "-c",
-            r#"CMD ["patroni"]"#,
-            "-c",
-            "USER 999:999",
-        ];
-        docker(&[&["commit"], &changes[..], &[&helper.full, &name]].concat());
-        docker(&["rm", "-f", &helper.full]);
-        Released(name)
-    }
-}
-
-impl Drop for Released {
-    fn drop(&mut self) {
-        docker_output(&["rmi", "-f", &self.0]);
-    }
-}
-
-#[test]
-fn a_running_cluster_is_updated_member_by_member_and_goes_back() {
-    const SETTINGS: [&str; 2] = [
-        "PATRONI_SYNCHRONOUS_MODE=true",
-        "PATRONI_RAFT_PASSWORD=three",
-    ];
-    let mut cluster = Cluster::start_without_waiting("update", Store::Raft, 0, &[]);
-    let released = Released::build(&cluster.lab, "b649a89");
-    let mounts: Vec<String> = (1..=3)
-        .map(|number| format!("{}:{VOLUME}", cluster.lab.volume(&number.to_string())))
-        .collect();
-    let start = |cluster: &Cluster, image: &str, at: usize| {
-        cluster.start_member_of(image, at + 1, 3, &SETTINGS, &["-v", &mounts[at]])
-    };
-    for at in 0..3 {
-        let node = start(&cluster, &released.0, at);
-        cluster.nodes.push(node);
-    }
-    cluster.await_healthy();
-    let recorder = Recorder::start(cluster.primary(), &cluster.all());
-    recorder.written_after(clock::now(), TIMEOUT);
-    for image in [image(), released.0.clone()] {
-        for at in 0..3 {
-            let container = cluster.nodes[at].container.clone();
-            container.stop();
-            docker(&["rm", &container.full]);
-            cluster.nodes[at] = start(&cluster, &image, at);
-            cluster.await_healthy();
-        }
-        recorder.written_after(clock::now(), TIMEOUT);
-        if image != released.0 {
-            // Each member warns once about each older member that it has contacted. The first to be updated has contacted at least its leader.
-            let warnings: Vec<usize> = (cluster.nodes.iter())
-                .map(|node| node.container.logs())
-                .map(|log| log.matches("is of an older version").count())
-                .collect();
-            assert!(matches!(warnings[..], [1..=2, 0..=1, 0]), "{warnings:?}");
-        }
-    }
-    let acks = recorder.finish();
-    println!("longest time without a write: {:?}", longest_gap(&acks));
-    assert!(longest_gap(&acks) < Duration::from_secs(30));
-    assert_one_steady_writer(&acks);
-    let lost = missing(&acks, cluster.primary());
-    Rule::Kept.check(|| assert_eq!(lost, Vec::<u64>::new(), "acknowledged and lost"));
 }

@@ -21,7 +21,7 @@ fn upgrade(cluster: &Kubernetes, values: &str) {
 #[test]
 fn the_chart_loses_no_row_through_an_update_scaling_a_drain_and_a_reinstall() {
     let cluster = Kubernetes::start();
-    cluster.load_release("8a725f0b");
+    cluster.load_last_release();
     cluster.run(&format!(
         "kubectl create secret generic demo --from-literal=secret={}
         kubectl create secret generic demo-app --from-literal=PATRONI_APPLICATION_USERNAME=app --from-literal=PATRONI_APPLICATION_PASSWORD=choose-one

@@ -5,6 +5,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use serde_json::{Value, json};
+use testkit::releases::{LastImage, last_chart};
 
 use crate::docker::{Container, Lab, image, wait_for, wait_until};
 
@@ -19,7 +20,7 @@ pub(crate) struct Leader {
 pub(crate) struct Kubernetes {
     control: Container,
     nodes: Vec<Container>,
-    _lab: Lab,
+    lab: Lab,
 }
 
 fn on_host(script: &str) -> String {
@@ -63,7 +64,7 @@ impl Kubernetes {
         let cluster = Kubernetes {
             control,
             nodes: nodes.into(),
-            _lab: lab,
+            lab,
         };
         cluster.load_images();
         wait_until("the nodes are ready", TIMEOUT, || {
@@ -83,19 +84,11 @@ impl Kubernetes {
         self.load(&[(&image, "howdah:pg17"), (&pause, "howdah:pause")]);
     }
 
-    /// Provides a release's program as the image `howdah:released`, and its chart in /tmp/chart.
-    pub(crate) fn load_release(&self, commit: &str) {
-        let (image, control) = (image(), &self.control.full);
-        let released = format!("{image}-{commit}");
-        on_host(&format!(
-            r#"xz -dc tests/released/{commit}/chart.tar.xz | docker cp - {control}:/tmp
-            context=$(mktemp -d)
-            xz -dc tests/released/{commit}/howdah.xz >"$context/howdah"
-            chmod 755 "$context/howdah"
-            printf 'FROM {image}\nCOPY howdah /usr/local/bin/\n' | docker build --quiet -t {released} -f - "$context"
-            rm -r "$context""#
-        ));
-        self.load(&[(&released, "howdah:released")]);
+    /// Provides the last release's program as the image `howdah:released`, and its chart in /tmp/chart.
+    pub(crate) fn load_last_release(&self) {
+        let (chart, control) = (last_chart(), &self.control.full);
+        on_host(&format!("docker cp '{}' {control}:/tmp", chart.display()));
+        self.load(&[(&LastImage::build(&self.lab).0, "howdah:released")]);
     }
 
     /// Loads images of this machine into each node, under other names.

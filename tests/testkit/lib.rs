@@ -14,6 +14,7 @@ pub mod host;
 pub mod judge;
 pub mod port;
 pub mod recorder;
+pub mod releases;
 pub mod safety;
 pub mod servers;
 

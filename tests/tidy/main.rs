@@ -321,6 +321,19 @@ fn the_tests_of_the_gate_exist() {
     }
 }
 
+/// A test that needs an earlier program builds it (`tests/last-release.sh`). Each copy would stay in every clone for ever.
+#[test]
+fn no_program_is_in_the_repository() {
+    let search = r#"git ls-files | while read -r file; do
+        case $file in *.tar.*) continue ;; *.xz) unpack="xz -dc" ;; *.gz) unpack="gzip -dc" ;; *) unpack=cat ;; esac
+        if [ "$($unpack "$file" | head -c 4 | tr -d '\0')" = "$(printf '\177ELF')" ]; then echo "$file"; fi
+    done"#;
+    let mut shell = std::process::Command::new("sh");
+    let output = shell.args(["-c", search]).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    assert_eq!(String::from_utf8_lossy(&output.stdout), "");
+}
+
 /// `make planted` is too slow for the gate, so a patch could otherwise rot unnoticed.
 #[test]
 fn the_planted_faults_apply() {

@@ -3,8 +3,8 @@
 use testkit::containers::moving::{PATIENCE, PROVIDER, Scene};
 
 use super::{CUTOVER, as_client, plain_source};
-use crate::docker::{docker, wait_until};
-use crate::released::Released;
+use crate::docker::{Lab, docker, wait_until};
+use crate::released::volumes;
 
 #[test]
 fn the_check_loads_the_schema() {
@@ -160,19 +160,16 @@ fn an_index_that_is_replaced_under_its_name_cancels_the_move() {
 #[test]
 fn a_move_that_d313282_began_goes_on() {
     for route in ["logical", "physical"] {
-        let mut scene = plain_source(&format!("move-released-{route}"));
-        let released = Released::build(&scene.lab, "d313282");
-        scene.image.clone_from(&released.0);
-        scene.start_members(1, route, PROVIDER, &[]);
-        scene.await_status("Expected pause");
-        let (member, program) = (&scene.members[0], tempfile::NamedTempFile::new().unwrap());
-        member.stop();
-        let [from, to] =
-            [&scene.old, member].map(|it| format!("{}:/usr/local/bin/howdah", it.full));
-        docker(&["cp", &from, program.path().to_str().unwrap()]);
-        docker(&["cp", program.path().to_str().unwrap(), &to]);
+        let lab = Lab::new(&format!("move-released-{route}"));
+        let archive = format!("d313282/move-{route}.tar.xz");
+        let unpack =
+            "tar -xJf /tmp/archive --strip-components 1 $volume && tar -xJf /tmp/archive secret";
+        let mounts = volumes(&lab, &archive, &["old", "db1"], unpack);
+        let mut scene = Scene::in_lab(lab, 17, &["-v", &mounts[0]]);
         scene.at_source("app", "INSERT INTO orders DEFAULT VALUES");
-        member.start();
+        let secret = scene.old.shell("cat /var/lib/postgresql/secret").unwrap();
+        scene.options = vec!["-v".to_owned(), mounts[1].clone()];
+        scene.start_members(1, route, PROVIDER, &[&format!("PATRONI_SECRET={secret}")]);
         scene.await_status("Expected pause");
         assert!(scene.ctl(&CUTOVER).unwrap().contains("The new cluster"));
         assert_eq!(

@@ -43,7 +43,11 @@ pub struct Scene {
 impl Scene {
     /// Starts the old server, with TLS settings of its own.
     pub fn new(story: &str, major: u32) -> Scene {
-        let lab = Lab::new(story);
+        Scene::in_lab(Lab::new(story), major, &[])
+    }
+
+    /// Like [`Scene::new`], with `more` options of `docker run` for the old server.
+    pub fn in_lab(lab: Lab, major: u32, more: &[&str]) -> Scene {
         let options = [
             "--no-healthcheck",
             "-e",
@@ -54,7 +58,7 @@ impl Scene {
         let old = lab.run(
             "old",
             &image_of_major(major),
-            &options,
+            &[&options, more].concat(),
             &["-ec", OLD_SERVER],
         );
         let options = [

@@ -1,21 +1,21 @@
-//! Runs each released binary and this one through the same configurations, on a new cluster and on one that the release made. Whatever a user could
-//! notice must be the same, or be listed in tests/released/README.md.
+//! Runs the last release and this build through the same configurations, on a new cluster and on one that the release made. Whatever a user could
+//! notice must be the same, or be named in the changelog.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fs;
-use std::os::unix::fs::PermissionsExt as _;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
 
 use howdah::config::cluster_secret::ClusterSecret;
+use testkit::releases::last_program;
 
 use crate::cluster::{Cluster, Node, PROGRAMS, TIMEOUT, as_database_user, give, wait_until};
 use crate::etcd::Etcd;
+use crate::restore::ctl;
 
-const ROOT: &str = env!("CARGO_MANIFEST_DIR");
 const TODAY: &str = env!("CARGO_BIN_EXE_howdah");
 
-/// What a user can see of a cluster. Each item is named as in the notes, and has a value for each member.
+/// What a user can see of a cluster. Each item is named as in the changelog, and has a value for each member.
 type Facts = BTreeMap<String, BTreeMap<String, String>>;
 
 /// Variables that replace the harness's. An empty one is removed.
@@ -308,104 +308,77 @@ fn over_the_socket(node: &Node, statement: &str) -> String {
     String::from_utf8(output.stdout).unwrap().trim().to_owned()
 }
 
-/// The items that the table in the notes lists for a release.
-fn listed(release: &str) -> BTreeSet<String> {
-    let notes = fs::read_to_string(format!("{ROOT}/tests/released/README.md")).unwrap();
-    let rows = notes.lines().filter_map(|line| line.strip_prefix("| "));
-    let rows = rows.filter_map(|row| row.split_once('|'));
-    let rows = rows.filter(|(_, rest)| {
-        rest.split('|')
-            .next()
-            .is_some_and(|it| it.contains(release))
-    });
-    rows.flat_map(|(items, _)| items.split('`').skip(1).step_by(2))
-        .map(str::to_owned)
-        .collect()
+/// Whether the changelog's section for this version names the item.
+fn is_announced(item: &str) -> bool {
+    let mut sections = include_str!("../../CHANGELOG.md").split("\n## ");
+    let own = sections.find(|it| it.starts_with(env!("CARGO_PKG_VERSION")));
+    own.unwrap().contains(&format!("`{item}`"))
 }
 
-/// The program of a release, in a temporary directory.
-pub(crate) struct Release(tempfile::TempDir);
-
-impl Release {
-    pub(crate) fn unpack(name: &str) -> Release {
-        let release = Release(tempfile::tempdir().unwrap());
-        // Another program writes the file, because one that this process has had open for writing may not be executable yet.
-        let unpack = Command::new("sh")
-            .args([
-                "-c",
-                "xz -dc \"$0\" >\"$1\" && chmod 755 \"$1\"",
-                &format!("{ROOT}/tests/released/{name}/howdah.xz"),
-            ])
-            .arg(release.program())
-            .status();
-        assert!(unpack.unwrap().success());
-        fs::set_permissions(release.0.path(), fs::Permissions::from_mode(0o755)).unwrap();
-        release
-    }
-
-    pub(crate) fn program(&self) -> PathBuf {
-        self.0.path().join("howdah")
-    }
-}
-
-type Setup = fn(&Path) -> [Facts; 3];
-
-fn differs_only_as_listed(release: &str, setups: &[Setup]) {
-    let unpacked = Release::unpack(release);
+fn differs_only_as_announced(setup: fn(&Path) -> [Facts; 3]) {
+    let [before, updated, new] = setup(&last_program());
     let mut differences = BTreeMap::new();
-    for [before, updated, new] in setups.iter().map(|setup| setup(&unpacked.program())) {
-        for today in [updated, new] {
-            for item in before
-                .keys()
-                .chain(today.keys())
-                .filter(|it| before.get(*it) != today.get(*it))
-            {
-                differences.insert(
-                    item.clone(),
-                    format!(
-                        "{item}: {:?}\n  is {:?}\n",
-                        before.get(item),
-                        today.get(item)
-                    ),
-                );
+    for today in [&updated, &new] {
+        for item in before.keys().chain(today.keys()) {
+            let (was, is) = (before.get(item), today.get(item));
+            if was != is && !is_announced(item) {
+                differences.insert(item, format!("{item}: {was:?}\n  is {is:?}\n"));
             }
         }
     }
-    let found: BTreeSet<String> = differences.keys().cloned().collect();
-    assert_eq!(
-        found,
-        listed(release),
-        "\n{}",
-        differences.into_values().collect::<String>()
+    let differences: String = differences.into_values().collect();
+    assert!(differences.is_empty(), "\n{differences}");
+}
+
+#[test]
+fn members_on_hosts_differ_only_as_announced() {
+    differs_only_as_announced(on_a_host);
+}
+
+#[test]
+fn a_lone_member_differs_only_as_announced() {
+    differs_only_as_announced(alone);
+}
+
+#[test]
+fn the_production_mode_differs_only_as_announced() {
+    differs_only_as_announced(in_production);
+}
+
+#[test]
+fn different_builds_are_named_until_the_update_is_done() {
+    let released = last_program();
+    // The line is like `howdah 0.4.0 (speaks Patroni 4.1.5) commit 0123abcd`.
+    let build_of = |program: &Path| {
+        let line = Command::new(program).arg("--version").output().unwrap();
+        let line = String::from_utf8(line.stdout).unwrap();
+        let (version, commit) = line.trim().split_once(") commit ").unwrap();
+        let known = Command::new("git")
+            .args(["cat-file", "-e", commit])
+            .status();
+        assert!(known.unwrap().success(), "{line}");
+        format!("{} commit {commit}", version.split(' ').nth(1).unwrap())
+    };
+
+    let mut cluster = Cluster::prepare(2);
+    cluster.nodes[1].environment = cluster.nodes[1].variables();
+    cluster.nodes[0].start();
+    start(&mut cluster.nodes[1], &released);
+    cluster.await_healthy();
+    let said = ctl(&cluster.nodes[0], &["check"]).unwrap_err();
+    let builds = format!(
+        "({} on n2; {} on n1)",
+        build_of(&released),
+        build_of(Path::new(TODAY))
     );
-}
+    assert!(said.contains(&builds), "{said}");
 
-#[test]
-fn b649a89() {
-    differs_only_as_listed("b649a89", &[on_a_host, alone]);
-}
-
-#[test]
-fn a2119ff() {
-    differs_only_as_listed("a2119ff", &[on_a_host, alone]);
-}
-
-#[test]
-fn f936d37() {
-    differs_only_as_listed("f936d37", &[on_a_host, alone]);
-}
-
-#[test]
-fn release_1b3dd43() {
-    differs_only_as_listed("1b3dd43", &[on_a_host, alone, in_production]);
-}
-
-#[test]
-fn d313282() {
-    differs_only_as_listed("d313282", &[on_a_host, alone, in_production]);
-}
-
-#[test]
-fn the_latest_8a725f0b() {
-    differs_only_as_listed("8a725f0b", &[on_a_host, alone, in_production]);
+    assert!(cluster.nodes[1].stop().success());
+    start(&mut cluster.nodes[1], Path::new(TODAY));
+    cluster.await_healthy();
+    let said = ctl(&cluster.nodes[0], &["check"]).unwrap_err();
+    assert!(
+        said.contains("api-tls") && !said.contains("different builds"),
+        "{said}"
+    );
 }

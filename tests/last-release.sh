@@ -1,0 +1,30 @@
+#!/bin/sh
+# Prints a directory with the last release's program, `howdah`, and its Helm chart, `chart`. The first call builds the program from the commit in
+# tests/released/last.txt, which takes some minutes.
+set -eu
+cd "$(dirname "$0")/.."
+commit=$(cat tests/released/last.txt)
+root=$PWD/target/last-release
+mkdir -p "$root"
+# Tests that start at the same time wait for one build.
+exec 9>"$root/lock"
+flock 9
+
+if [ ! -d "$root/$commit" ]; then
+    if ! git cat-file -e "$commit^{commit}" 2>/dev/null; then
+        echo "last-release.sh: this clone lacks the last release's commit. Get it with: git fetch --depth 1 origin $commit" >&2
+        exit 1
+    fi
+    work=$root/work
+    rm -rf "$work"
+    # A work tree of its own lets the program name its commit. Its build directory is separate too, because Cargo would take its crates for ours.
+    git worktree add --quiet --force --detach "$work/source" "$commit"
+    trap 'git worktree remove --force "$work/source"; rm -rf "$work"' EXIT
+    HOWDAH_GLIBC=$(docker/glibc.sh 17)
+    export HOWDAH_GLIBC
+    (cd "$work/source" && CARGO_INCREMENTAL=0 cargo build --locked --bin howdah --target-dir "$work/target" >&2 9>&-)
+    mkdir "$work/done"
+    mv "$work/target/debug/howdah" "$work/source/compose/kubernetes/chart" "$work/done"
+    mv "$work/done" "$root/$commit"
+fi
+echo "$root/$commit"

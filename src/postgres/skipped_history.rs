@@ -11,19 +11,34 @@ use std::io;
 use std::time::Duration;
 
 use crate::Settings;
+use crate::directory::disk;
+use crate::files::newer_history::{self, PLACEHOLDER};
+use crate::files::write::FileError;
 use crate::process::binaries::ToolError;
 use crate::types::{PgVersion, Timeline};
 use crate::wal::archive;
 use crate::wal::history::{history_file, newest_timeline, read_history};
 use crate::wal::spool::Spool;
 
-const PLACEHOLDER: &str = "# This number was given to another promotion.\n";
 /// How long the archiver may take for a placeholder. It looks for work once a minute.
 const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(150);
 
 fn is_placeholder(settings: &Settings, version: PgVersion, number: Timeline) -> bool {
     let text = fs::read_to_string(history_file(settings, version, number));
     text.is_ok_and(|text| text == PLACEHOLDER)
+}
+
+/// Lets a promotion see which history files above the limit the archive has, but not what is in them. [`limit_histories`](crate::files::write::limit_histories) ends that.
+///
+/// # Errors
+/// The limit's file cannot be renamed.
+pub fn mask_histories(settings: &Settings) -> Result<(), FileError> {
+    let limit = settings.data_dir.join(newer_history::LIMIT_FILE);
+    let mask = settings.data_dir.join(newer_history::MASK_FILE);
+    match disk::rename(&limit, &mask) {
+        Err(error) if error.source.kind() == io::ErrorKind::NotFound => Ok(()),
+        renamed => renamed,
+    }
 }
 
 /// Makes the promotion of a standby on timeline `current` take the number `reserved`, or a higher one if the archive has that.

@@ -45,6 +45,34 @@ fn the_last_member_leads_again_although_the_archive_knows_a_newer_timeline() {
     cluster.await_healthy();
 }
 
+/// PostgreSQL looks for a newer timeline once more after it has been told to promote.
+#[test]
+fn a_promotion_skips_a_foreign_timeline_that_begins_beyond_its_wal() {
+    let archive = tempfile::tempdir().unwrap();
+    give(archive.path());
+    let etcd = Etcd::start();
+    let variables = [("PATRONI_BOOTSTRAP_DCS", &*settings(archive.path()))];
+    let (cluster, _wires) = Cluster::start_over(&etcd, 2, &variables);
+    let leader = cluster.await_primary();
+    let foreign = "1\t1/0\tno recovery target specified\n";
+    fs::write(archive.path().join("00000002.history"), foreign).unwrap();
+    cluster.nodes[leader].signal_all(Signal::STOP);
+    let node = &cluster.nodes[cluster.await_other(leader, TIMEOUT)];
+    let history =
+        |number: u32| fs::read_to_string(node.data().join(format!("pg_wal/{number:08}.history")));
+    wait_until("the promotion ends", TIMEOUT, || {
+        node.sql("CREATE TABLE t ()").is_ok()
+    });
+    let own = history(3).unwrap();
+    assert!(
+        own.starts_with("1\t0/") && own.trim().lines().count() == 1,
+        "{own}"
+    );
+    wait_until("the standbys can get the skipped history", TIMEOUT, || {
+        history(2).is_ok_and(|it| it == foreign)
+    });
+}
+
 /// Someone restored a backup as a test, and that server archived its timeline history into the cluster's archive.
 #[test]
 fn a_restored_copy_that_archives_into_the_same_place_leads_nobody_away() {

@@ -62,8 +62,7 @@ impl JobContext {
         };
         let (receive_stop, ()) = tokio::join!(cutting, self.notify_citus(Phase::BeforePromote));
         receive_stop?;
-        // Allow all history files, because the new timeline needs a number that the archive does not have yet.
-        write::limit_histories(settings, None)?;
+        skipped_history::mask_histories(settings)?;
         if let Some((current, reserved)) = self.reserved {
             skipped_history::skip_to(settings, self.version, current, reserved)
                 .with_context(|| format!("make PostgreSQL take timeline {reserved}"))?;
@@ -120,6 +119,7 @@ impl JobContext {
         }
         write::write(settings, &layout.wanted)?;
         process::reload(&postmaster)?;
+        write::limit_histories(settings, None)?;
         self.supply_histories().await;
         Ok(Ended {
             divergence: Some(Divergence::Unchecked),

@@ -7,19 +7,32 @@
 //!
 //! A standby's `restore_command` therefore fetches no history file newer than the one named in [`LIMIT_FILE`], which is updated as the cluster's timeline
 //! advances. That needs neither a restart nor a reload, in any PostgreSQL release.
+//!
+//! A promotion must see those files, because its timeline needs a number that the archive does not have. But PostgreSQL looks for a newer timeline to
+//! follow once more after it has been told to promote. So [`MASK_FILE`] then takes the limit's place, and a newer file arrives as a
+//! [placeholder](crate::skipped_history), from which no timeline descends.
 
 use crate::types::Timeline;
 
 /// The file that names the newest history file to restore. It is in the data directory, where PostgreSQL runs the command. If it is missing, there is
 /// no limit.
 pub(crate) const LIMIT_FILE: &str = "howdah.newest_history";
+/// The name of [`LIMIT_FILE`] during a promotion.
+pub(crate) const MASK_FILE: &str = "howdah.promoting_history";
+/// A history file without entries.
+pub(crate) const PLACEHOLDER: &str = "# This number was given to another promotion.\n";
 
 /// Prefixes a `restore_command` with the check of the limit. An exit status above 125, as from a missing or killed program, becomes an ordinary
 /// failure. It would otherwise stop the server, which may well be able to stream from its leader.
 #[must_use]
 pub fn limited(restore_command: &str) -> String {
+    let is_above = |file| {
+        format!(r#"[ -r {file} ] && read -r newest <{file} && (LC_ALL=C; [ %f ">" "$newest" ])"#)
+    };
+    let (is_refused, is_masked) = (is_above(LIMIT_FILE), is_above(MASK_FILE));
+    let placeholder = PLACEHOLDER.trim_end();
     format!(
-        r#"trap '[ $? -le 125 ] || exit 1' EXIT; case %f in *.history) if [ -r {LIMIT_FILE} ] && read -r newest <{LIMIT_FILE} && (LC_ALL=C; [ %f ">" "$newest" ]); then exit 1; fi;; esac; {restore_command}"#
+        r#"masked=; trap 'status=$?; [ $status -le 125 ] || exit 1; [ $status$masked != 0yes ] || echo "{placeholder}" >"%p"' EXIT; case %f in *.history) if {is_refused}; then exit 1; elif {is_masked}; then masked=yes; fi;; esac; {restore_command}"#
     )
 }
 
@@ -54,6 +67,26 @@ mod tests {
             let mut shell = Command::new("/bin/sh");
             let ended = shell.args(["-c", &limited(command)]).status().unwrap();
             assert_eq!(ended.code(), Some(status), "{command}");
+        }
+    }
+
+    #[test]
+    fn a_promotion_gets_placeholders_for_the_files_above_the_limit_that_exist() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join(MASK_FILE), file_name(Timeline(2))).unwrap();
+        for (file, expected) in [
+            ("00000002.history", Some("real\n")),
+            ("00000003.history", Some(PLACEHOLDER)),
+            ("00000004.history", None),
+            ("000000030000000000000001", Some("real\n")),
+        ] {
+            let command = limited("test %f != 00000004.history && echo real >%p");
+            let mut shell = Command::new("/bin/sh");
+            shell.args(["-c", &command.replace("%f", file).replace("%p", file)]);
+            let status = shell.current_dir(&dir).status().unwrap();
+            let restored = std::fs::read_to_string(dir.path().join(file)).ok();
+            assert_eq!(restored.as_deref(), expected, "{file}");
+            assert_eq!(status.success(), expected.is_some(), "{file}");
         }
     }
 

@@ -478,10 +478,11 @@ pub fn limit_histories(settings: &Settings, newest: Option<Timeline>) -> Result<
     let path = settings.data_dir.join(newer_history::LIMIT_FILE);
     match newest {
         Some(newest) => {
-            place_bytes(settings, &path, newer_history::file_name(newest).as_bytes()).map(|_| ())
+            place_bytes(settings, &path, newer_history::file_name(newest).as_bytes())?;
         }
-        None => remove_if_exists(&path).map(|_| ()),
+        None => drop(remove_if_exists(&path)?),
     }
+    remove_if_exists(&settings.data_dir.join(newer_history::MASK_FILE)).map(drop)
 }
 
 #[cfg(test)]

@@ -281,7 +281,7 @@ fn build() -> Vec<Variable> {
         .about("Bytes after which the log file is rotated.");
     rows.add("log.mode", Integer)
         .about("Mode of the log file; octal with a leading 0.");
-    rows.add("log.loggers", Dict).about("Level per module.");
+    rows.add("log.loggers", Dict).about("Level per logger, such as `howdah::postgres::rewind` or all of `howdah::stores`. `%(name)s` in the format shows a line's logger.");
     rows.add("log.deduplicate_heartbeat_logs", Boolean)
         .default("true")
         .about("Log the member's status only when it changes. `false` logs it every `loop_wait`, as Patroni does.");

@@ -20,11 +20,6 @@ use super::{Settings, bootstrap, control};
 use crate::ha::observation::ControlState;
 use crate::types::{PgVersion, SystemId};
 
-// Users know these lines by the loggers of their jobs.
-const CREATE: &str = "howdah::host::jobs::create";
-const REJOIN: &str = "howdah::host::jobs::rejoin";
-const UPGRADE: &str = "howdah::host::jobs::upgrade";
-
 /// What the directory contains, for the agent that holds its lock.
 pub fn observe(data_dir: &Path) -> Result<Contents, DirectoryError> {
     // No job would ever be chosen for the half of a cluster that a failed exchange has left.
@@ -66,10 +61,10 @@ pub async fn bootstrap<T>(
         stop.await?;
         match bootstrap::clean_up(settings) {
             Ok(cleaned) => {
-                tracing::info!(target: CREATE, ?cleaned, "cleaned up after the failed bootstrap")
+                tracing::info!(?cleaned, "cleaned up after the failed bootstrap")
             }
             Err(error) => {
-                tracing::error!(target: CREATE, "cannot clean up after the failed bootstrap: {error}")
+                tracing::error!("cannot clean up after the failed bootstrap: {error}")
             }
         }
     }
@@ -116,7 +111,7 @@ pub async fn rewind(
     if let Err(error) =
         own_files::clear_obstacles(data_dir).and_then(|()| own_files::put_back(data_dir))
     {
-        tracing::warn!(target: REJOIN, "{error}");
+        tracing::warn!("{error}");
     }
     Ok(rewound)
 }
@@ -139,7 +134,7 @@ struct RollbackGuard<'a>(&'a Path);
 impl Drop for RollbackGuard<'_> {
     fn drop(&mut self) {
         if let Err(error) = marks::restore_control_file(self.0) {
-            tracing::error!(target: UPGRADE, "the data cannot be used: {error}");
+            tracing::error!("the data cannot be used: {error}");
         }
     }
 }
@@ -153,7 +148,7 @@ pub async fn upgrade(
 ) -> Result<()> {
     let _reversible = RollbackGuard(&settings.data_dir);
     for gone in prepared.link(settings).await? {
-        tracing::warn!(target: UPGRADE, "left out because it no longer exists: {gone}");
+        tracing::warn!("left out because it no longer exists: {gone}");
     }
     finish.await?;
     marks::write(&prepared.staged(settings).data_dir, before)?;
@@ -176,9 +171,9 @@ pub async fn follow_upgrade<T>(
     let copied = match linked {
         Ok(linked) => linked,
         Err(error) => {
-            tracing::warn!(target: UPGRADE, "this standby cannot be upgraded in place, and is cloned: {error:#}");
+            tracing::warn!("this standby cannot be upgraded in place, and is cloned: {error:#}");
             if let Err(reason) = begin_second_copy(Replacement::Upgrade, data_dir) {
-                tracing::warn!(target: UPGRADE, "discarding the data from before the upgrade first: {reason}");
+                tracing::warn!("discarding the data from before the upgrade first: {reason}");
                 return replace.await;
             }
             clone.await?
@@ -201,7 +196,9 @@ pub async fn reinitialise<T>(
         return replace.await;
     }
     if let Err(reason) = begin_second_copy(Replacement::Upgrade, data_dir) {
-        tracing::warn!(target: REJOIN, "the old data cannot be kept until the new copy is complete, and is deleted first: {reason}");
+        tracing::warn!(
+            "the old data cannot be kept until the new copy is complete, and is deleted first: {reason}"
+        );
         return replace.await;
     }
     let copied = clone.await?;
@@ -213,7 +210,7 @@ pub async fn reinitialise<T>(
 fn take_second_copy(data_dir: &Path, removal: Removal) -> Result<()> {
     let before = Replacement::Upgrade.exchange(data_dir)?;
     if let Err(error) = directory::remove(&before, removal) {
-        tracing::warn!(target: UPGRADE, "{} stays: {}", before.display(), error.source);
+        tracing::warn!("{} stays: {}", before.display(), error.source);
     }
     Ok(())
 }
@@ -228,7 +225,6 @@ pub async fn follow_undo<T>(data_dir: &Path, clone: impl Future<Output = Result<
     let copied = clone.await?;
     let kept = Replacement::Undo.exchange(data_dir)?;
     tracing::warn!(
-        target: UPGRADE,
         "the upgrade was undone; the upgraded data, with the writes since the upgrade, is in {} until you remove it",
         kept.display()
     );
@@ -245,7 +241,7 @@ fn begin_second_copy(replacement: Replacement, data_dir: &Path) -> Result<()> {
         return Ok(());
     }
     if let Err(error) = replacement.clear(data_dir) {
-        tracing::warn!(target: UPGRADE, "{error}");
+        tracing::warn!("{error}");
     }
     let (needed, free) = (needed >> 20, free >> 20);
     bail!("a second copy needs {needed} MB, and {free} MB are free")

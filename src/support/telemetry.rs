@@ -5,7 +5,6 @@
 
 mod form;
 mod loggers;
-mod moved;
 mod queue;
 mod repeats;
 mod rotated;
@@ -20,13 +19,13 @@ use chrono::Local;
 use serde_json::{Map, Value};
 use tracing::field::{Field, Visit};
 use tracing::{Event, Level, Subscriber};
+use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{Registry, reload};
 
 use crate::mutex::lock;
 use form::{LineFormat, Record};
-use loggers::Filter;
 pub use queue::Backlog;
 use queue::{Queue, Sink};
 use repeats::{Action, Repeats};
@@ -44,7 +43,7 @@ pub struct Settings {
     pub dateformat: Option<String>,
     /// The level as Patroni names it: DEBUG, INFO, WARNING, ERROR or CRITICAL.
     pub level: String,
-    /// Levels of single modules ("howdah::dcs" → "DEBUG").
+    /// Levels of single modules ("howdah::stores" → "DEBUG").
     pub loggers: Vec<(String, String)>,
     /// Fields added to every JSON line.
     pub static_fields: Map<String, Value>,
@@ -80,9 +79,7 @@ impl Settings {
                 .loggers
                 .iter()
                 .flat_map(|(name, level)| {
-                    loggers::module_paths(name)
-                        .into_iter()
-                        .map(move |module| (module, word(*level)))
+                    loggers::module_paths(name).map(move |module| (module, word(*level)))
                 })
                 .collect(),
             static_fields: log.static_fields.clone(),
@@ -105,7 +102,7 @@ impl Settings {
     }
 
     /// Returns a filter that matches the targets whose level is CRITICAL, a level that `tracing` does not have.
-    fn only_critical(&self) -> anyhow::Result<Filter> {
+    fn only_critical(&self) -> anyhow::Result<Targets> {
         let errors = |name: &str| {
             if severity(name) == LogLevel::Critical {
                 "error"
@@ -117,7 +114,7 @@ impl Settings {
         for (module, wanted) in &self.loggers {
             let _ = write!(filter, ",{module}={}", errors(wanted));
         }
-        Ok(Filter(filter.parse()?))
+        Ok(filter.parse()?)
     }
 
     fn look(&self) -> anyhow::Result<(OutputSettings, Vec<String>)> {
@@ -136,7 +133,7 @@ impl Settings {
         ))
     }
 
-    fn targets(&self) -> anyhow::Result<Filter> {
+    fn targets(&self) -> anyhow::Result<Targets> {
         let mut filter = format!(
             "{},h2=warn,hyper=warn,tonic=warn,tower=warn,openraft=off",
             level(&self.level)
@@ -144,7 +141,7 @@ impl Settings {
         for (module, wanted) in &self.loggers {
             let _ = write!(filter, ",{module}={}", level(wanted));
         }
-        Ok(Filter(filter.parse()?))
+        Ok(filter.parse()?)
     }
 
     fn sink(&self) -> anyhow::Result<Sink> {
@@ -160,14 +157,14 @@ impl Settings {
 /// The format of lines, and the targets whose errors are dropped because their level is CRITICAL.
 struct OutputSettings {
     form: LineFormat,
-    only_critical: Filter,
+    only_critical: Targets,
 }
 
 /// The process's logger, once installed.
 struct Logger {
     settings: RwLock<Settings>,
     look: Arc<RwLock<OutputSettings>>,
-    filter: reload::Handle<Filter, Registry>,
+    filter: reload::Handle<Targets, Registry>,
     queue: Arc<Queue>,
     repeats: Arc<Mutex<Repeats>>,
 }

@@ -138,7 +138,7 @@ impl JobContext {
         if let Some(password) = &self.plan.pooler_password
             && let Ok(true) = pooler::provide_role(settings, password).await
         {
-            tracing::info!(target: "howdah::host::jobs::create", "poolers look users up as the role {}", pooler::ROLE);
+            tracing::info!("poolers look users up as the role {}", pooler::ROLE);
         }
         if let Some(group) = &self.plan.citus {
             let coordinator = group.coordinator.as_ref();

@@ -164,7 +164,7 @@ impl Agent {
             server.notify(self, Notice::Killed);
             Outcome::Done
         } else {
-            tracing::warn!(target: "howdah::host::instance::disk", "a process of PostgreSQL may still run; trying again");
+            tracing::warn!("a process of PostgreSQL may still run; trying again");
             Outcome::Unknown
         };
         server.lifecycle().asked_to_stop = true;

@@ -14,8 +14,6 @@ use std::time::{Duration, UNIX_EPOCH};
 use super::{FillMethod, disk, is_content, is_empty, mark_incomplete, with_suffix};
 use crate::files::write::FileError;
 
-/// The logger under which these lines were released.
-const LOGGER: &str = "howdah::postgres::directory";
 const ATTRIBUTE: &str = "user.howdah.filling";
 /// How soon the program's first entry is noticed, or the loss of the entry that the record names.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -99,7 +97,6 @@ pub async fn fill<T>(data_dir: &Path, method: FillMethod, program: impl Future<O
     if let Err(error) = write(data_dir, method, record.entry.as_deref()) {
         record.entry = None;
         tracing::warn!(
-            target: LOGGER,
             "cannot record that {} is being filled: {error}; if this member is killed meanwhile, empty that directory by hand",
             data_dir.display()
         );
@@ -139,7 +136,7 @@ impl Drop for Record<'_> {
             && let Err(error) = mark_incomplete(self.data_dir, self.method)
         {
             self.refresh();
-            tracing::error!(target: LOGGER, %error, "the unfinished data directory cannot be marked; remove it by hand");
+            tracing::error!(%error, "the unfinished data directory cannot be marked; remove it by hand");
         } else if let Err(error) = clear(self.data_dir) {
             tracing::error!("{error}");
         }

@@ -270,7 +270,7 @@ mod tests {
             at: Local.timestamp_millis_opt(1_700_000_000_250).unwrap(),
             age_ms: 1234,
             level: LogLevel::Warning,
-            name: "howdah::dcs::etcd3".to_owned(),
+            name: "howdah::stores::etcd3".to_owned(),
             file: "src/dcs/etcd3.rs".to_owned(),
             line: 7,
             message: "a \"b\"".to_owned(),
@@ -291,7 +291,7 @@ mod tests {
                 "2023 WARNING: a \"b\"\n",
             ),
             ("[%(levelname)-9s|%(levelno)5d]", "[WARNING  |   30]\n"),
-            ("%(name)s %(module)s", "howdah::dcs::etcd3 etcd3\n"),
+            ("%(name)s %(module)s", "howdah::stores::etcd3 etcd3\n"),
             (
                 "%(filename)s:%(lineno)d %(pathname)s",
                 "etcd3.rs:7 src/dcs/etcd3.rs\n",

@@ -1,7 +1,7 @@
 //! Handles a hanging disk: writes to the data or the WAL block, and so do commits, while everything else looks healthy.
 //!
 //! A stop would block too, so PostgreSQL is killed. Once each of its processes has SIGKILL pending, none can answer a client again, even if the
-//! disk recovers (`howdah::killed`). The leader key can then be released at once.
+//! disk recovers (`support::killed`). The leader key can then be released at once.
 
 use std::time::Duration;
 

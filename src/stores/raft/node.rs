@@ -830,7 +830,6 @@ impl Node {
                     return;
                 };
                 let peer = connection.peer.clone();
-                self.troubles.met(&peer);
                 if let Err(error) = self.serve(connection).await {
                     tracing::debug!("raft: {subject} ended: {error}");
                 }

@@ -11,7 +11,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::disk::NodeId;
 use super::messages::{Numbered, Reply, Request};
-use super::transport::{Connection, Credentials, Introduction};
+use super::transport::{Connection, Credentials};
 use crate::backoff::Backoff;
 use crate::mutex::lock;
 use crate::support::dial;
@@ -93,8 +93,6 @@ pub(crate) struct ProblemLog {
     logged: Mutex<HashMap<String, (String, Moment)>>,
     /// Since when each node has been waited for.
     awaited: Mutex<HashMap<String, Moment>>,
-    /// The peers that support only the first protocol.
-    outdated: Mutex<HashSet<String>>,
     /// The peers whose last connection ended in a refusal, as it does if the secrets differ.
     refusing: Mutex<HashSet<String>>,
 }
@@ -151,31 +149,6 @@ impl ProblemLog {
             tracing::info!("raft: {subject}: connected");
         }
     }
-
-    /// Warns if an authenticated peer supports only the first protocol. The warning is not repeated until the peer has been seen updated.
-    pub(crate) fn met(&self, peer: &Introduction) {
-        if self.is_new(peer) {
-            tracing::warn!(
-                "raft: {} is of an older version: until it is updated, anyone who records its traffic can try to guess a weak raft.password",
-                peer.address
-            );
-        }
-    }
-
-    fn is_new(&self, peer: &Introduction) -> bool {
-        let mut outdated = lock(&self.outdated);
-        if peer.is_outdated() {
-            if outdated.len() >= 256 {
-                outdated.clear();
-            }
-            return outdated.insert(peer.address.clone());
-        }
-        // All clients share one name, so an updated client says nothing about the others.
-        if peer.node.is_some() {
-            outdated.remove(&peer.address);
-        }
-        false
-    }
 }
 
 async fn run(settings: PeerSettings, mut queue: mpsc::Receiver<Call>) {
@@ -203,7 +176,6 @@ async fn run(settings: PeerSettings, mut queue: mpsc::Receiver<Call>) {
             Ok(connection) => {
                 backoff.reset();
                 settings.troubles.over(&settings.address);
-                settings.troubles.met(&connection.peer);
                 let error = serve(&settings, connection, call, &mut queue).await;
                 if let Some(error) = error {
                     trouble = format!("the connection broke: {error}");
@@ -347,35 +319,4 @@ async fn serve(
         let _ = reply.send(Err(CallError::Lost(text)));
     }
     error
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_peer_of_an_older_version_is_named_once_until_it_is_updated() {
-        let peer = |address: &str, is_outdated: bool| Introduction {
-            node: (address != "client").then_some(1),
-            address: address.to_owned(),
-            secured: true,
-            agreement: (!is_outdated).then(String::new),
-            ..Introduction::default()
-        };
-        let troubles = ProblemLog::default();
-        for (address, is_outdated, is_new) in [
-            ("a", true, true),
-            ("a", true, false),
-            ("b", true, true),
-            ("a", false, false),
-            ("a", true, true),
-            ("client", true, true),
-            ("client", false, false),
-            ("client", true, false),
-        ] {
-            assert_eq!(troubles.is_new(&peer(address, is_outdated)), is_new);
-        }
-        // Without a secret there is nothing to guess.
-        assert!(!troubles.is_new(&Introduction::default()));
-    }
 }

@@ -1,21 +1,13 @@
 //! The handshake of a connection between nodes and clients. Both sides introduce themselves, then prove that they know the shared secret. After that,
 //! everything is encrypted with keys of this connection. Without a secret, nothing is encrypted.
 //!
-//! # Two protocols
-//!
-//! The first protocol derives the keys from the secret and the cleartext messages, so a recorded connection allows guessing a weak secret. The
-//! released version b649a89 supports only this protocol. The second protocol also uses a key agreement ([`noise`]). Each side offers it in a field of
-//! its introduction that the first protocol ignores. It is used if both offer it, so no peer is dialled twice to find out.
-//!
-//! An attacker on the path cannot force the first protocol unnoticed. So no node has to remember which protocol a peer used, and a peer that was
-//! downgraded to an older version works at once. In both protocols the proofs cover both introductions byte for byte. If an offer was removed, the
-//! proofs do not match and the connection fails. The attacker still learns the caller's proof and can use it to guess the secret, but could get the
-//! same in either protocol by impersonating the node. Only a secret that cannot be guessed protects against that.
+//! The keys come from a key agreement ([`noise`]), so a recorded connection does not allow guessing the secret. Whoever impersonates a node gets a
+//! caller's proof, and can guess with that. Only a secret that cannot be guessed protects against it.
 //!
 //! # Two secrets
 //!
 //! A callee with two secrets checks the caller's proof against both. A caller whose first secret is refused connects again with the other
-//! ([`Credentials::fallback`]). The messages are the same as with one secret, so the other side may be of any version.
+//! ([`Credentials::fallback`]). The messages are the same as with one secret.
 //!
 //! Nothing is trusted before the handshake is complete. All sizes and times are limited.
 
@@ -38,10 +30,12 @@ use super::disk::NodeId;
 use crate::config::Secret;
 use crate::member_state::LogHistory;
 
-/// The protocol name that opens a connection. It is the same in both protocols.
+/// The protocol name that opens a connection.
 const PROTOCOL: &str = "howdah-raft/1";
 /// Why a proof is refused.
 const SECRET_MISMATCH: &str = "its secret (raft.password) is another one";
+/// Why a peer with a secret and without a key agreement is refused.
+const FIRST_PROTOCOL: &str = "it speaks the store's first protocol, which lets an eavesdropper guess raft.password; update it to Howdah 0.3.0 first, or stop all members and update them together";
 
 /// What one side says about itself.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -52,7 +46,7 @@ pub(crate) struct Introduction {
     pub cluster: String,
     /// Identity of the cluster of nodes, once known.
     pub(crate) formation: Option<String>,
-    /// The fields of the node's [`LogHistory`], unless it is of a release that keeps none.
+    /// The fields of the node's [`LogHistory`], or `None` if it has none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub history: Option<(u64, Vec<(u64, u64)>)>,
     /// The Raft node id, or `None` for a client or a node that has no id yet.
@@ -65,8 +59,7 @@ pub(crate) struct Introduction {
     pub(crate) secured: bool,
     /// A random value that is new for each connection.
     pub(crate) nonce: String,
-    /// The sender's first message of the key agreement, which offers the second protocol. It is sent only with a secret, and the callee sends it only
-    /// if the caller did.
+    /// The sender's first message of the key agreement. It is sent only with a secret.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub agreement: Option<String>,
 }
@@ -75,11 +68,6 @@ impl Introduction {
     pub(super) fn history(&self) -> LogHistory {
         let (applied, marks) = self.history.clone().unwrap_or_default();
         LogHistory { applied, marks }
-    }
-
-    /// Whether the sender has a secret but supports only the first protocol.
-    pub(crate) fn is_outdated(&self) -> bool {
-        self.secured && self.agreement.is_none()
     }
 }
 
@@ -161,6 +149,7 @@ impl Credentials {
             (false, true) => {
                 return Some("it has a secret (raft.password) and this side has none".to_owned());
             }
+            (true, true) if peer.agreement.is_none() => return Some(FIRST_PROTOCOL.to_owned()),
             _ => {}
         }
         if !mine.cluster.is_empty() && !peer.cluster.is_empty() && mine.cluster != peer.cluster {
@@ -219,17 +208,18 @@ impl Credentials {
             )));
         }
         let mut session = None;
-        if let Some(secret) = &self.secret {
+        if let Some((secret, agreement)) = self.secret.as_ref().zip(agreement) {
             let (first, second) = (&first, &second);
             let proof_input = ProofInput {
                 secret,
                 first,
                 second,
             };
-            let (begun, proof) = proof_input.prove(agreement.zip(peer.agreement.as_deref()))?;
+            let answer = peer.agreement.as_deref().unwrap_or_default();
+            let (begun, proof) = proof_input.prove(agreement, answer)?;
             writer.greet(&proof).await?;
             match reader.greeting::<Answer>().await?.0 {
-                Answer::Proof(proof) => begun.check("callee's proof", &proof)?,
+                Answer::Proof(proof) => begun.check(&proof)?,
                 Answer::Refused(why) => return Err(refused_by_peer(&why)),
                 Answer::Introduction(_) => return Err(invalid("out of order")),
             }
@@ -261,41 +251,38 @@ impl Credentials {
             writer.greet(&Answer::Refused(why.clone())).await?;
             return Err(refused(format!("{:?}: {why}", printable(&peer.address))));
         }
-        let (mut agreement, mut other_agreement) = (None, None);
-        if self.secret.is_some()
-            && let Some(call) = &peer.agreement
-        {
+        // Each secret has an agreement of its own, and both answer with the same message.
+        let mut candidates = Vec::new();
+        if let Some((secret, call)) = self.secret.as_ref().zip(peer.agreement.as_ref()) {
             let call = unhex(call)?;
-            let (begun, message) = match self.other_secret {
-                Some(_) => {
-                    let ([begun, other], message) = KeyAgreement::answer_twice(&call)?;
-                    other_agreement = Some(other);
-                    (begun, message)
+            let message = match &self.other_secret {
+                Some(other) => {
+                    let (agreements, message) = KeyAgreement::answer_twice(&call)?;
+                    candidates.extend([secret, other].into_iter().zip(agreements));
+                    message
                 }
-                None => KeyAgreement::answer(&call)?,
+                None => {
+                    let (agreement, message) = KeyAgreement::answer(&call)?;
+                    candidates.push((secret, agreement));
+                    message
+                }
             };
             mine.agreement = Some(hex(&message));
-            agreement = Some(begun);
         }
         let second = writer.greet(&Answer::Introduction(mine)).await?;
         let mut session = None;
-        if let Some(secret) = &self.secret {
+        if self.secret.is_some() {
             let (first, second) = (&first, &second);
-            let proof_input = ProofInput {
-                secret,
-                first,
-                second,
-            };
             let (proof, _) = reader.greeting::<String>().await?;
-            let examined = match (proof_input.examine(agreement, &proof), &self.other_secret) {
-                (Err(_), Some(secret)) => ProofInput {
+            let mut examined = Err(refused(SECRET_MISMATCH));
+            for (secret, agreement) in candidates {
+                let proof_input = ProofInput {
                     secret,
                     first,
                     second,
-                }
-                .examine(other_agreement, &proof),
-                (examined, _) => examined,
-            };
+                };
+                examined = examined.or_else(|_| proof_input.examine(agreement, &proof));
+            }
             let begun = match examined {
                 Ok(begun) => begun,
                 Err(error) => {
@@ -304,7 +291,7 @@ impl Credentials {
                     return Err(refused(format!("{:?}: {error}", printable(&peer.address))));
                 }
             };
-            let proof = begun.proof("callee's proof")?;
+            let proof = begun.proof()?;
             writer.greet(&Answer::Proof(proof)).await?;
             session = Some(begun);
         }

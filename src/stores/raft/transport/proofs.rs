@@ -1,4 +1,4 @@
-//! Proofs that both sides have the same secret, and the keys derived from it, for both protocols.
+//! Proofs that both sides have the same secret, and the keys derived from it.
 
 use std::io;
 
@@ -8,6 +8,8 @@ use sha2::Sha256;
 use super::noise::KeyAgreement;
 use super::{SECRET_MISMATCH, invalid, refused};
 use crate::config::Secret;
+
+const CALLEES_PROOF: &str = "callee's proof";
 
 /// What a proof covers: the secret and both introductions, byte for byte.
 pub(super) struct ProofInput<'a> {
@@ -19,50 +21,27 @@ pub(super) struct ProofInput<'a> {
 }
 
 impl ProofInput<'_> {
-    fn derive(&self, label: &str) -> io::Result<[u8; 32]> {
+    fn preshared_key(&self) -> io::Result<[u8; 32]> {
         let secret = self.secret.expose().as_bytes();
-        derive(secret, label, &[self.first, self.second])
+        derive(secret, "agreement", &[self.first, self.second])
     }
 
-    /// Returns the session and the caller's proof. `agreement` includes the callee's message, and is `None` in the first protocol.
+    /// Returns the session and the caller's proof. `answer` is the callee's message of the agreement.
     pub(super) fn prove(
         &self,
-        agreement: Option<(KeyAgreement, &str)>,
+        agreement: KeyAgreement,
+        answer: &str,
     ) -> io::Result<(Session, String)> {
-        match agreement {
-            Some((agreement, answer)) => {
-                let secret = self.derive("agreement")?;
-                let (common, proof) = agreement.prove(&unhex(answer)?, &secret)?;
-                Ok((Session::agreed(common)?, hex(&proof)))
-            }
-            None => {
-                let session = Session(self.derive("session")?);
-                let proof = session.proof("caller's proof")?;
-                Ok((session, proof))
-            }
-        }
+        let (common, proof) = agreement.prove(&unhex(answer)?, &self.preshared_key()?)?;
+        Ok((Session::agreed(common)?, hex(&proof)))
     }
 
     /// Verifies the caller's proof and returns the session.
     ///
     /// # Errors
     /// Fails if the proof was made with another secret, or if an introduction was altered in transit.
-    pub(super) fn examine(
-        &self,
-        agreement: Option<KeyAgreement>,
-        proof: &str,
-    ) -> io::Result<Session> {
-        match agreement {
-            Some(agreement) => {
-                let secret = self.derive("agreement")?;
-                Session::agreed(agreement.examine(&unhex(proof)?, &secret)?)
-            }
-            None => {
-                let session = Session(self.derive("session")?);
-                session.check("caller's proof", proof)?;
-                Ok(session)
-            }
-        }
+    pub(super) fn examine(&self, agreement: KeyAgreement, proof: &str) -> io::Result<Session> {
+        Session::agreed(agreement.examine(&unhex(proof)?, &self.preshared_key()?)?)
     }
 }
 
@@ -84,17 +63,17 @@ impl Session {
         derive(&self.0, sender, &[])
     }
 
-    /// Returns a proof that this side has derived the same session as the other.
-    pub(super) fn proof(&self, label: &str) -> io::Result<String> {
-        Ok(hex(&derive(&self.0, label, &[])?))
+    /// Returns the callee's proof that it has derived the same session as the caller.
+    pub(super) fn proof(&self) -> io::Result<String> {
+        Ok(hex(&derive(&self.0, CALLEES_PROOF, &[])?))
     }
 
-    /// Verifies the other side's proof.
+    /// Verifies the callee's proof.
     ///
     /// # Errors
     /// Fails if the other side has derived a different session.
-    pub(super) fn check(&self, label: &str, proof: &str) -> io::Result<()> {
-        mac(&self.0, &[label.as_bytes()])?
+    pub(super) fn check(&self, proof: &str) -> io::Result<()> {
+        mac(&self.0, &[CALLEES_PROOF.as_bytes()])?
             .verify_slice(&unhex(proof)?)
             .map_err(|_| refused(SECRET_MISMATCH))
     }

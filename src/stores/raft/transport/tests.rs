@@ -1,4 +1,4 @@
-//! Handshakes of this version with itself, with the released version, and through a proxy that records or alters them.
+//! Handshakes, directly and through a proxy that records or alters them.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
@@ -7,10 +7,6 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpListener;
 
 use super::*;
-
-mod released;
-
-use released::Released;
 
 use crate::mutex::lock;
 
@@ -181,100 +177,29 @@ async fn meet_on_the_way(
 }
 
 #[tokio::test]
-async fn the_released_version_is_understood_as_caller_and_callee() {
-    for secret in ["s3cret", "another"] {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = listener.local_addr().unwrap();
-        let mine = credentials("/a", Some("s3cret"));
-
-        let (released, connection) = tokio::join!(
-            async { Released::call(TcpStream::connect(address).await.unwrap(), secret).await },
-            async { mine.accept(listener.accept().await.unwrap().0).await },
-        );
-        talk(released, connection, secret == "s3cret").await;
-
-        let (released, connection) = tokio::join!(
-            async { Released::answer(listener.accept().await.unwrap().0, secret).await },
-            async {
-                let stream = TcpStream::connect(address).await.unwrap();
-                mine.connect(stream, Some(7)).await
-            },
-        );
-        talk(released, connection, secret == "s3cret").await;
-    }
-}
-
-/// Exchanges frames in both directions if `is_expected`. Otherwise checks that both sides failed because of the secret.
-async fn talk(
-    released: Result<Released, String>,
-    connection: io::Result<Connection>,
-    is_expected: bool,
-) {
-    if !is_expected {
-        let (error, told) = (connection.err().unwrap(), released.err().unwrap());
-        assert_eq!(error.kind(), io::ErrorKind::PermissionDenied, "{error}");
-        assert!(error.to_string().contains(SECRET_MISMATCH), "{error}");
-        assert!(told.contains(SECRET_MISMATCH), "{told}");
-        return;
-    }
-    let (mut released, mut connection) = (released.unwrap(), connection.unwrap());
-    assert!(connection.peer.is_outdated());
-    for text in ["one", "two"] {
-        connection.writer.send(text.as_bytes()).await.unwrap();
-        assert_eq!(released.receive().await, text);
-        released.send(text).await;
-        let heard = connection.reader.next().await.unwrap().unwrap();
-        assert_eq!(heard, text.as_bytes());
-    }
-}
-
-#[tokio::test]
-async fn a_recorded_connection_gives_nothing_to_guess_with() {
-    let (caller, callee, recording) = meet_on_the_way("s3cret", |frame| frame).await;
-    let (mut caller, mut callee) = (caller.unwrap(), callee.unwrap());
-    assert!(!caller.peer.is_outdated() && !callee.peer.is_outdated());
-    caller.writer.send(b"one").await.unwrap();
-    callee.reader.next().await.unwrap();
-    assert_eq!(lock(&recording).len(), 5);
-    assert!(!released::fits(&lock(&recording), "s3cret"));
-
-    // With the first protocol, the same recording is enough to test a guess.
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let (address, recording) = way(listener.local_addr().unwrap(), |frame| frame).await;
-    let mine = credentials("/a", Some("s3cret"));
-    let (released, connection) = tokio::join!(
-        async { Released::call(TcpStream::connect(address).await.unwrap(), "s3cret").await },
-        async { mine.accept(listener.accept().await.unwrap().0).await },
-    );
-    assert!(released.is_ok() && connection.is_ok());
-    assert!(released::fits(&lock(&recording), "s3cret"));
-    assert!(!released::fits(&lock(&recording), "another"));
-}
-
-#[tokio::test]
-async fn nobody_on_the_way_makes_two_nodes_fall_back() {
+async fn a_peer_without_a_key_agreement_is_told_the_way_and_gets_no_proof() {
     fn without_offer(frame: String) -> String {
         match frame.split_once(",\"agreement\"") {
             Some((before, offer)) => format!("{before}{}", &offer[offer.find('}').unwrap()..]),
             None => frame,
         }
     }
-    let only_of_caller = |frame: String| match frame.starts_with("{\"Introduction\"") {
-        true => frame,
-        false => without_offer(frame),
-    };
     let only_of_callee = |frame: String| match frame.starts_with("{\"Introduction\"") {
         true => without_offer(frame),
         false => frame,
     };
-    for change in [without_offer, only_of_caller, only_of_callee] {
-        let (caller, callee, recording) = meet_on_the_way("s3cret", change).await;
-        assert!(lock(&recording)[0].ends_with(b"\"}"));
-        for side in [caller, callee] {
-            let error = side.err().unwrap();
-            assert_eq!(error.kind(), io::ErrorKind::PermissionDenied, "{error}");
-        }
+    let (caller, callee, recording) = meet_on_the_way("s3cret", without_offer).await;
+    assert_eq!(lock(&recording).len(), 2);
+    for side in [caller, callee] {
+        let error = side.err().unwrap();
+        assert_eq!(error.kind(), io::ErrorKind::PermissionDenied, "{error}");
+        assert!(error.to_string().ends_with(FIRST_PROTOCOL), "{error}");
     }
+    let (caller, _, recording) = meet_on_the_way("s3cret", only_of_callee).await;
+    assert_eq!(caller.err().unwrap().to_string(), FIRST_PROTOCOL);
+    assert_eq!(lock(&recording).len(), 2);
+    let (caller, callee, _) = meet_on_the_way("s3cret", |frame| frame).await;
+    assert!(caller.is_ok() && callee.is_ok());
 }
 
 #[tokio::test]
@@ -284,8 +209,11 @@ async fn an_offer_that_is_none_is_refused() {
         let mut stream = TcpStream::connect(listener.local_addr().unwrap())
             .await
             .unwrap();
-        let offer = format!(",\"agreement\":\"{offer}\"}}");
-        let introduction = released::INTRODUCTION.replace('}', &offer);
+        let introduction = Introduction {
+            agreement: Some(offer.to_owned()),
+            ..credentials("/a", Some("s3cret")).introduction()
+        };
+        let introduction = serde_json::to_string(&introduction).unwrap();
         stream
             .write_u32(introduction.len().try_into().unwrap())
             .await
@@ -299,33 +227,17 @@ async fn an_offer_that_is_none_is_refused() {
 }
 
 #[tokio::test]
-async fn two_secrets_work_with_a_released_node_that_has_either() {
+async fn two_secrets_work_with_a_node_that_has_either() {
     let rotating = Credentials {
         other_secret: Some("other".into()),
         ..credentials("/a", Some("first"))
     };
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let dial = || async {
-        TcpStream::connect(listener.local_addr().unwrap())
-            .await
-            .unwrap()
-    };
-    let incoming = || async { listener.accept().await.unwrap().0 };
     for (secret, is_known) in [("first", true), ("other", true), ("third", false)] {
-        let (caller, callee) = tokio::join!(
-            async { Released::call(dial().await, secret).await },
-            async { rotating.accept(incoming().await).await }
-        );
-        assert_eq!((caller.is_ok(), callee.is_ok()), (is_known, is_known));
         let (caller, callee) = meet(credentials("/a", Some(secret)), rotating.clone(), None).await;
         assert_eq!((caller.is_ok(), callee.is_ok()), (is_known, is_known));
     }
-    let call = async |credentials: &Credentials| {
-        let answer = async { Released::answer(incoming().await, "other").await };
-        let connect = async { credentials.connect(dial().await, None).await };
-        tokio::join!(connect, answer).0
-    };
-    let refusal = call(&rotating).await.err().unwrap();
-    assert!(call(&rotating.fallback(&refusal).unwrap()).await.is_ok());
+    let call = async |caller| meet(caller, credentials("/a", Some("other")), None).await.0;
+    let refusal = call(rotating.clone()).await.err().unwrap();
+    assert!(call(rotating.fallback(&refusal).unwrap()).await.is_ok());
     assert!(rotating.fallback(&io::ErrorKind::TimedOut.into()).is_none());
 }

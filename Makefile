@@ -5,7 +5,7 @@ PG_MAJOR ?= 17
 DEMO ?= production
 export PG_MAJOR
 
-.PHONY: help deb image images stores demo demo-down test features bench chaos kubelet sim planted archive fmt lint settings readme book binary
+.PHONY: help deb image images stores demo demo-down test features bench chaos kubelet sim planted archive fmt lint settings book binary
 
 help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-10s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -72,8 +72,6 @@ bench: $(if $(IMAGE),,image) ## Measure failover, size and speed; ONLY=patroni,r
 	@case ",$(ONLY)," in *,move,*) $(MAKE) --no-print-directory binary && PG_MAJOR=15 docker/image.sh howdah ;; esac
 	@case ",$(ONLY)," in ,,|*,upgrade,*) $(MAKE) --no-print-directory binary && PG_MAJOR=15 docker/image.sh howdah && PG_OLDER=15 docker/image.sh howdah howdah:pg17-upgrade ;; esac
 	@HOWDAH_IMAGE=$(IMAGE) ONLY=$(ONLY) cargo bench --profile $(or $(CLIENT),fast) --bench cluster
-
-readme: settings
 
 settings: ## Regenerate the table of variables in docs/settings.md
 	@HOWDAH_UPDATE=1 cargo test --quiet --test tidy the_settings_page_has

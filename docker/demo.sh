@@ -57,20 +57,12 @@ password() { od -An -N12 -tx1 /dev/urandom | tr -d ' \n'; }
 
 # Volumes are shared by the whole machine, but each checkout has its own passwords. Do not start another checkout's demo with these.
 if [ ! -e "$secrets" ] && [ -n "$(docker volume ls -q --filter "label=com.docker.compose.project=$project")" ]; then
-    # Version 0.2.0 kept the passwords of all projects in one file.
-    if [ -n "${DEMO_SECRETS:-}" ] || ! cp -p target/demo.env "$secrets" 2>/dev/null; then
-        echo "demo: a demo of another checkout is on this machine (project $project), and its passwords are there." >&2
-        echo "demo: run 'make demo-down' in that checkout first, or choose another DEMO_PROJECT and HOWDAH_{PRIMARY,REPLICA,STATS}_PORT" >&2
-        exit 1
-    fi
+    echo "demo: a demo of another checkout is on this machine (project $project), and its passwords are there." >&2
+    echo "demo: run 'make demo-down' in that checkout first, or choose another DEMO_PROJECT and HOWDAH_{PRIMARY,REPLICA,STATS}_PORT" >&2
+    exit 1
 fi
 [ "$action" = down ] || check_ports
 [ "$action" != check ] || exit 0
-
-has_volume() { docker volume inspect "${project}_$1" >/dev/null 2>&1; }
-if [ "$action-$flavour" = up-production ] && has_volume howdah1 && ! has_volume data1; then
-    echo "demo: this starts an empty cluster. The data of your earlier demo stays in its volumes: name its store, as in 'make demo DEMO=raft'." >&2
-fi
 
 # The passwords are generated once and kept until `make demo-down`.
 mkdir -p target

@@ -33,15 +33,14 @@ const AGENT_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) async fn post(State(api): State<Arc<Api>>, mut request: Request) -> Answer {
     let query = Query::parse(request.uri().query());
     let address = |name: &str| query.get(name)?.parse::<SocketAddr>().ok();
-    let (Some(session), Some(from), Some(to)) =
-        (query.get("session"), address("from"), address("to"))
+    let clock = query.get("clock").and_then(|it| it.parse().ok());
+    let (Some(session), Some(from), Some(to), Some(clock)) =
+        (query.get("session"), address("from"), address("to"), clock)
     else {
-        let what = "\"session\" must be the leader key's session, and \"from\" and \"to\" the two ends of the connection";
+        let what = "\"session\" must be the leader key's session, \"from\" and \"to\" the two ends of the connection, and \"clock\" its TCP timestamp";
         return Err(api.text(400, what));
     };
     let session = session.to_owned();
-    // Standbys up to `f936d37` report no clock.
-    let clock = query.get("clock").map(|it| it.parse().unwrap_or(0));
     let caller = Caller { from, to, clock };
     let lifelines = ask(&api, Some(AGENT_TIMEOUT), |reply| Command::Lifelines {
         session,
@@ -76,7 +75,7 @@ pub(super) async fn post(State(api): State<Arc<Api>>, mut request: Request) -> A
 struct Caller {
     from: SocketAddr,
     to: SocketAddr,
-    clock: Option<u32>,
+    clock: u32,
 }
 
 async fn hold(upgraded: Upgraded, ends: Caller, lifelines: &Lifelines) -> io::Result<()> {
@@ -113,7 +112,7 @@ async fn keep<S: AsyncWrite + Unpin>(
             "it arrives from {peer} at {own}: a proxy or NAT is between the members"
         )));
     }
-    if clock.is_some_and(|clock| !end_to_end::is_opened_by(line, clock)) {
+    if !end_to_end::is_opened_by(line, clock) {
         return Err(io::Error::other(
             "its TCP timestamps are not the standby's: a proxy carries it, or they are turned off",
         ));

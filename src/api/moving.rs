@@ -58,6 +58,7 @@ pub(super) async fn post(
         Some("probe") => {
             let _long = api.long_call(&context)?;
             let reaches = source_answers(&api).await;
+            // Version 0.3.0 sends this key before it opens a copy beside its source, and wants an object.
             return Ok(match body.contains_key("detach") {
                 true => api.json(&serde_json::json!({ "reaches": reaches })),
                 false => api.json(&reaches),

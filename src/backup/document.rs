@@ -1,6 +1,6 @@
 //! The answers of `GET /backups` and `POST /drops`, which the API writes and `ctl` and other members read. Times are in ISO 8601.
 //!
-//! Every field has a default, because a member of an earlier release lacks some, and Patroni answers with its status.
+//! Every field has a default, because Patroni answers with its status.
 
 use serde::{Deserialize, Serialize};
 

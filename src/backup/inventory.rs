@@ -69,8 +69,6 @@ pub struct BackupInfo {
     pub is_kept: bool,
     /// The cluster's last dynamic configuration while this was its newest backup (`super::configuration`).
     pub configuration: Option<String>,
-    /// Whether the pgBackRest that made the backup has annotations.
-    pub takes_annotations: bool,
 }
 
 impl BackupInfo {
@@ -116,7 +114,6 @@ impl BackupInfo {
             start: Lsn(1),
             is_kept: false,
             configuration: None,
-            takes_annotations: true,
             end: Lsn(1),
             timeline: Timeline(1),
             size: 0,
@@ -511,7 +508,6 @@ struct Entry {
     #[serde(default)]
     annotation: BTreeMap<String, String>,
     archive: Option<Range<Option<String>>>,
-    backrest: Option<Program>,
     database: DatabaseRef,
     #[serde(default)]
     error: Option<bool>,
@@ -523,21 +519,6 @@ struct Entry {
     timestamp: Range<i64>,
     #[serde(rename = "type")]
     kind: String,
-}
-
-#[derive(Deserialize)]
-struct Program {
-    version: String,
-}
-
-impl Program {
-    fn has_annotations(&self) -> bool {
-        let numbers = self
-            .version
-            .split('.')
-            .map_while(|it| it.parse::<u32>().ok());
-        numbers.ge([2, 41])
-    }
 }
 
 #[derive(Deserialize)]
@@ -735,10 +716,6 @@ fn made(entry: &Entry) -> Option<BackupInfo> {
         timeline: Timeline(timeline),
         is_kept: remark(KEPT_ANNOTATION).is_some(),
         configuration: remark(CONFIGURATION_ANNOTATION).map(str::to_owned),
-        takes_annotations: entry
-            .backrest
-            .as_ref()
-            .is_some_and(Program::has_annotations),
         start: match &entry.lsn {
             Some(lsn) => lsn.start.parse().ok()?,
             None => Lsn(end_of(entry.archive.as_ref()?.start.as_ref()?)?.0 - (1 << 24)),
@@ -824,7 +801,6 @@ mod tests {
             start: Lsn(0x200_0028),
             is_kept: false,
             configuration: None,
-            takes_annotations: true,
             end: Lsn(0x200_0100),
             size: 22_992_367,
             stored: 3_057_028,
@@ -834,8 +810,6 @@ mod tests {
             trial_failure: Some((WallTime(1_797_897_600_000), "it is torn".to_owned())),
         };
         assert_eq!(inventory.backups, [made]);
-        let older = read(&ANSWER.replace("2.45", "2.37")).unwrap();
-        assert!(!older.backups()[0].takes_annotations);
         assert_eq!(inventory.segment_bytes, Some(16 << 20));
         assert_eq!(inventory.major, Some(PgVersion(150_000)));
         assert_eq!(inventory.archive.as_deref(), Some("15-1"));

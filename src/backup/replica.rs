@@ -183,7 +183,7 @@ mod tests {
                 replication_state: Some(ReplicationState::InArchiveRecovery),
                 ..replica("g")
             },
-            // No certificate: the member runs Patroni or an older release, has another setting, or has no server that it could use.
+            // No certificate: the member runs Patroni, has another setting, or has no server that it could use.
             Member {
                 certificate: None,
                 ..replica("h")

@@ -32,8 +32,6 @@ pub struct MemberState {
     /// The member's server has been a primary or has followed one since its agent started. So this is not a start of all members.
     pub has_served: bool,
     pub notes: Notes,
-    /// The member has called the roll, and waits only for other members to start.
-    pub is_unopposed: bool,
 }
 
 /// What a member keeps beside its copy of the store, in order to judge [`successors`] after a restart.
@@ -48,11 +46,9 @@ pub struct Notes {
 /// What is in a member's data directory.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub enum Data {
-    /// The member has not been able to look yet.
+    /// The member has not been able to look yet, or does not say.
     #[default]
     Unread,
-    /// The member is of a release that tells nothing before it has reached the store.
-    Untold,
     Empty,
     Present(Database),
 }
@@ -140,7 +136,7 @@ impl MemberState {
     pub fn database(&self) -> Option<&Database> {
         match &self.data {
             Data::Present(database) => Some(database),
-            Data::Unread | Data::Untold | Data::Empty => None,
+            Data::Unread | Data::Empty => None,
         }
     }
 

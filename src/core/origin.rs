@@ -8,8 +8,6 @@ pub struct Options {
     pub start_anew: bool,
     /// The cluster begins as a copy of other backups.
     pub has_source: bool,
-    /// That copy is of another cluster's newest state, and does not succeed it.
-    pub is_fresh_copy: bool,
 }
 
 /// What the cluster's own repositories show.
@@ -21,10 +19,7 @@ pub enum Repository {
     Unused,
     /// A cluster has used it, but has left no backup.
     Used,
-    /// It has backups. They are `repeatable` if all were made by a release that never refused to make a copy again, which jobs rely on.
-    Backups {
-        repeatable: bool,
-    },
+    Backups,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -54,9 +49,8 @@ impl Options {
             Repository::Undecryptable if !self.start_anew => Origin::Refused,
             Repository::Unreadable | Repository::Undecryptable | Repository::Unused => Origin::New,
             _ if self.start_anew => Origin::Anew,
-            Repository::Backups { .. } if self.restore_if_lost => Origin::OwnBackups,
-            Repository::Backups { repeatable: true } if self.is_fresh_copy => Origin::Anew,
-            Repository::Backups { .. } => Origin::Refused,
+            Repository::Backups if self.restore_if_lost => Origin::OwnBackups,
+            Repository::Backups => Origin::Refused,
             Repository::Used if self.restore_if_lost || self.has_source => Origin::Refused,
             Repository::Used => Origin::New,
         }
@@ -68,27 +62,23 @@ mod tests {
     use super::*;
 
     fn all_wishes() -> impl Iterator<Item = Options> {
-        let options = (0..16).map(|bits: u8| Options {
+        let options = (0..8).map(|bits: u8| Options {
             restore_if_lost: bits & 1 != 0,
             start_anew: bits & 2 != 0,
             has_source: bits & 4 != 0,
-            is_fresh_copy: bits & 12 == 12,
         });
         options.filter(|it| !it.start_anew)
     }
 
     #[test]
-    fn only_an_explicit_wish_begins_again_beside_protected_backups() {
+    fn only_an_explicit_wish_begins_again_beside_backups() {
         for options in all_wishes() {
             let expected = if options.restore_if_lost {
                 Origin::OwnBackups
             } else {
                 Origin::Refused
             };
-            assert_eq!(
-                options.origin(Repository::Backups { repeatable: false }),
-                expected
-            );
+            assert_eq!(options.origin(Repository::Backups), expected);
             assert_eq!(options.origin(Repository::Undecryptable), Origin::Refused);
             assert_eq!(options.origin(Repository::Unused), Origin::New);
         }

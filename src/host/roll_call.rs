@@ -305,7 +305,6 @@ impl ListedMembers for Members {
         }
         self.view.send_modify(|view| {
             let view = Arc::make_mut(view);
-            view.member_state.is_unopposed = !blocker.is_contradiction();
             view.reason = blocker.to_string();
             view.explanation.sentence = format!("{} is not the leader: {blocker}", view.name);
             view.explanation.waits_for = blocker.is_contradiction().then(|| "an operator".into());

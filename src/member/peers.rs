@@ -13,7 +13,7 @@ use crate::types::{Lsn, MemberName, SystemId};
 /// What a peer says about its store.
 pub struct Listing {
     pub members: BTreeMap<MemberName, ListedMember>,
-    /// The process that has answered, unless it is Patroni or version 0.1.0.
+    /// The process that has answered, unless it is Patroni.
     pub instance: Option<String>,
 }
 

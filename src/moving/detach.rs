@@ -4,14 +4,12 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use hyper::Method;
-use serde_json::Value;
 
 use crate::cluster::Cluster;
 use crate::peers::Members;
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(20);
-/// A member that can detach a copy answers with an object. An older one ignores the second key.
-const QUESTION: &str = r#"{"action": "probe", "detach": true}"#;
+const QUESTION: &str = r#"{"action": "probe"}"#;
 
 /// Whether any member reaches the source.
 ///
@@ -21,22 +19,12 @@ pub async fn is_source_reached(members: &Members, cluster: &Cluster) -> Result<b
     let asking = cluster.members.values().map(|member| async move {
         let (client, url) = (members.member(&member.name), member.api_url.as_deref()?);
         let call = client.call(Method::POST, url, "move", Some(QUESTION), PROBE_TIMEOUT);
-        let answer = call
-            .await
-            .ok()
-            .filter(|it| matches!(it.status, 200 | 400))?;
-        let answer: Value = serde_json::from_str(&answer.body).unwrap_or_default();
-        Some((&member.name, answer))
+        let answer = call.await.ok().filter(|it| it.status == 200)?;
+        Some((&member.name, answer.body.trim() == "true"))
     });
     let answers: Vec<_> = join_all(asking).await.into_iter().flatten().collect();
-    if !(answers.iter()).any(|(_, it)| *it == true || it["reaches"] == true) {
+    if !(answers.iter()).any(|(_, it)| *it) {
         return Ok(false);
-    }
-    // An older leader would promote a physical copy while its subscriptions run.
-    if let Some((name, _)) = answers.iter().find(|(_, it)| !it.is_object()) {
-        return Err(format!(
-            "{name} runs an older Howdah, which cannot open a copy beside its source; update all members first"
-        ));
     }
     match &cluster.leader {
         Some(leader) if answers.iter().any(|(name, _)| **name == leader.name) => Ok(true),

@@ -29,9 +29,8 @@ pub struct Report {
     pub confirms_commits: bool,
 }
 
-/// The answer to the action `status` of `POST /move`. An earlier release lacks some fields.
+/// The answer to the action `status` of `POST /move`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-#[serde(default)]
 pub struct Status {
     pub activity: Option<String>,
     pub copied_bytes: Option<u64>,

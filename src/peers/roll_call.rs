@@ -1,6 +1,6 @@
 //! The roll call over the REST API: the question `GET /patroni?holdings` to another member (`crate::member_state`).
 //!
-//! The question is a parameter of an existing route, so that a release which does not know it still answers with its status.
+//! The question is a parameter of an existing route, so that a member which does not know it, such as Patroni, still shows that it is there.
 
 use std::time::Duration;
 
@@ -9,9 +9,7 @@ use serde_json::Value;
 
 use crate::Client;
 use crate::config::{Config, HostPort};
-use crate::ha::{Eligibility, Route};
-use crate::member_state::{Data, Database, MemberState, WalEnd, wire};
-use crate::types::Lsn;
+use crate::member_state::{MemberState, wire};
 
 /// The parameter of the request, and the field of the answer.
 pub const PARAMETER: &str = "holdings";
@@ -65,53 +63,19 @@ fn parse(body: &str) -> Option<MemberState> {
     let status: Value = serde_json::from_str(body).ok()?;
     match status.get(PARAMETER) {
         Some(member_state) => wire::parse(member_state),
-        None => status.get("patroni").map(|_| of_released(&status, body)),
-    }
-}
-
-/// What the status of a member shows that does not know the question.
-fn of_released(status: &Value, body: &str) -> MemberState {
-    let answer = crate::parse_status(body);
-    let system_id = status["database_system_identifier"].as_str();
-    let end = answer.as_ref().and_then(|it| {
-        Some(WalEnd::At(it.timeline?, Lsn(it.lsn.0 - it.unreplayed))).filter(|_| !it.replaying)
-    });
-    let data = match system_id.and_then(|it| it.parse().ok()) {
-        None if status["dcs_last_seen"] == 0 => Data::Untold,
-        None => Data::Empty,
-        system_id => Data::Present(Database {
-            system_id,
-            end: end.unwrap_or(WalEnd::Unknown),
-            is_running: answer.is_some(),
-            may_lead: (answer.as_ref())
-                .is_some_and(|it| Eligibility::of_answer(it).is_clear(Route::RollCall)),
-            ..Database::default()
-        }),
-    };
-    MemberState {
-        data,
-        store: None,
-        has_served: answer.is_some_and(|it| !it.in_recovery || it.streaming),
-        ..MemberState::default()
+        // It may have a database, and cannot say.
+        None => status.get("patroni").map(|_| MemberState::default()),
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::Timeline;
+    use crate::member_state::Data;
 
     #[test]
-    fn a_released_member_is_judged_by_its_status() {
-        let of = |fields: &str| parse(&format!(r#"{{"patroni": {{}}, {fields}}}"#)).unwrap();
-        assert_eq!(of(r#""dcs_last_seen": 0"#).data, Data::Untold);
-        assert_eq!(of(r#""dcs_last_seen": 9"#).data, Data::Empty);
-        let primary = of(
-            r#""database_system_identifier": "7000000001", "timeline": 2, "xlog": {"location": 50}"#,
-        );
-        assert!(primary.has_served);
-        let end = primary.database().unwrap().end;
-        assert_eq!(end, WalEnd::At(Timeline(2), Lsn(50)));
+    fn a_member_that_does_not_know_the_question_is_neither_empty_nor_away() {
+        assert_eq!(parse(r#"{"patroni": {}}"#).unwrap().data, Data::Unread);
         assert_eq!(parse(r#"{"another": "program"}"#), None);
     }
 }

@@ -29,10 +29,8 @@ pub struct Exposure {
     /// As a superuser, from any address, without a client certificate.
     pub superuser: BTreeSet<u32>,
     /// By an address rule that does not hold behind a router: it rejects some addresses, or admits this host's and so everybody's.
-    #[serde(default)]
     pub by_address: BTreeSet<u32>,
     /// By an address rule that covers no client behind this host's router, for whom no other line stands in.
-    #[serde(default)]
     pub not_behind_router: BTreeSet<u32>,
 }
 

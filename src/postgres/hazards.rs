@@ -7,7 +7,6 @@ use super::sql::{Session, SqlError, Target};
 
 /// What a server's shared catalogs and statistics show. All names are quoted for SQL.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
 pub struct Hazards {
     pub unwaiting_subscriptions: Vec<Subscription>,
     pub unwaiting_sessions: Vec<SessionDefault>,

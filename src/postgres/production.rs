@@ -18,26 +18,19 @@ pub struct Server {
     /// `synchronous_commit` waits for standbys.
     pub commits_wait: bool,
     /// Which of `fsync`, `full_page_writes` and the like have a value that can damage the data, each with its safe value.
-    #[serde(default)]
     pub unsafe_settings: BTreeMap<String, String>,
     /// The bytes of `/dev/shm` that a parallel index build can take.
     pub index_build_memory: u64,
-    #[serde(default)]
     pub hazards: hazards::Hazards,
     /// Poolers get the defaults of an earlier release.
-    #[serde(default)]
     pub has_older_pooler: bool,
-    /// A primary's unlogged tables, or why they could not be listed. A released version reports neither.
-    #[serde(default)]
+    /// A primary's unlogged tables, or why they could not be listed.
     pub unlogged: Option<Result<Vec<String>, String>>,
-    /// The databases that fail their clients here, or why they could not be checked. A released version reports neither.
-    #[serde(default)]
+    /// The databases that fail their clients here, or why they could not be checked.
     pub broken_databases: Option<Result<Vec<hazards::BrokenDatabase>, String>>,
     /// The first roles that log in with an MD5 password.
-    #[serde(default)]
     pub md5_roles: Vec<String>,
     /// A rule of pg_hba.conf accepts only SCRAM.
-    #[serde(default)]
     pub asks_for_scram: bool,
 }
 

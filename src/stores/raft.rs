@@ -286,9 +286,10 @@ impl Access {
     async fn ask(&self, request: impl Fn() -> Request, deadline: Moment) -> Result<Reply, String> {
         match self {
             Access::Member(running) => Ok(running.node.answer(request()).await),
-            Access::Client(client) => client.ask(request, deadline).await.map_err(|why| {
-                format!("{why} (a majority of the voters must be running, and be of a version that has `patronictl voters`)")
-            }),
+            Access::Client(client) => client
+                .ask(request, deadline)
+                .await
+                .map_err(|why| format!("{why} (a majority of the voters must be running)")),
         }
     }
 

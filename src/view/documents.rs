@@ -1,6 +1,6 @@
 //! The answers of the REST API that `ctl` reads, with their fields in the order in which they are sent. Those about backups and moves are in their crates.
 //!
-//! Nearly every field has a default, because Patroni and members of earlier releases lack some.
+//! Nearly every field has a default, because Patroni lacks some.
 
 use std::collections::BTreeMap;
 

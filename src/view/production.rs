@@ -39,9 +39,8 @@ pub fn unchecked(what: &str, why: &str) -> Finding {
 /// The answer to `POST /check`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Facts {
-    /// Howdah's version and commit. Version 0.1.0 reports none.
-    #[serde(default)]
-    pub build: Option<String>,
+    /// Howdah's version and commit.
+    pub build: String,
     /// Which of this member's ports accept a change without a credential.
     pub open_ports: Option<String>,
     /// This member shows no credential to its external store, so the store asks for none.
@@ -52,34 +51,24 @@ pub struct Facts {
     pub is_synchronous: bool,
     /// The size of `/dev/shm` in bytes.
     pub shared_memory: Option<u64>,
-    #[serde(default)]
     pub ports: clients::Ports,
     /// The round trip to each other member, in milliseconds.
-    #[serde(default)]
     pub round_trips: BTreeMap<String, u64>,
     /// The release whose defaults this member gives a new cluster.
-    #[serde(default)]
     pub latest_defaults: Option<String>,
     /// The production mode's defaults that the dynamic configuration lacks, by their keys.
-    #[serde(default)]
     pub missed_defaults: BTreeMap<String, serde_json::Value>,
     /// The sample configuration's access rules apply, which a new cluster ignores.
-    #[serde(default)]
     pub has_sample_rules: bool,
     /// This cluster of the production mode is too old to apply changed variables.
-    #[serde(default)]
     pub ignores_changed_variables: bool,
     /// PostgreSQL has yet to get the configuration that this member has read, so a pending restart may not show yet.
-    #[serde(default)]
     pub is_applying: bool,
     /// Sentences about variables that the cluster does not follow, and about clients that were refused.
-    #[serde(default)]
     pub advice: Vec<String>,
     /// A sentence about a volume that is full.
-    #[serde(default)]
     pub full_disk: Option<String>,
     /// The login is tried only on request.
-    #[serde(default)]
     pub failed_login: Option<clients::FailedLogin>,
     /// What PostgreSQL says, or why it could not be asked.
     pub server: Result<Server, String>,
@@ -142,7 +131,7 @@ impl Facts {
             DcsSection::Kubernetes(_) => (false, false),
         };
         Facts {
-            build: Some(format!("{} commit {}", build::VERSION, build::commit())),
+            build: format!("{} commit {}", build::VERSION, build::commit()),
             open_ports: config.open_ports(),
             store_is_open,
             store_is_plain,

@@ -264,6 +264,8 @@ fn the_volume_of_a_trial_serves_nobody_and_stays() {
     let node = &mut cluster.nodes[reused];
     node.kill();
     wipe(node);
+    // The killed postmaster counts as alive until this machine's init has reaped it.
+    fs::remove_file(node.dir.join(format!(".s.PGSQL.{}.lock", node.port))).unwrap();
     let listed = node.environment.clone();
     let is_kept = |name: &String| name.contains("APPLICATION") || name.contains("BIND");
     node.environment.retain(|name, _| is_kept(name));

@@ -230,9 +230,15 @@ fn stanza(repository: &Path, name: &str) -> BTreeMap<PathBuf, Vec<u8>> {
         .collect()
 }
 
-/// Runs a job's first night in `first`, and two more with `variables` and this program. Each starts from the source, with a standby.
-fn nights(repository: &Path, mut first: Cluster, variables: &[(&str, &str)]) {
+#[test]
+fn a_job_that_starts_anew_leaves_the_last_backups_alone() {
+    let dir = repository();
+    let (repository, variables) = (dir.path(), &[START_ANEW]);
+    let source = Cluster::start_with(1, &[at(repository)]);
+    source.nodes[0].await_backups(&["full"]);
+    let mut first = copy_of(repository, "nightly", variables);
     first.nodes[0].await_backups(&["full"]);
+    await_record(&first.nodes[0]);
     first.nodes[0].query("CREATE TABLE tonight ()");
     archive_everything(&first.nodes[0]);
     assert!(first.nodes[0].stop().success());
@@ -258,17 +264,6 @@ fn nights(repository: &Path, mut first: Cluster, variables: &[(&str, &str)]) {
             "the stanza was changed"
         );
     }
-}
-
-#[test]
-fn a_job_that_starts_anew_leaves_the_last_backups_alone() {
-    let dir = repository();
-    let source = Cluster::start_with(1, &[at(dir.path())]);
-    source.nodes[0].await_backups(&["full"]);
-    let first = copy_of(dir.path(), "nightly", &[START_ANEW]);
-    first.nodes[0].await_backups(&["full"]);
-    await_record(&first.nodes[0]);
-    nights(dir.path(), first, &[START_ANEW]);
 }
 
 #[test]

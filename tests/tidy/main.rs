@@ -143,9 +143,9 @@ fn no_module_is_called_mod() {
     assert!(offences.is_empty(), "{offences:?}");
 }
 
-/// `ls src` is the first thing that a newcomer reads. The other names that `lib.rs` offers are for programs that were written against a release.
+/// `ls src` is the first thing that a newcomer reads.
 #[test]
-fn the_top_level_is_small_and_its_aliases_are_unused() {
+fn the_top_level_is_small() {
     let files = sources("src");
     let mut top: Vec<&str> = (files.iter())
         .filter_map(|(path, _)| path.split(['/', '.']).nth(1))
@@ -154,18 +154,6 @@ fn the_top_level_is_small_and_its_aliases_are_unused() {
     top.sort_unstable();
     top.dedup();
     assert!(top.len() <= 15, "{top:?}");
-    let library = &module("lib")[0].1;
-    let aliases = library.split("\n#[doc(hidden)]").nth(1).unwrap();
-    let aliases = aliases.split(';').next().unwrap();
-    let aliases = aliases.split(|c: char| !c.is_alphanumeric() && c != '_');
-    let banned: Vec<String> = aliases
-        .filter(|name| !name.is_empty() && !top.contains(name))
-        .map(|name| format!("crate::{name}::"))
-        .collect();
-    let banned: Vec<&str> = banned.iter().map(String::as_str).collect();
-    let host = [module("host"), module("commands")].concat();
-    let found = offences(&host, &banned);
-    assert!(found.is_empty(), "{}", found.join("\n"));
 }
 
 /// One module reads the clock and one reads the environment. All other code receives these values from them.

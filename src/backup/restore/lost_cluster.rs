@@ -5,7 +5,6 @@ use std::time::Duration;
 use anyhow::{Context as _, anyhow, bail};
 
 use super::new_cluster::NewCluster;
-use super::new_cluster::succeeds_source;
 use crate::config::Backup;
 use crate::config::restore::{Restore, Target, TargetTimeline};
 use crate::inventory::{self, Inventory};
@@ -72,18 +71,10 @@ impl NewCluster<'_> {
     }
 
     fn options(&self, backup: &Backup) -> Options {
-        let source = self.restore;
-        let is_fresh = |(restore, (config, _)): (&Restore, &(_, _))| {
-            restore.target == Target::End
-                && restore.backup.is_none()
-                && !restore.follow
-                && !succeeds_source(restore, config)
-        };
         Options {
             restore_if_lost: backup.restore_if_lost,
             start_anew: backup.start_anew,
-            has_source: source.is_some(),
-            is_fresh_copy: source.zip(self.initial).is_some_and(is_fresh),
+            has_source: self.restore.is_some(),
         }
     }
 
@@ -188,16 +179,12 @@ fn summary(inventory: Option<&Inventory>) -> (Repository, Option<String>) {
         return (Repository::Unreadable, None);
     };
     let parts = || inventory.repositories.iter().flat_map(|it| &it.parts);
-    let backups = || parts().flat_map(|part| &part.backups);
-    let last = backups().max_by_key(|made| made.ended);
+    let backups = parts().flat_map(|part| &part.backups);
+    let last = backups.max_by_key(|made| made.ended);
     let repository = match (parts().next(), last) {
         (None, _) => Repository::Unused,
         (Some(_), None) => Repository::Used,
-        // The later releases record the configuration with their backups.
-        (Some(_), Some(_)) => Repository::Backups {
-            repeatable: backups()
-                .all(|made| made.takes_annotations && made.configuration.is_none()),
-        },
+        (Some(_), Some(_)) => Repository::Backups,
     };
     (repository, last.map(|made| made.label.clone()))
 }

@@ -100,7 +100,7 @@ pub struct Recovered<'a> {
 }
 
 /// Whether the restored cluster takes the place of its source, instead of being a copy beside it.
-pub(crate) fn succeeds_source(restore: &Restore, config: &Config) -> bool {
+fn succeeds_source(restore: &Restore, config: &Config) -> bool {
     let group = config.citus.as_ref().map(|it| it.group);
     restore.replaces || restore.stanza == Stanza::of_cluster(&config.scope, group)
 }

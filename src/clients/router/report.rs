@@ -30,9 +30,7 @@ struct AvailabilityDocument {
     primary: bool,
     replica: bool,
     runs: bool,
-    #[serde(default)]
     draining: bool,
-    #[serde(default)]
     isolated: bool,
     lag: u64,
 }
@@ -41,7 +39,6 @@ struct AvailabilityDocument {
 struct Document {
     scope: String,
     member: String,
-    #[serde(default)]
     system_id: Option<String>,
     #[serde(flatten, with = "AvailabilityDocument")]
     itself: Availability,
@@ -56,7 +53,6 @@ struct Document {
 struct SeenDocument {
     leader: Option<String>,
     revision: u64,
-    #[serde(default)]
     system_ids: Option<Vec<String>>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     fork: Option<String>,
@@ -211,12 +207,5 @@ mod tests {
         report.cluster = None;
         assert_eq!(parse(&text(&report)).as_ref(), Some(&report));
         assert_eq!(parse("{}"), None);
-        // A report in the format of the first release that had a router.
-        let text = r#"{"scope":"demo","member":"a","primary":true,"replica":false,"runs":true,"lag":7,"cluster":{"leader":"a","revision":7,"members":[]}}"#;
-        let report = parse(text).unwrap();
-        assert_eq!(
-            (report.system_id, report.cluster.unwrap().system_ids),
-            (None, None)
-        );
     }
 }

@@ -363,7 +363,6 @@ mod tests {
                 Some(Data::Empty),
             ),
             (vec![Data::Unread], Some(Data::Unread)),
-            (vec![Data::Untold, Data::Empty], Some(Data::Untold)),
             (vec![], None),
         ] {
             let member_state = |data| MemberState {

@@ -27,9 +27,9 @@ async fn ask(leader: &Leader, body: &Value) -> Result<Applied, Failure> {
         Ok(answer) if answer.status == 200 => {
             serde_json::from_str(&answer.body).or_else(|_| error(answer.body))
         }
-        Ok(answer) if answer.status == 501 => error(format!(
-            "{name} runs a release without declared roles; update it first"
-        )),
+        Ok(answer) if answer.status == 501 => {
+            error(format!("{name} runs Patroni, which has no declared roles"))
+        }
         Ok(answer) => error(answer.body),
         Err(why) => error(format!("{name} does not answer: {why}")),
     }

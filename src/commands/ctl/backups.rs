@@ -558,21 +558,9 @@ fn periods(ranges: &[Range]) -> String {
 
 /// Returns the lines that are printed below the table.
 fn remarks(reported: &Backups) -> Vec<String> {
-    let mut lines = vec![match reported.earliest.clone() {
-        None => "Nothing can be restored yet".to_owned(),
-        Some(from) => {
-            // A member of an older release reports only the earliest and latest time.
-            let whole = [Range {
-                from,
-                to: reported.latest.clone().unwrap_or_default(),
-            }];
-            let ranges = if reported.ranges.is_empty() {
-                &whole
-            } else {
-                &reported.ranges[..]
-            };
-            format!("Can be restored: every moment {}", periods(ranges))
-        }
+    let mut lines = vec![match &reported.ranges[..] {
+        [] => "Nothing can be restored yet".to_owned(),
+        ranges => format!("Can be restored: every moment {}", periods(ranges)),
     }];
     for part in reported.earlier.iter().filter(|it| !it.ranges.is_empty()) {
         let version = part.version.as_deref().unwrap_or_default();
@@ -623,19 +611,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_answers_of_the_first_release_with_backups_and_of_patroni_are_read() {
-        let first = json!({
-            "repository": "/b", "stanza": "demo", "earliest": "early", "latest": "late", "trial": null, "running": null, "next": null,
+    fn the_answers_of_a_member_and_of_patroni_are_read() {
+        let answer = json!({
+            "repository": "/b", "stanza": "demo", "ranges": [{"from": "early", "to": "late"}], "trial": null, "running": null, "next": null,
             "backups": [{"label": "F", "type": "full", "began": "a", "ended": "b", "size": 2048, "stored": 1, "damaged": true}],
             "trouble": null, "archive": {"waiting": 0, "since": null, "disk_full_at": null}, "restore": null, "read_at": "c",
         });
-        let first: Backups = serde_json::from_value(first).unwrap();
+        let answer: Backups = serde_json::from_value(answer).unwrap();
         assert_eq!(
-            remarks(&first),
+            remarks(&answer),
             ["Can be restored: every moment from early to late"]
         );
         assert_eq!(
-            row(first.newest().unwrap(), None),
+            row(answer.newest().unwrap(), None),
             ["F", "full", "b", "2.0 kB", "1 B", "has damaged pages"]
         );
         let status =

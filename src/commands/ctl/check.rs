@@ -210,7 +210,7 @@ pub(super) async fn facts_of(peers: &Members, member: &Member) -> Result<Facts, 
 
 async fn facts_at(peers: &Members, member: &Member, endpoint: &str) -> Result<Facts, String> {
     let facts = ask(peers, member, Method::POST, endpoint).await?;
-    let facts = facts.ok_or("it runs Patroni or an older Howdah, which reports no facts")?;
+    let facts = facts.ok_or("it runs Patroni, which reports no facts")?;
     serde_json::from_value(facts).map_err(|error| error.to_string())
 }
 
@@ -226,7 +226,7 @@ fn mixed_builds<'a>(answers: impl Iterator<Item = (&'a Member, &'a Facts)>) -> O
     let mut builds: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for (member, facts) in answers {
         builds
-            .entry(facts.build.as_deref().unwrap_or("0.1.0"))
+            .entry(&facts.build)
             .or_default()
             .push(member.name.as_str());
     }

@@ -76,6 +76,6 @@ impl Session<'_> {
 
 async fn of_member(peers: &Members, member: &Member) -> Result<Vec<RoutedClient>, String> {
     let clients = ask(peers, member, Method::POST, "clients").await?;
-    let clients = clients.ok_or("it runs Patroni or an older Howdah, which keeps no list")?;
+    let clients = clients.ok_or("it runs Patroni, which keeps no list")?;
     serde_json::from_value(clients).map_err(|error| error.to_string())
 }

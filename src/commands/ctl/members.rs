@@ -156,7 +156,7 @@ async fn alive_members(target: &Target, view: &View, cluster: &Cluster) -> Optio
     };
     let names = match ask("cluster?probe=on").await?.get("reached") {
         Some(names) => names.as_array()?.clone(),
-        // An older member has only PostgreSQL's list, which keeps a silent host for `wal_sender_timeout`.
+        // Patroni has only PostgreSQL's list, which keeps a silent host for `wal_sender_timeout`.
         None => ask("patroni").await?["replication"]
             .as_array()?
             .iter()

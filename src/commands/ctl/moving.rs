@@ -388,8 +388,6 @@ impl Session<'_> {
                 .await
             {
                 Ok(answer) if answer.status == 200 => answer.body,
-                // A leader of an earlier release compares nothing.
-                Ok(answer) if answer.status == 400 => String::new(),
                 Ok(answer) => return error(answer.body),
                 Err(why) => return error(format!("{} does not answer: {why}", leader.name)),
             };

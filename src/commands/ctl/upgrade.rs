@@ -111,11 +111,7 @@ async fn ask(
     check: bool,
     no_backup: bool,
 ) -> Result<UpgradeCheck, Failure> {
-    let mut body = json!({"to": to, "check": check});
-    // A member of an older release refuses a key that it does not know.
-    if no_backup {
-        body["backup"] = false.into();
-    }
+    let body = json!({"to": to, "check": check, "backup": !no_backup});
     let answer = leader
         .send("upgrade", Some(&body), REQUEST_TIMEOUT)
         .await

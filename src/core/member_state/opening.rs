@@ -13,7 +13,7 @@ use super::{AWAY_TIMEOUT, Data, Hosts, MemberState, RollCall, StoreCopy};
 /// How long a member that answers is waited for, if it is still reading its disk or has a newer copy of the store.
 const STARTING_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How long a serving cluster waits for a successor to stop. A successor goes on if it does not list these members, or is of an earlier release.
+/// How long a serving cluster waits for a successor to stop. A successor goes on if it does not list these members.
 const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Why a member's node must not run.

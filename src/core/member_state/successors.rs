@@ -79,11 +79,12 @@ pub(super) fn opponents(roll: &RollCall) -> Option<Hosts> {
     if mine.replaces.is_empty() || is_held_by_most(roll, mine) {
         return None;
     }
-    // A release without the roll call does not name its store, which cannot be one whose only voter has not started.
-    let untold = roll.hosts(|it| it.is_some_and(|it| it.has_served && it.store.is_none()));
-    let are_original = !mine.is_open && mine.voters.len() == 1 && roll.is_majority(untold.0.len());
+    // Members that have changed to an external store name none, and cannot be using one whose only voter has not started.
+    let elsewhere = roll.hosts(|it| it.is_some_and(|it| it.has_served && it.store.is_none()));
+    let are_original =
+        !mine.is_open && mine.voters.len() == 1 && roll.is_majority(elsewhere.0.len());
     let told = originals(roll, mine, |it| has_gone_on(roll, it, mine));
-    told.any().or(are_original.then_some(untold))
+    told.any().or(are_original.then_some(elsewhere))
 }
 
 /// The identities of the stores whose claims this member must note as disputed, and has not yet.

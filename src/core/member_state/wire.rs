@@ -8,7 +8,7 @@ use crate::types::{Lsn, SystemId, Timeline, WallTime};
 #[must_use]
 pub fn render(member_state: &MemberState) -> Value {
     let data = match &member_state.data {
-        Data::Unread | Data::Untold => json!("unread"),
+        Data::Unread => json!("unread"),
         Data::Empty => json!("empty"),
         Data::Present(it) => json!({
             "system_id": it.system_id.as_ref().map(SystemId::as_str),
@@ -24,12 +24,8 @@ pub fn render(member_state: &MemberState) -> Value {
         }),
     };
     let store = member_state.store.as_ref().map(|it| {
-        // A released member gives way as soon as it finds its store in `replaces`.
-        let stands = (it.is_open || member_state.is_unopposed)
-            && !member_state.notes.disputed.contains(&it.identity);
         json!({
             "identity": it.identity,
-            "replaces": if stands { it.replaces.as_slice() } else { &[] },
             "claims": it.replaces,
             "copied_from": it.copied_from,
             "voters": it.voters,
@@ -68,7 +64,6 @@ pub fn parse(value: &Value) -> Option<MemberState> {
                 .flatten()
                 .collect(),
         },
-        is_unopposed: false,
     })
 }
 
@@ -93,7 +88,7 @@ fn parse_database(value: &Value) -> Database {
 fn parse_store(value: &Value) -> Option<StoreCopy> {
     Some(StoreCopy {
         identity: text(&value["identity"])?,
-        replaces: list(&value["claims"], text).or_else(|| list(&value["replaces"], text))?,
+        replaces: list(&value["claims"], text)?,
         copied_from: list(&value["copied_from"], text).unwrap_or_default(),
         voters: list(&value["voters"], text)?,
         last: pair(&value["last"])?,

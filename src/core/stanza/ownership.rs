@@ -68,7 +68,7 @@ pub enum Contents {
 /// What a leader remembers until it follows another, or its agent ends.
 #[derive(Debug, Clone, Default)]
 pub struct Memory {
-    /// The identity under which it leads. The store loses that when it is wiped, or when an older release writes to it.
+    /// The identity under which it leads. The store loses that when it is wiped.
     identity: Option<Identity>,
     /// Since when each repository has shown this cluster's claim.
     claimed: BTreeMap<u32, Moment>,
@@ -245,7 +245,7 @@ pub fn decide(leader: &Leader<'_>, stanzas: &BTreeMap<u32, Stanza>, memory: &mut
     }
     let needs_confirmation = (branches.iter())
         .any(|(next, last)| next.foreign != last.map_or(&[][..], |it| &it.foreign));
-    // A cluster that may have branched off from another archives as an older release does, and leaves the first record to that other.
+    // A cluster that may have branched off from another archives without a record, and leaves the first record to that other.
     let is_doubtful = |number: &u32| {
         (leader.told, &standing) == (None, &Standing::Owner)
             && !memory.holders.contains_key(number)

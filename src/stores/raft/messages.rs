@@ -132,14 +132,11 @@ pub(crate) struct Status {
     pub stage: Stage,
     /// The node's `self_addr` and `partner_addrs`, sorted.
     pub configured: Vec<String>,
-    /// The node leads, or has just heard a leader. A released version does not say.
-    #[serde(default)]
+    /// The node leads, or has just heard a leader.
     pub(crate) hears_leader: bool,
-    /// The leader that the node hears and cannot call. A released version does not say.
-    #[serde(default)]
+    /// The leader that the node hears and cannot call.
     pub(crate) cannot_reach: Option<NodeId>,
-    /// The node knows [`Request::LeadFor`] and [`Request::HandOver`]. Release 0.2.0 would close the connection.
-    #[serde(default)]
+    /// Always true. A node of 0.3.0 sends [`Request::LeadFor`] and [`Request::HandOver`] only to one that says so.
     pub(crate) mends_links: bool,
 }
 

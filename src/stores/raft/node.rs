@@ -729,7 +729,7 @@ impl Node {
             .is_some_and(|raft| raft.server_metrics().borrow().state == ServerState::Leader)
     }
 
-    /// Writes without the size limit, as released versions do for any client of a node.
+    /// Writes without the size limit, as earlier releases did.
     #[cfg(test)]
     pub(super) async fn force(&self, action: Action) -> Option<Outcome> {
         let command = self.command(action);

@@ -760,7 +760,7 @@ async fn a_node_refuses_at_once_what_its_members_would() {
         .unwrap();
 }
 
-/// Nodes of released versions accept larger values from any client.
+/// Earlier releases have stored larger values.
 #[tokio::test]
 async fn what_is_stored_above_the_limit_is_kept() {
     let mut nodes = Nodes::start(1).await;

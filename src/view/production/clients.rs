@@ -42,7 +42,6 @@ pub struct FailedLogin {
     pub through: String,
     pub failure: LoginFailure,
     /// The rules admit the application from other addresses, so it may well use PostgreSQL's own port.
-    #[serde(default)]
     pub has_address_rule: bool,
 }
 

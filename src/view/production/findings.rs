@@ -513,7 +513,7 @@ mod tests {
                 asks_for_scram: false,
             };
             let mut facts = Facts {
-                build: None,
+                build: String::new(),
                 advice: Vec::new(),
                 failed_login: None,
                 full_disk: None,

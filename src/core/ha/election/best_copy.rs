@@ -105,7 +105,7 @@ pub(in crate::ha) fn before_creation(turn: &mut Turn<'_>) -> Choice {
         }
         let is_early = turn.obs.now < since + AWAY_TIMEOUT;
         let awaited = roll.hosts(|answer| match answer.map(|it| &it.data) {
-            None | Some(Data::Untold) => is_early,
+            None => is_early,
             Some(data) => *data == Data::Unread,
         });
         awaited.any().map(|hosts| Why::AwaitingListed { hosts })
@@ -209,7 +209,7 @@ fn awaited(turn: &Turn<'_>, roll: &RollCall, own: &Database, since: Moment) -> O
         );
     let mut hosts = roll.hosts(|answer| match answer.map(|it| &it.data) {
         None => may_come,
-        Some(Data::Untold | Data::Unread) => roll.is_start_of_all() && within(since, AWAY_TIMEOUT),
+        Some(Data::Unread) => roll.is_start_of_all() && within(since, AWAY_TIMEOUT),
         Some(Data::Present(it)) => it.end == WalEnd::Pending && it.may_lead && may_read,
         Some(Data::Empty) => false,
     });

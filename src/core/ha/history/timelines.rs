@@ -19,7 +19,7 @@ impl Cluster {
     /// The number that a promotion or a restore in place reserves for data that is on `own`.
     #[must_use]
     pub fn next_timeline(&self, data: &SystemId, own: Timeline) -> Timeline {
-        // Patroni's members and released versions reserve nothing, and show their timelines in the history.
+        // Patroni's members reserve nothing, and show their timelines in the history.
         let known = [self.primaries.timelines.get(data).copied(), self.timeline()]
             .into_iter()
             .flatten();

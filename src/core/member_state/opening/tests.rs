@@ -205,12 +205,12 @@ fn a_successor_that_has_seen_its_original_serve_waits_even_while_that_is_away() 
         None
     );
     assert_eq!(at_start(original(), None, Some(noted(&returning))), None);
-    let released = Some(MemberState {
+    let in_other_store = Some(MemberState {
         has_served: true,
         ..data(1)
     });
     assert_eq!(
-        at_start(successor(), released.clone(), released),
+        at_start(successor(), in_other_store.clone(), in_other_store),
         waits(hosts("b c"))
     );
 }
@@ -264,18 +264,6 @@ fn a_successor_that_most_members_hold_is_not_stopped_by_its_original() {
     assert_eq!(while_running(&roll(new(), Some(new()), Some(old()))), None);
     let stops = Some(Blocker::SuccessorGoesOn("b".to_owned()));
     assert_eq!(while_running(&roll(old(), Some(new()), Some(new()))), stops);
-}
-
-#[test]
-fn a_released_member_hears_only_of_a_claim_that_stands() {
-    let is_told = |it: MemberState| wire::render(&it)["store"]["replaces"][0] == "1";
-    assert!(is_told(open(successor())));
-    assert!(!is_told(successor()));
-    assert!(!is_told(noted(&roll(
-        serving(successor()),
-        Some(serving(original())),
-        None
-    ))));
 }
 
 #[test]

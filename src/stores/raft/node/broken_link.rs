@@ -40,7 +40,7 @@ impl Node {
                 let asking = stored.voter_ids().filter(|it| *it != me).map(async |id| {
                     self.status_of(raft, id)
                         .await
-                        .filter(|it| it.mends_links && it.hears_leader)?;
+                        .filter(|it| it.hears_leader)?;
                     let address = &stored.membership().get_node(&id)?.addr;
                     self.ask(address, &Request::LeadFor { node: me }).await.ok()
                 });
@@ -58,12 +58,8 @@ impl Node {
         let stored = raft.server_metrics().borrow().membership_config.clone();
         let others = stored.voter_ids().filter(|it| *it != me);
         let answers =
-            join_all(others.map(async |id| Some((id, self.status_of(raft, id).await?)))).await;
-        let answers = answers
-            .into_iter()
-            .flatten()
-            .filter(|(id, it)| *id != leader || it.mends_links);
-        let reaches: BTreeSet<NodeId> = answers.map(|(id, _)| id).chain([me]).collect();
+            join_all(others.map(async |id| self.status_of(raft, id).await.map(|_| id))).await;
+        let reaches: BTreeSet<NodeId> = answers.into_iter().flatten().chain([me]).collect();
         if !reaches.is_superset(&[node, leader].into())
             || self.is_departing()
             || self.shared().disk_trouble().is_some()

@@ -26,7 +26,7 @@ mkdir -p "$root/etc/patroni" "$root/usr/share/man/man1" "$root/usr/share/bash-co
 "$binary" ctl completions bash >"$root/usr/share/bash-completion/completions/patronictl"
 "$binary" ctl completions zsh >"$root/usr/share/zsh/vendor-completions/_patronictl"
 "$binary" ctl completions fish >"$root/usr/share/fish/vendor_completions.d/patronictl.fish"
-install -D -m 644 -t "$root/usr/share/doc/howdah" README.md LICENSE-MIT LICENSE-APACHE
+install -D -m 644 -t "$root/usr/share/doc/howdah" README.md CHANGELOG.md LICENSE-MIT LICENSE-APACHE
 
 mkdir "$root/DEBIAN"
 size=$(du -sk --exclude=DEBIAN "$root" | cut -f 1)

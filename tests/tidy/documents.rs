@@ -13,8 +13,9 @@ const END: &str = "<!-- variables: end -->\n";
 const SETTINGS: &str = "docs/settings.md";
 
 /// The locations of the documentation.
-const PLACES: [&str; 5] = [
+const PLACES: [&str; 6] = [
     "README.md",
+    "CHANGELOG.md",
     "ARCHITECTURE.md",
     "CONTRIBUTING.md",
     "SECURITY.md",
@@ -342,7 +343,7 @@ fn files_that_are_named_exist() {
 #[test]
 fn every_page_is_in_the_book_and_names_no_commit() {
     let summary = texts("docs/SUMMARY.md").remove(0).1;
-    let outside = ["spec/", "development/", "SUMMARY.md", "busy-databases.md"];
+    let outside = ["spec/", "development/", "SUMMARY.md"];
     let releases = std::fs::read_dir("tests/released")
         .unwrap()
         .flatten()
@@ -366,5 +367,20 @@ fn every_page_is_in_the_book_and_names_no_commit() {
             None,
             "{path} names a commit instead of a version"
         );
+    }
+}
+
+#[test]
+fn only_the_changelog_names_earlier_versions() {
+    let changelog = texts("CHANGELOG.md").remove(0).1;
+    let versions: Vec<&str> = changelog
+        .lines()
+        .filter_map(|it| it.strip_prefix("## "))
+        .collect();
+    assert_eq!(versions[0], env!("CARGO_PKG_VERSION"));
+    for (path, text) in documents().iter().filter(|it| it.0 != "CHANGELOG.md") {
+        let mut words = text.split(|c: char| !c.is_ascii_digit() && c != '.');
+        let named = words.find(|it| versions[1..].contains(&it.trim_end_matches('.')));
+        assert_eq!(named, None, "{path}");
     }
 }

@@ -13,6 +13,7 @@ fn everything() -> Vec<(String, String)> {
         "Makefile",
         "Cargo.toml",
         "README.md",
+        "CHANGELOG.md",
         "ARCHITECTURE.md",
         "CONTRIBUTING.md",
         "SECURITY.md",

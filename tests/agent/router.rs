@@ -668,7 +668,7 @@ fn namesake(port: u16, system_id: &str, is_ours: bool) -> Arc<AtomicUsize> {
     let status = format!(
         r#"{{"database_system_identifier": "{system_id}", "patroni": {{"scope": "demo", "name": "first"}}}}"#
     );
-    let standing = r#""primary": true, "replica": false, "runs": true, "lag": 0"#;
+    let standing = r#""primary": true, "replica": false, "runs": true, "draining": false, "isolated": false, "lag": 0"#;
     let server = refuses_as("a stranger");
     let report = format!(
         r#"{{"scope": "demo", "member": "first", "system_id": "{system_id}", {standing}, "cluster": {{"leader": "first", "revision": 1000000,

@@ -1,6 +1,6 @@
 //! The rules that tell the owner's timelines from those of other clusters. `backup/target_timeline.rs` applies them to an archive.
 //!
-//! Older releases and Patroni make timelines without recording them, so the record may be absent or outdated. A cluster has one writer at a time.
+//! Archives hold timelines that Patroni or an earlier release has made without recording them, so the record may be absent or outdated. A cluster has one writer at a time.
 //! So a timeline that nobody has recorded succeeds the earlier ones if their commits had ended when it began. Otherwise two clusters have written,
 //! and nothing in the archive shows which one is wanted.
 

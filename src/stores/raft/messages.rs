@@ -40,11 +40,11 @@ pub(crate) enum Request {
     Stand {
         term: u64,
     },
-    /// Asks a follower to lead, because `node` cannot talk to the leader. It needs [`Status::mends_links`].
+    /// Asks a follower to lead, because `node` cannot talk to the leader.
     LeadFor {
         node: NodeId,
     },
-    /// Asks the leader to make way for the voter `to`, which `reaches` these voters. It needs [`Status::mends_links`].
+    /// Asks the leader to make way for the voter `to`, which `reaches` these voters.
     HandOver {
         to: NodeId,
         reaches: std::collections::BTreeSet<NodeId>,
@@ -136,7 +136,8 @@ pub(crate) struct Status {
     pub(crate) hears_leader: bool,
     /// The leader that the node hears and cannot call.
     pub(crate) cannot_reach: Option<NodeId>,
-    /// Always true. A node of 0.3.0 sends [`Request::LeadFor`] and [`Request::HandOver`] only to one that says so.
+    /// Always sent as true. A node of 0.3.0 sends [`Request::LeadFor`] and [`Request::HandOver`] only to one that says so.
+    #[serde(skip_deserializing)]
     pub(crate) mends_links: bool,
 }
 

@@ -35,7 +35,7 @@ const PROTOCOL: &str = "howdah-raft/1";
 /// Why a proof is refused.
 const SECRET_MISMATCH: &str = "its secret (raft.password) is another one";
 /// Why a peer with a secret and without a key agreement is refused.
-const FIRST_PROTOCOL: &str = "it speaks the store's first protocol, which lets an eavesdropper guess raft.password; update it to Howdah 0.3.0 first, or stop all members and update them together";
+const FIRST_PROTOCOL: &str = "the store's first protocol is refused, because it lets an eavesdropper guess raft.password; update the older node to Howdah 0.3.0 first, or stop all members and update them together";
 
 /// What one side says about itself.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -45,17 +45,23 @@ fn the_last_member_leads_again_although_the_archive_knows_a_newer_timeline() {
     cluster.await_healthy();
 }
 
-/// PostgreSQL looks for a newer timeline once more after it has been told to promote.
+/// PostgreSQL looks for a newer timeline once more after it has been told to promote. These commands would pass any change of a restored file on to the
+/// archive.
 #[test]
 fn a_promotion_skips_a_foreign_timeline_that_begins_beyond_its_wal() {
     let archive = tempfile::tempdir().unwrap();
     give(archive.path());
     let etcd = Etcd::start();
-    let variables = [("PATRONI_BOOTSTRAP_DCS", &*settings(archive.path()))];
-    let (cluster, _wires) = Cluster::start_over(&etcd, 2, &variables);
+    let settings = settings(archive.path())
+        .replace("'on'", "always")
+        .replace("test ! -e", "true")
+        .replace("'cp ", "'ln ");
+    let (cluster, _wires) = Cluster::start_over(&etcd, 2, &[("PATRONI_BOOTSTRAP_DCS", &settings)]);
     let leader = cluster.await_primary();
     let foreign = "1\t1/0\tno recovery target specified\n";
-    fs::write(archive.path().join("00000002.history"), foreign).unwrap();
+    let archived = archive.path().join("00000002.history");
+    fs::write(&archived, foreign).unwrap();
+    give(&archived);
     cluster.nodes[leader].signal_all(Signal::STOP);
     let node = &cluster.nodes[cluster.await_other(leader, TIMEOUT)];
     let history =
@@ -71,6 +77,7 @@ fn a_promotion_skips_a_foreign_timeline_that_begins_beyond_its_wal() {
     wait_until("the standbys can get the skipped history", TIMEOUT, || {
         history(2).is_ok_and(|it| it == foreign)
     });
+    assert_eq!(fs::read_to_string(archived).unwrap(), foreign);
 }
 
 /// Someone restored a backup as a test, and that server archived its timeline history into the cluster's archive.

@@ -9,8 +9,9 @@
 //! advances. That needs neither a restart nor a reload, in any PostgreSQL release.
 //!
 //! A promotion must see those files, because its timeline needs a number that the archive does not have. But PostgreSQL looks for a newer timeline to
-//! follow once more after it has been told to promote. So [`MASK_FILE`] then takes the limit's place, and a newer file arrives as a
-//! [placeholder](crate::skipped_history), from which no timeline descends.
+//! follow once more after it has been told to promote. So [`MASK_FILE`] then takes the limit's place. For a newer file that the archive
+//! has, the command leaves a [placeholder](crate::skipped_history) in the WAL directory, from which no timeline descends, and fails. PostgreSQL
+//! would archive a restored file again under `archive_mode = always`.
 
 use crate::types::Timeline;
 
@@ -31,8 +32,12 @@ pub fn limited(restore_command: &str) -> String {
     };
     let (is_refused, is_masked) = (is_above(LIMIT_FILE), is_above(MASK_FILE));
     let placeholder = PLACEHOLDER.trim_end();
+    // The restored file may be a link into the archive.
+    let replace = format!(
+        r#"rm -f "%p"; wal=$(dirname "%p"); [ -e "$wal/%f" ] || {{ echo "{placeholder}" >"%p" && sync "%p" && touch "$wal/archive_status/%f.done" && mv "%p" "$wal/%f"; }}"#
+    );
     format!(
-        r#"masked=; trap 'status=$?; [ $status -le 125 ] || exit 1; [ $status$masked != 0yes ] || echo "{placeholder}" >"%p"' EXIT; case %f in *.history) if {is_refused}; then exit 1; elif {is_masked}; then masked=yes; fi;; esac; {restore_command}"#
+        r#"masked=; trap 'status=$?; [ $status -le 125 ] || exit 1; [ $status$masked != 0yes ] || {{ {replace}; exit 1; }}' EXIT; case %f in *.history) if {is_refused}; then exit 1; elif {is_masked}; then masked=yes; fi;; esac; {restore_command}"#
     )
 }
 
@@ -74,19 +79,21 @@ mod tests {
     fn a_promotion_gets_placeholders_for_the_files_above_the_limit_that_exist() {
         let dir = tempfile::tempdir().unwrap();
         std::fs::write(dir.path().join(MASK_FILE), file_name(Timeline(2))).unwrap();
-        for (file, expected) in [
-            ("00000002.history", Some("real\n")),
-            ("00000003.history", Some(PLACEHOLDER)),
-            ("00000004.history", None),
-            ("000000030000000000000001", Some("real\n")),
+        std::fs::create_dir_all(dir.path().join("wal/archive_status")).unwrap();
+        let read = |file: &str| std::fs::read_to_string(dir.path().join("wal").join(file)).ok();
+        for (file, is_restored, left) in [
+            ("00000002.history", true, None),
+            ("00000003.history", false, Some(PLACEHOLDER)),
+            ("00000004.history", false, None),
+            ("000000030000000000000001", true, None),
         ] {
             let command = limited("test %f != 00000004.history && echo real >%p");
             let mut shell = Command::new("/bin/sh");
-            shell.args(["-c", &command.replace("%f", file).replace("%p", file)]);
+            shell.args(["-c", &command.replace("%f", file).replace("%p", "wal/new")]);
             let status = shell.current_dir(&dir).status().unwrap();
-            let restored = std::fs::read_to_string(dir.path().join(file)).ok();
-            assert_eq!(restored.as_deref(), expected, "{file}");
-            assert_eq!(status.success(), expected.is_some(), "{file}");
+            assert_eq!(status.success(), is_restored, "{file}");
+            assert_eq!(read("new").as_deref(), is_restored.then_some("real\n"));
+            assert_eq!(read(file).as_deref(), left, "{file}");
         }
     }
 

@@ -14,7 +14,6 @@ mod blocking_worker;
 pub mod citus;
 mod commands;
 mod damage;
-mod defaults;
 mod health;
 pub(crate) mod instance;
 mod job;
@@ -116,7 +115,6 @@ struct ReplicationTimes {
 /// How far the dynamic configuration has been applied, so that no step is repeated in every turn.
 struct AppliedConfig {
     revision: Option<crate::types::Revision>,
-    compared_initial_settings: bool,
     /// The cluster-wide variables of this member's previous start.
     previous_variables: serde_json::Map<String, serde_json::Value>,
     /// The warnings about the dynamic configuration in force. Each is logged once, however often other keys change.

@@ -60,15 +60,7 @@ pub(super) async fn patch(State(api): State<Arc<Api>>, request: Request) -> Answ
     let mut data = config.data;
     let before = data.clone();
     let changes = value::patch(&mut data, &patch);
-    let detaches = moving::opens_cancelled(&before, &data)
-        && howdah_moving::detach::is_source_reached(&api.peers(&cluster), &cluster)
-            .await
-            .map_err(|why| error_page(409, "Conflict", &why))?;
-    if detaches {
-        moving::detach(&before, &mut data);
-    } else {
-        moving::check_change(&before, &data).map_err(|why| error_page(409, "Conflict", why))?;
-    }
+    moving::check_change(&before, &data).map_err(|why| error_page(409, "Conflict", why))?;
     if changes || !is_stored {
         let written = api
             .store()?
@@ -86,11 +78,7 @@ pub(super) async fn patch(State(api): State<Arc<Api>>, request: Request) -> Answ
     } else {
         wake(&api);
     }
-    let mut response = with_warnings(&api, &before, &data).await;
-    if detaches {
-        add_warning(&mut response, moving::DETACH_WARNING);
-    }
-    Ok(response)
+    Ok(with_warnings(&api, &before, &data).await)
 }
 
 /// Returns the store's own error message for a failed write of the configuration, if there is one.

@@ -57,12 +57,7 @@ pub(super) async fn post(
         }
         Some("probe") => {
             let _long = api.long_call(&context)?;
-            let reaches = source_answers(&api).await;
-            // Version 0.3.0 sends this key before it opens a copy beside its source, and wants an object.
-            return Ok(match body.contains_key("detach") {
-                true => api.json(&serde_json::json!({ "reaches": reaches })),
-                false => api.json(&reaches),
-            });
+            return Ok(api.json(&source_answers(&api).await));
         }
         Some("compare") => Action::Compare,
         Some("take-over") => Action::TakeOver,

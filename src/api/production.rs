@@ -29,6 +29,7 @@ pub(super) async fn post(State(api): State<Arc<Api>>, RawQuery(query): RawQuery)
     facts
         .advice
         .extend(refused.map(|name| refused_parameter_advice(name)));
+    facts.ports.blocks_clients = reported.as_ref().is_some_and(|it| it.blocks_clients);
     facts.ports.pooler = facts
         .ports
         .pooler

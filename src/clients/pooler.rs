@@ -1,4 +1,4 @@
-//! Runs PgBouncer beside the router, so that clients keep their sessions while the server behind them is replaced.
+//! Runs PgBouncer beside the router. In transaction mode, its clients keep their sessions while the server behind them is replaced.
 //!
 //! PgBouncer is a child of the router's process and connects through the router, which knows where the primary is. A primary reports that it is
 //! draining before it stops. PgBouncer is then paused, and resumed once a primary serves again (`pause`). It cannot be left paused by a dead router,
@@ -14,12 +14,11 @@ mod own_session;
 mod pause;
 mod program;
 mod server_key;
-mod server_limit;
+mod servers;
 mod settings;
 mod share;
 mod upkeep;
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -39,7 +38,8 @@ use instance::Instance;
 pub use pause::Primary;
 use pause::{AdminCommand, Pause};
 pub use program::{BECOME_POOLER, prepare_exec};
-pub(crate) use server_limit::ServerLimit;
+pub use servers::Listeners;
+pub(crate) use servers::Servers;
 use settings::Settings;
 pub(crate) use settings::server_wait;
 use upkeep::Upkeep;
@@ -55,8 +55,7 @@ const CHECK_INTERVAL: Duration = clock::BEAT.saturating_mul(2);
 /// What the router provides for its pooler.
 #[derive(Clone)]
 pub struct Surroundings {
-    /// The address of the router's listener for PgBouncer.
-    pub server: SocketAddr,
+    pub server: Listeners,
     /// What the router knows of the primary.
     pub primary: watch::Receiver<Primary>,
     /// Where the pooler's figures go.
@@ -64,7 +63,7 @@ pub struct Surroundings {
     /// The number of the cluster's members.
     pub members: watch::Receiver<usize>,
     /// Where the limit goes to which the router holds the pooler's server connections.
-    pub(crate) server_limit: Arc<ServerLimit>,
+    pub(crate) servers: Arc<Servers>,
     /// Whether the router runs beside an agent, and so has a server's files.
     pub(crate) is_member: bool,
 }

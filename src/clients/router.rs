@@ -40,7 +40,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use crate::clock;
 use crate::config::{self, Config, Environment, Fault, Faults, HostPort, Loaded, Purpose};
 use crate::peers::{Client, ClientSettings};
-use crate::pooler::{Pooler, Primary, Surroundings};
+use crate::pooler::{Listeners, Pooler, Primary, Surroundings};
 use crate::stores::{self, Identity};
 use crate::support::causes;
 use crate::support::listen;
@@ -193,17 +193,24 @@ fn run(
             listeners.push((port, listener));
         }
     }
-    // The pooler gets its own listener, which reaches the primary whichever other ports are configured. It is open only to this machine.
-    let mut server = None;
-    if config.pooler.listen.is_some() {
+    // The pooler gets its own listeners, which reach the primary whichever other ports are configured. They are open only to this machine.
+    let mut open_for_pooler = || {
         let listener = open(&HostPort {
             host: "127.0.0.1".to_owned(),
             port: Some(0),
         });
         let listener = listener.context("open a port for the pooler")?;
-        server = Some(listener.local_addr()?);
+        let address = listener.local_addr()?;
         listeners.push((Port::Primary, listener));
-    }
+        anyhow::Ok(address)
+    };
+    let server = match config.pooler.listen {
+        Some(_) => Some(Listeners {
+            applications: open_for_pooler()?,
+            lookups: open_for_pooler()?,
+        }),
+        None => None,
+    };
     let limits = Limits {
         wait: settings.wait,
         connections: connections(settings.max_connections),
@@ -289,7 +296,7 @@ fn run(
                 primary: of_primary.clone(),
                 counters: figures.pooler.clone(),
                 members: of_members,
-                server_limit: figures.pooled_limit.clone(),
+                servers: figures.pooled.clone(),
                 is_member: agent.is_some(),
             };
             Pooler::new(loaded, surroundings, hangups)

@@ -11,7 +11,6 @@ mod certificate;
 mod check;
 mod clients;
 mod commands;
-mod defaults;
 mod dynamic;
 mod explain;
 mod help;
@@ -193,8 +192,6 @@ enum Command {
     EditConfig(dynamic::EditConfig),
     /// Make the cluster agree with its declared roles and databases.
     Apply(apply::Apply),
-    /// Give this cluster the defaults that a new one gets.
-    AdoptDefaults(defaults::AdoptDefaults),
     /// Show the dynamic configuration.
     ShowConfig(ClusterArgument),
     /// Show the history of failovers and switchovers.
@@ -613,7 +610,6 @@ impl Session<'_> {
             Command::Reindex(cluster) => self.reindex(cluster).await,
             Command::Voters(voters) => self.voters(voters).await,
             Command::ContinueAlone(alone) => self.continue_alone(alone).await,
-            Command::AdoptDefaults(adopt) => self.adopt_defaults(adopt).await,
             Command::Rejoin(rejoin) => self.rejoin(rejoin).await,
             Command::Query(query) => self.query(query).await,
             Command::Dsn(dsn) => self.dsn(dsn).await,

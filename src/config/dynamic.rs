@@ -214,9 +214,13 @@ impl Dynamic {
             Some(_) => SynchronousMode::Off,
             None => read.synchronous_mode(),
         };
+        // An asynchronous leader that is back within its lease may have commits that no standby has, so it is replaced sooner only on request.
+        let is_asynchronous = synchronous_mode == SynchronousMode::Off && standby_cluster.is_none();
+        if is_asynchronous && read.get("fast_failover").is_none() {
+            tunables.fast_failover = tunables.silence_failover_timeout.is_some();
+        }
         // A standby cluster keeps the setting for its promotion.
-        let can_cut_off = tunables.fast_failover
-            && (synchronous_mode != SynchronousMode::Off || standby_cluster.is_some());
+        let can_cut_off = tunables.fast_failover && !is_asynchronous;
         if tunables.stall_failover_timeout.is_some() && !can_cut_off {
             read.warnings.push("stall_failover_timeout has no effect while synchronous_mode or fast_failover is off; set it to 0 if they stay off".to_owned());
         }
@@ -655,7 +659,7 @@ mod tests {
                 candidate_free_space: 32 << 20,
                 primary_race_backoff: Duration::ZERO,
                 failsafe_mode: false,
-                fast_failover: true,
+                fast_failover: false,
                 fast_failover_timeout: Some(Duration::from_millis(1200)),
                 silence_failover_timeout: None,
                 pause: false,
@@ -677,6 +681,28 @@ mod tests {
         assert_eq!(dynamic, defaults);
         assert_eq!(Dynamic::default(), defaults);
         assert!(warnings.is_empty());
+    }
+
+    #[test]
+    fn an_asynchronous_leader_is_replaced_early_only_on_request() {
+        for (document, is_early) in [
+            (json!({"synchronous_mode": false}), false),
+            (json!({"silence_failover_timeout": 0}), false),
+            (
+                json!({"synchronous_mode": true, "fast_failover": false}),
+                false,
+            ),
+            (json!({"fast_failover": true}), true),
+            (json!({"silence_failover_timeout": 5000}), true),
+            (json!({"synchronous_mode": true}), true),
+            (json!({"standby_cluster": {"host": "a"}}), true),
+        ] {
+            assert_eq!(
+                read(document.clone()).0.fast_failover,
+                is_early,
+                "{document}"
+            );
+        }
     }
 
     #[test]

@@ -23,6 +23,7 @@ pub mod import;
 pub mod inherited;
 mod layers;
 pub mod limits;
+pub mod name_at_source;
 mod names;
 mod official;
 mod other_images;
@@ -341,13 +342,6 @@ impl Loaded {
             }
         }
         Ok(loaded)
-    }
-
-    /// Makes the next [`Loaded::reload`] apply the access rules of the sample configuration.
-    pub fn keep_sample_rules(&mut self) {
-        if let Some(production) = &mut self.source.production {
-            production.ignores_sample_rules = false;
-        }
     }
 }
 

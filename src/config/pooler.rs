@@ -43,6 +43,12 @@ const RESERVED_PARAMETERS: [(&str, &str); 12] = [
 ];
 
 impl Pooler {
+    /// Whether a client keeps its server connection until it disconnects, as it does by PgBouncer's default.
+    #[must_use]
+    pub fn is_session_mode(&self) -> bool {
+        (self.parameters.get("pool_mode")).is_none_or(|it| it.eq_ignore_ascii_case("session"))
+    }
+
     /// The password of the role that looks up users. By default it is derived from the replication password, so it needs no setting. All members know
     /// that password, and the replication user can already copy every user's stored password.
     #[must_use]

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use rustls::pki_types::DnsName;
 use serde_json::{Map, Value, json};
@@ -86,10 +86,8 @@ pub struct Production {
     pub directory: PathBuf,
     /// The files that are not in `directory`, because this process keeps them in its memory.
     pub in_memory: BTreeMap<TlsFile, PathBuf>,
-    /// The configuration file has the access rules of the sample configuration.
+    /// The configuration file has the access rules of the sample configuration, which give way to the mode's.
     pub has_sample_file: bool,
-    /// Those rules give way to the mode's.
-    pub ignores_sample_rules: bool,
     /// The operating system's user that runs the member.
     pub system_user: String,
 }
@@ -167,6 +165,12 @@ impl Production {
         let system_user = environment.variables().remove("USER");
         let has_sample_file =
             has_sample_rules(&reader.layers.local) && reader.layers.variable_of(RULES).is_none();
+        if has_sample_file {
+            let name = reader.layers.name_of(RULES);
+            reader.warnings.push(format!(
+                "{name} has the rules of the sample configuration, which would admit clients without TLS and are ignored; remove them"
+            ));
+        }
         Some(Production {
             needs_ipv6: (own_host.is_some() || purpose == Purpose::Router)
                 && environment.needs_ipv6(own_host.iter().chain(&members).cloned().collect()),
@@ -179,14 +183,13 @@ impl Production {
             directory: directory.into(),
             in_memory: BTreeMap::new(),
             has_sample_file,
-            ignores_sample_rules: has_sample_file && ignores_sample_rules(reader, environment),
             system_user: system_user.unwrap_or_else(|| "postgres".to_owned()),
         })
     }
 
     /// Adds the mode's defaults to the user's settings.
     pub(super) fn complete(&self, local: &mut Map<String, Value>, is_from_file: bool) {
-        if self.ignores_sample_rules
+        if self.has_sample_file
             && has_sample_rules(local)
             && let Some(Value::Object(postgresql)) = local.get_mut("postgresql")
         {
@@ -223,10 +226,8 @@ impl Production {
             ));
         }
         let given = value::at(local, "bootstrap.dcs").and_then(Value::as_object);
-        defaults.extend(
-            defaults_for(given.unwrap_or(&Map::new()))
-                .map(|(key, value)| (format!("bootstrap.dcs.{key}"), value)),
-        );
+        let lacking = defaults::lacking(given.unwrap_or(&Map::new()), &Map::new()).into_iter();
+        defaults.extend(lacking.map(|(key, value)| (format!("bootstrap.dcs.{key}"), value)));
         if is_from_file {
             let initdb = json!([{"encoding": "UTF8"}, "data-checksums"]);
             defaults.push(("bootstrap.initdb".to_owned(), initdb));
@@ -376,49 +377,6 @@ fn router_defaults() -> [(&'static str, Value); 2] {
     ]
 }
 
-/// The mode's defaults in the dynamic configuration. They are written when the cluster is created.
-fn cluster_defaults() -> [(&'static str, Value); 11] {
-    [
-        ("synchronous_mode", json!("quorum")),
-        ("failsafe_mode", json!(true)),
-        ("stall_failover_timeout", json!(1200)),
-        ("synchronous_majority", json!(true)),
-        ("keep_user_slots", json!(true)),
-        ("consumers_wait_for_standbys", json!(true)),
-        ("postgresql.use_pg_rewind", json!(true)),
-        ("postgresql.parameters.hot_standby_feedback", json!("on")),
-        // With the client's port, `patronictl clients` finds who is behind a line.
-        (
-            "postgresql.parameters.log_line_prefix",
-            json!("%m [%p] %q%r "),
-        ),
-        (
-            "postgresql.parameters.password_encryption",
-            json!("scram-sha-256"),
-        ),
-        (
-            "postgresql.parameters.max_slot_wal_keep_size",
-            json!("10GB"),
-        ),
-    ]
-}
-
-/// The mode's defaults that an existing cluster has no setting for, by their keys in the dynamic configuration.
-pub fn missed_defaults(existing: &Map<String, Value>) -> BTreeMap<String, Value> {
-    defaults_for(existing)
-        .map(|(key, value)| (key.to_owned(), value))
-        .collect()
-}
-
-/// The defaults that this dynamic configuration lacks, and that would have an effect in it.
-fn defaults_for(given: &Map<String, Value>) -> impl Iterator<Item = (&'static str, Value)> {
-    let is_off = |key| given.get(key).and_then(value::parse_bool) == Some(false);
-    let can_cut_off = !is_off("synchronous_mode") && !is_off("fast_failover");
-    (cluster_defaults().into_iter()).filter(move |(key, _)| {
-        value::at(given, key).is_none() && (can_cut_off || *key != "stall_failover_timeout")
-    })
-}
-
 /// Templates leave empty values behind, and those must not turn a protection off.
 fn unset_if_empty(local: &mut Map<String, Value>, key: &str) {
     if value::at(local, key).is_some_and(|given| *given == json!("") || *given == json!({})) {
@@ -427,7 +385,7 @@ fn unset_if_empty(local: &mut Map<String, Value>, key: &str) {
 }
 
 /// Whether the rules are the two of the sample configuration. Nobody writes those for this mode, in which the second never applies.
-pub fn has_sample_rules(local: &Map<String, Value>) -> bool {
+fn has_sample_rules(local: &Map<String, Value>) -> bool {
     let user = value::at(local, "postgresql.authentication.replication.username");
     let user = user.map_or_else(|| "replicator".to_owned(), value::text);
     let rules = value::at(local, RULES)
@@ -436,45 +394,6 @@ pub fn has_sample_rules(local: &Map<String, Value>) -> bool {
         .flatten();
     let rules: Value = rules.filter(|it| *it != RULE_OF_PACKAGE).cloned().collect();
     rules == sample::access_rules(&user, "scram-sha-256")
-}
-
-/// Whether this data has run in the mode with the sample's rules, and has no mark of newer defaults. A clone has its source's files.
-pub fn are_sample_rules_in_force(
-    data_dir: &Path,
-    config_dir: &Path,
-    environment: &dyn Environment,
-) -> bool {
-    let files = [
-        config_dir.join("pg_hba.conf"),
-        data_dir.join("pg_hba.conf.backup"),
-    ];
-    let mut rules = files.iter().filter_map(|it| environment.read(it).ok());
-    environment.read(&data_dir.join(defaults::FILE)).is_err()
-        && rules
-            .find(|it| it.contains(CERTIFICATE_MAP))
-            .is_some_and(|it| it.contains("\nhost all all all "))
-}
-
-/// The sample's rules admit clients without TLS. They stay only in a cluster that already has them, because its clients may need them.
-fn ignores_sample_rules(reader: &mut Reader<'_>, environment: &dyn Environment) -> bool {
-    let data_dir = reader.path("postgresql.data_dir").unwrap_or_default();
-    let config_dir = reader.path("postgresql.config_dir");
-    let are_in_force = are_sample_rules_in_force(
-        &data_dir,
-        config_dir.as_ref().unwrap_or(&data_dir),
-        environment,
-    );
-    let effect = match are_in_force {
-        true => "which admit clients without TLS",
-        false => {
-            "which would admit clients without TLS and are ignored unless the cluster already has them"
-        }
-    };
-    let name = reader.layers.name_of(RULES);
-    reader.warnings.push(format!(
-        "{name} has the rules of the sample configuration, {effect}; remove them"
-    ));
-    !are_in_force
 }
 
 fn password(secret: &ClusterSecret, key_use: KeyUse) -> Value {
@@ -638,18 +557,6 @@ mod tests {
     }
 
     #[test]
-    fn an_existing_cluster_is_told_which_defaults_it_lacks() {
-        let mut settings = load("db1", &[]).unwrap().config.bootstrap.dcs;
-        assert!(super::missed_defaults(&settings).is_empty());
-        settings.remove("synchronous_mode");
-        let missed = super::missed_defaults(&settings);
-        assert_eq!(
-            missed,
-            [("synchronous_mode".to_owned(), "quorum".into())].into()
-        );
-    }
-
-    #[test]
     fn an_empty_value_turns_no_protection_off() {
         let closed = load(
             "db1",
@@ -677,7 +584,7 @@ mod tests {
     }
 
     #[test]
-    fn the_rules_of_the_sample_apply_only_where_they_are_in_force() {
+    fn the_rules_of_the_sample_are_ignored() {
         let rules = |given: &str, in_force: &str| {
             let document = format!("{{postgresql: {{data_dir: /d, pg_hba: {given}}}}}");
             let variables = [
@@ -703,7 +610,7 @@ mod tests {
         let sample = super::sample::access_rules("replicator", "scram-sha-256").to_string();
         let open = "hostssl all postgres all cert map=howdah_certificates\nhost all all all scram-sha-256\n";
         assert_eq!(rules(&sample, ""), (false, true));
-        assert_eq!(rules(&sample, open), (true, true));
+        assert_eq!(rules(&sample, open), (false, true));
         assert_eq!(rules("[host all all all scram-sha-256]", ""), (true, false));
     }
 

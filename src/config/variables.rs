@@ -370,17 +370,16 @@ fn build() -> Vec<Variable> {
         .about("For `howdah router`: address and port of its dashboard, metrics and health checks. If unset, `127.0.0.1:7000`.");
 
     rows.add("pooler.listen", Text).about(
-        "Run PgBouncer on this address and port, to keep clients connected during switchovers.",
+        "Run PgBouncer on this address and port. In transaction mode, it keeps clients connected during switchovers.",
     );
     rows.add("pooler.size", Integer)
         .default("20")
-        .about("Connections to the server for each pair of user and database.");
+        .about("Connections to the server for each pair of user and database. Unless you set this, only the poolers' share limits session mode.");
     rows.add("pooler.max_connections", Integer)
         .default("1000")
         .about("Maximum number of clients.");
-    rows.add("pooler.parameters", Dict).about(
-        "Other settings of PgBouncer: `{query_wait_timeout: 30, client_tls_sslmode: allow}`.",
-    );
+    rows.add("pooler.parameters", Dict)
+        .about("Other settings of PgBouncer: `{pool_mode: transaction, query_wait_timeout: 30}`.");
     rows.add("pooler.password", Text)
         .computed("derived from the replication password")
         .about("Password of the `howdah_pooler` role, which looks up users. Required when `howdah router` runs the pooler.");

@@ -78,6 +78,12 @@ impl Cluster {
             .is_some_and(|leader| leader.name == *name)
     }
 
+    /// Whether a member runs Patroni, which knows none of Howdah's own keys.
+    #[must_use]
+    pub fn has_patroni_member(&self) -> bool {
+        self.members.values().any(|it| it.instance.is_none())
+    }
+
     /// The member document of the leader, if its key is alive.
     #[must_use]
     pub fn leader_member(&self) -> Option<&Member> {
@@ -278,6 +284,13 @@ impl Member {
     pub fn slot_name(&self) -> String {
         self.slot.clone().unwrap_or_else(|| self.name.slot_name())
     }
+
+    /// The host of the member's REST API. In the production mode, that is its entry in the list of members.
+    #[must_use]
+    pub fn api_host(&self) -> Option<&str> {
+        let (host, _port) = self.api_url.as_ref()?.split('/').nth(2)?.rsplit_once(':')?;
+        Some(host.trim_matches(['[', ']']))
+    }
 }
 
 /// The last failure of a step that is being retried, such as a start, a clone or a rewind.
@@ -375,6 +388,17 @@ impl Tags {
     pub fn never_sync(&self) -> bool {
         self.nosync
             .unwrap_or_else(|| self.sync_priority.is_some_and(|p| p <= 0))
+    }
+
+    /// Adds the tags with which a standby that is about to stop asks not to be synchronous (spec/ha.md §12.8).
+    pub fn leave_sync(&mut self) {
+        (self.nosync, self.sync_priority) = (Some(true), Some(0));
+    }
+
+    /// Whether these are the tags of [`Tags::leave_sync`].
+    #[must_use]
+    pub fn is_leaving_sync(&self) -> bool {
+        (self.nosync, self.sync_priority) == (Some(true), Some(0))
     }
 }
 

@@ -236,22 +236,17 @@ pub fn is_closed(configuration: &Map<String, Value>) -> bool {
     configuration.contains_key(KEY) && !Move::of(configuration).is_some_and(|it| it.phase.is_open())
 }
 
-/// Whether a change of the dynamic configuration removes the record of a cancelled move.
-#[must_use]
-pub fn opens_cancelled(before: &Map<String, Value>, after: &Map<String, Value>) -> bool {
-    Move::of(before).is_some_and(|it| it.phase == Phase::Cancelled) && !after.contains_key(KEY)
-}
-
 /// What a user who [detaches](detach) a copy must know.
 pub const DETACH_WARNING: &str = "the source stays in service, and this copy opens beside it, so what is written to one never reaches the other. \
     Take the members out of your applications' connection strings. The copy's sequences are raised, and its subscriptions and pg_cron jobs disabled. \
     It begins its backups, so the real move will need another PATRONI_BACKUP_STANZA";
 
-/// Turns a change that [`opens_cancelled`] into one that has the leader prepare the copy for clients first. It is for a source that answers.
-pub fn detach(before: &Map<String, Value>, after: &mut Map<String, Value>) {
-    if let Some(record) = Move::of(before) {
-        record.entering(Phase::Detaching).write(after);
-    }
+/// Has the leader prepare the copy of a cancelled move for clients, and open it beside its source. Returns `false` if there is no such copy.
+pub fn detach(configuration: &mut Map<String, Value>) -> bool {
+    let cancelled = Move::of(configuration).filter(|it| it.phase == Phase::Cancelled);
+    cancelled
+        .map(|it| it.entering(Phase::Detaching).write(configuration))
+        .is_some()
 }
 
 /// Checks a user's change of the dynamic configuration.
@@ -270,9 +265,9 @@ pub fn check_change(
             "a move is under way, so `move` and `standby_cluster` must stay as they are; end it with `patronictl move cutover` or `patronictl move cancel`",
         );
     }
-    if opens_cancelled(before, after) {
+    if Move::of(before).is_some_and(|it| it.phase == Phase::Cancelled) && !after.contains_key(KEY) {
         return Err(
-            "this would open the copy of a cancelled move, whose source may take writes; `patronictl edit-config -s move=null` opens it beside a source that answers, and `patronictl move cutover --without-source` in the place of one that stays stopped",
+            "this would open the copy of a cancelled move, whose source may take writes; `patronictl move cancel --open-copy` opens it beside a source that answers, and `patronictl move cutover --without-source` in the place of one that stays stopped",
         );
     }
     // An earlier record would make the leader open the source again.

@@ -93,7 +93,7 @@ declare! {
     /// Block commits on a primary that can reach neither the store nor any failover candidate.
     isolation_hold: bool = Switch(true);
     /// Replace a leader before its lease expires if its container has exited or, in the synchronous modes, if it is unresponsive.
-    /// `silence_failover_timeout` also needs this on.
+    /// Without a synchronous mode that can lose commits, so there it is off unless you set it or `silence_failover_timeout`.
     fast_failover: bool = Switch(true);
     /// How long a leader may be silent in the synchronous modes, in milliseconds (minimum 700).
     fast_failover_timeout: Option<Duration> = Millis(1200);
@@ -117,7 +117,8 @@ declare! {
     /// How long the slot of a lost member is kept.
     member_slots_ttl: Duration = Time(1800);
     /// Send a commit to the consumers of permanent logical slots only [once the synchronous standbys have
-    /// it](change-data-capture.md#keep-a-consumer-behind-the-standbys). Needs PostgreSQL 17. On in the production mode.
+    /// it](change-data-capture.md#keep-a-consumer-behind-the-standbys). Needs PostgreSQL 17. The leader turns it on in a
+    /// synchronous cluster without a Patroni member.
     consumers_wait_for_standbys: bool = Switch(false);
 }
 

@@ -117,6 +117,7 @@ impl Host {
             standby_names: self.instance.plan().standby_names.clone(),
             replication: self.instance.sample.as_ref().map(replication_of),
             missing_slots: self.slots.missing().to_vec(),
+            lacking_slots: self.slots.lacking(),
             missing_wal,
             is_astray: self.instance.is_astray,
             receive_stop: self.instance.receive_stop(),
@@ -154,7 +155,6 @@ impl Host {
     pub(super) async fn prepare_settings(&mut self, agent: &mut Agent, job: &Job) {
         if let Job::StartPrimary { .. } | Job::StartStandby { .. } | Job::Restart { .. } = job {
             self.recognise_superuser(agent).await;
-            self.recognise_sample_rules(agent).await;
         }
         if let Job::Bootstrap
         | Job::StartPrimary { .. }

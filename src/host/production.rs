@@ -1,9 +1,8 @@
 //! Gathers this member's facts for `patronictl check`.
 
+use crate::config::Config;
 use crate::config::address::local_host;
-use crate::config::defaults::Release;
 use crate::config::dynamic::SynchronousMode;
-use crate::config::{Config, production};
 use crate::postgres::application::{self, Role};
 use crate::postgres::files::conninfo::Upstream;
 use crate::postgres::{self};
@@ -12,7 +11,6 @@ use crate::view::production::clients::FailedLogin;
 
 use super::{Agent, Host};
 use crate::support::causes;
-use crate::support::threads::spawn_blocking_with;
 
 impl Host {
     /// Returns a future that can run beside the loop.
@@ -31,8 +29,6 @@ impl Host {
         let round_trips = round_trips
             .map(|(name, time)| (name.to_string(), millis(time)))
             .collect();
-        let mut missed_defaults = production::missed_defaults(&self.dynamic.document);
-        missed_defaults.retain(|_, _| config.production.is_some());
         let stored = self
             .view
             .borrow()
@@ -47,17 +43,19 @@ impl Host {
         advice.extend(crate::config::side_effects::exposed_secrets(stored));
         let (compares, view) = (logs_in, self.view.borrow().clone());
         let logs_in = logs_in && !crate::moving::is_closed(stored);
+        let stored = stored.clone();
         let has_primary = self.dynamic.standby_cluster.is_none();
         let is_applying =
             self.instance.is_unsettled() || self.instance.pending_restart_refresh_at().is_some();
         let failure = (self.view.borrow().last_failure.as_ref()).map(ToString::to_string);
         async move {
             let asking = async {
-                // A default in the dynamic configuration would override what the user has written there.
-                for name in postgres::production::parameters_in_files(&settings).await? {
-                    missed_defaults.remove(&format!("postgresql.parameters.{name}"));
-                }
-                postgres::production::facts(&settings).await
+                let missing =
+                    super::tasks::defaults::missing(&config, &stored, &view, &settings).await?;
+                anyhow::Ok((
+                    postgres::production::facts(&settings, &view.member_names()).await?,
+                    missing,
+                ))
             };
             let trying = async {
                 let application = config.bootstrap.application.as_ref().filter(|_| logs_in)?;
@@ -78,8 +76,11 @@ impl Host {
             let (server, failed_login, of_entries) =
                 tokio::join!(asking, trying, Box::pin(comparing));
             advice.extend(of_entries);
+            let server = server.map(|(server, missing)| {
+                advice.extend(missing.advice);
+                server
+            });
             let server = server.map_err(|error| failure.unwrap_or_else(|| causes::line(&error)));
-            let mark = spawn_blocking_with(&settings.data_dir, |it| Ok(Release::of_data(it))).await;
             // This file system is in memory, so the call cannot hang. One without a limit reports no blocks.
             let mount = rustix::fs::statvfs("/dev/shm").ok();
             let size = mount.map(|it| it.f_blocks.saturating_mul(it.f_frsize));
@@ -93,11 +94,7 @@ impl Host {
                 advice,
                 failed_login,
                 is_applying,
-                ignores_changed_variables: config.production.is_some()
-                    && facts.server.is_ok()
-                    && matches!(mark, Ok(None)),
                 round_trips,
-                missed_defaults,
                 ..facts
             }
         }

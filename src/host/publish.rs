@@ -184,6 +184,7 @@ impl Host {
         next.scheduled_restart = self.scheduled_restart.clone();
         next.watchdog_failed = !obs.watchdog.usable;
         next.cannot_serve = agent.memory.cannot_serve();
+        next.lacking_slots = self.slots.lacking();
         next.explanation = crate::ha::explain::own(obs, why);
         next.explanation.sentence =
             crate::support::causes::without_output(&next.explanation.sentence);
@@ -208,7 +209,7 @@ impl Host {
         next.fails_clients = is_recovering || is_starting || agent.memory.fails_clients().is_some();
         next.commits_wait = matches!(
             why,
-            Why::CommitsWait | Why::CommitsHeld | Why::StandbyStalls { .. }
+            Why::CommitsWait { .. } | Why::CommitsHeld | Why::StandbyStalls { .. }
         );
         next.last_turn = clock::now();
         next.next_turn = agent.timer.next_turn;

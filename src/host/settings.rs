@@ -7,7 +7,6 @@ use std::time::Duration;
 use serde_json::{Map, Value};
 
 use crate::cluster::Cluster;
-use crate::config::defaults::Release;
 use crate::config::dynamic::{Dynamic, SynchronousMode};
 use crate::config::{Config, Loaded, WatchdogMode, secrets};
 use crate::ha::observation::{Settings, Synchronous, Upstream};
@@ -47,6 +46,13 @@ pub(super) fn core_settings(
             SynchronousMode::Priority => Synchronous::Priority { strict, count },
             SynchronousMode::Quorum => Synchronous::Quorum { strict, count },
         },
+        standby_hosts: (config.production.iter())
+            .filter(|_| {
+                (dynamic.document.get("synchronous_mode_strict")).is_none_or(Value::is_null)
+            })
+            .flat_map(|it| (it.members.iter()).filter(|host| Some(*host) != it.own_host.as_ref()))
+            .cloned()
+            .collect(),
         site: config.site.clone(),
         cross_site: dynamic.synchronous_cross_site,
 
@@ -106,19 +112,6 @@ impl Host {
             return;
         }
         self.applied.revision = Some(document.revision);
-        if !self.applied.compared_initial_settings {
-            self.applied.compared_initial_settings = true;
-            // Data from outside the mode lacks these two. Whatever else a cluster lacks is only advice.
-            if self.loaded.config.production.is_some()
-                && crate::config::production::missed_defaults(&document.data)
-                    .keys()
-                    .any(|it| matches!(it.as_str(), "synchronous_mode" | "failsafe_mode"))
-            {
-                tracing::warn!(
-                    "the cluster was created without some of the production mode's defaults; `patronictl adopt-defaults` lists and applies them"
-                );
-            }
-        }
         match Dynamic::read(&document.data) {
             Ok((dynamic, mut warnings)) => {
                 warnings.extend(crate::config::ignored::of_dynamic(&document.data));
@@ -314,6 +307,11 @@ impl Host {
             scope: self.loaded.config.scope.clone(),
             effective,
             standby_cluster: self.dynamic.standby_cluster.clone(),
+            name_at_source: crate::config::name_at_source::of(
+                &self.loaded.config,
+                &self.dynamic.document,
+                &agent.me,
+            ),
             bootstrap: self.loaded.config.bootstrap.clone(),
             known_names: self.instance.plan().known_names.clone(),
             refused: Arc::clone(&self.instance.plan().refused),
@@ -383,11 +381,7 @@ impl Host {
             .display()
             .to_string();
         let text = Value::Object(self.dynamic.document.clone()).to_string();
-        let adopted = Release::adopted(&self.dynamic.document);
-        let writing = move || {
-            super::defaults::raise_mark(&data_dir, adopted)?;
-            write_into_data(&data_dir, crate::config::dynamic::CACHE_FILE, &text)
-        };
+        let writing = move || write_into_data(&data_dir, crate::config::dynamic::CACHE_FILE, &text);
         let limit = agent.budget(FILE_IO_TIMEOUT);
         let written = self.instance.blocking_worker.run(limit, writing).await;
         match written.and_then(std::convert::identity) {

@@ -432,6 +432,7 @@ async fn open_instance(
         scope: config.scope.clone(),
         effective: effective.clone(),
         standby_cluster: dynamic.standby_cluster.clone(),
+        name_at_source: config::name_at_source::of(config, &dynamic.document, &config.name),
         bootstrap: config.bootstrap.clone(),
         known_names: None,
         refused: Arc::default(),
@@ -513,7 +514,6 @@ fn assemble(parts: Parts, joined: Joined) -> (Agent, Host, CommandReceiver, Cont
         dynamic,
         applied: super::AppliedConfig {
             revision: None,
-            compared_initial_settings: false,
             previous_variables,
             warnings: Vec::new(),
             role: None,

@@ -8,8 +8,10 @@ mod contexts;
 pub(super) mod copy;
 pub(super) mod custody;
 pub(super) mod declared;
+pub(super) mod defaults;
 pub(super) mod live;
 pub(super) mod membership;
+pub(super) mod name_at_source;
 pub(super) mod pooler;
 pub(super) mod presumed_copy;
 pub(super) mod prewarm;
@@ -17,6 +19,7 @@ pub(super) mod readings;
 pub(super) mod replication_role;
 pub(super) mod silent_clients;
 pub(super) mod statistics;
+pub(super) mod subscriptions;
 pub(super) mod upgrade;
 pub(super) mod variables;
 

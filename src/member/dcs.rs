@@ -220,6 +220,11 @@ pub trait Dcs: Send + Sync {
         true
     }
 
+    /// Whether an operator has removed this host's node from the voters of the embedded store, as far as this member's copy knows.
+    fn has_removed_voter_on(&self, _host: &str) -> bool {
+        false
+    }
+
     /// Whether a [`Freshness::Recent`] read shows every document as of one instant, which is never before this member's last read or successful
     /// write, nor before the start of this process. The read that follows a write then needs no round trip.
     fn has_ordered_copy(&self) -> bool {

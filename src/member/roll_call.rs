@@ -101,14 +101,13 @@ impl Roll {
     /// See [`crate::ha::Observation::unheard`].
     pub(crate) fn unheard(&self, cluster: &Cluster) -> BTreeMap<MemberName, Moment> {
         let has_answered = self.has_answered.borrow();
-        let since = |url: &str| {
-            let (host, _port) = url.split('/').nth(2)?.rsplit_once(':')?;
-            let is_silent = !has_answered.get(host.trim_matches(['[', ']']))?;
+        let since = |host: &str| {
+            let is_silent = !has_answered.get(host)?;
             self.majority_since.get().filter(|_| is_silent)
         };
         let members = cluster.members.values();
         members
-            .filter_map(|it| Some((it.name.clone(), since(it.api_url.as_ref()?)?)))
+            .filter_map(|it| Some((it.name.clone(), since(it.api_host()?)?)))
             .collect()
     }
 

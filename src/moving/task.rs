@@ -201,7 +201,7 @@ impl Mover {
                     }
                     ([], _) => {
                         self.report.send_replace(Arc::default());
-                        // A user's change of the configuration can detach the copy.
+                        // `patronictl` detaches the copy by a change of the configuration.
                         let is_later = |view: &dyn MemberView| {
                             view.configuration()
                                 .and_then(|it| Move::of(it))

@@ -680,6 +680,8 @@ pub fn parse_status(text: &str) -> Option<PeerAnswer> {
             position("location")
         },
         unreplayed: position("received_location").ahead_of(position("replayed_location")),
+        lacking_slots: (document.get("lacking_slots").and_then(Value::as_u64))
+            .and_then(|it| it.try_into().ok()),
         timeline: document
             .get("timeline")
             .and_then(Value::as_u64)

@@ -4,12 +4,17 @@ use serde::{Deserialize, Serialize};
 
 use super::Settings;
 use super::sql::{Session, SqlError, Target};
+use super::subscriptions::OF_USERS;
+use super::wal::senders;
 
 /// What a server's shared catalogs and statistics show. All names are quoted for SQL.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hazards {
     pub unwaiting_subscriptions: Vec<Subscription>,
     pub unwaiting_sessions: Vec<SessionDefault>,
+    /// The WAL senders that share a member's name.
+    #[serde(default)]
+    pub namesakes: Vec<senders::Namesakes>,
     /// How many queries this standby has cancelled because the primary removed rows that they needed. It is zero with `hot_standby_feedback`.
     pub cancelled_queries: u64,
     /// The databases that admit no application, other than templates.
@@ -31,6 +36,9 @@ pub enum BrokenDatabase {
 pub struct Subscription {
     pub name: String,
     pub database: String,
+    /// Its value is not PostgreSQL's default, so a user has chosen it.
+    #[serde(default)]
+    pub declines: bool,
 }
 
 /// A role, a database or a role in one database whose commits wait for no standby. With neither, it applies to all roles.
@@ -61,11 +69,11 @@ const UNLOGGED_SQL: &str = "SELECT format('%I.%I.%I', current_database(), nspnam
         (SELECT FROM pg_depend WHERE classid = 'pg_class'::regclass AND objid = c.oid AND deptype IN ('a', 'i')))
     ORDER BY 1";
 
-/// Reads the hazards of all databases through one session. Finds none before PostgreSQL 10.
+/// Reads the hazards of all databases through one session. Finds none before PostgreSQL 10. `members` has the `application_name` of each member.
 ///
 /// # Errors
 /// The query fails.
-pub async fn query(session: &Session) -> Result<Hazards, SqlError> {
+pub async fn query(session: &Session, members: &[String]) -> Result<Hazards, SqlError> {
     if !session.version().await?.at_least(10) {
         return Ok(Hazards::default());
     }
@@ -75,9 +83,10 @@ pub async fn query(session: &Session) -> Result<Hazards, SqlError> {
     let statement = format!(
         "SELECT json_build_object(
             'unwaiting_subscriptions', (SELECT coalesce(json_agg(json_build_object(
-                    'name', quote_ident(subname), 'database', quote_ident(datname)) ORDER BY datname, subname), '[]')
+                    'name', quote_ident(subname), 'database', quote_ident(datname), 'declines', subsynccommit <> 'off')
+                    ORDER BY datname, subname), '[]')
                 FROM pg_subscription JOIN pg_database AS d ON d.oid = subdbid
-                WHERE subname <> 'howdah_move' AND subenabled AND lower(subsynccommit) IN {UNWAITING}),
+                WHERE {OF_USERS} AND subenabled AND lower(subsynccommit) IN {UNWAITING}),
             'unwaiting_sessions', (SELECT coalesce(json_agg(json_build_object(
                     'role', quote_ident(rolname), 'database', quote_ident(datname)) ORDER BY datname, rolname), '[]')
                 FROM pg_db_role_setting CROSS JOIN unnest(setconfig) AS setting
@@ -91,7 +100,12 @@ pub async fn query(session: &Session) -> Result<Hazards, SqlError> {
                 WHERE pg_is_in_recovery() AND NOT current_setting('hot_standby_feedback')::bool))::text"
     );
     let text: String = session.query_one(&statement, &[]).await?.try_get(0)?;
-    serde_json::from_str(&text).map_err(|error| SqlError::Unexpected(error.to_string()))
+    let found =
+        serde_json::from_str(&text).map_err(|error| SqlError::Unexpected(error.to_string()))?;
+    Ok(Hazards {
+        namesakes: senders::namesakes(session, members).await?,
+        ..found
+    })
 }
 
 /// The databases that fail their clients on this server although it runs.

@@ -5,7 +5,6 @@ use super::bootstrap::create_role;
 use super::provision::session;
 use super::sql::{Session, SqlError, quote_identifier};
 use crate::config::Secret;
-use crate::config::defaults::Release;
 use crate::config::superusers::is_password;
 use crate::types::PgVersion;
 
@@ -28,41 +27,8 @@ const COLUMNS: &str = "rolname, rolcanlogin, rolpassword, rolvaliduntil";
 /// The role's attributes, which deny it these privileges even if it was given them in another way.
 const ATTRIBUTES: &str = "NOSUPERUSER NOCREATEDB NOCREATEROLE NOREPLICATION NOBYPASSRLS NOINHERIT";
 
-/// The defaults of a cluster's poolers. The comment on the role publishes them, because a standalone router has no data directory. In a cluster
-/// without a [`Release`], they are those of the release that created the role, because applications have come to rely on them.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Defaults {
-    /// The pooler has TLS only if it is configured to.
-    Plain,
-    /// The pooler requires TLS if pg_hba.conf does.
-    Tls,
-    /// In addition, a server connection is reset after every transaction.
-    Reset,
-}
-
-impl Defaults {
-    fn comment(self) -> &'static str {
-        match self {
-            Defaults::Plain => "Howdah pooler defaults: plain",
-            Defaults::Tls => "Howdah pooler defaults: tls",
-            Defaults::Reset => "Howdah pooler defaults: tls, reset",
-        }
-    }
-
-    /// Of the releases that wrote no comment, only the one with [`Defaults::Tls`] gave the role its own right to connect.
-    fn of(comment: Option<&str>, may_connect: bool) -> Defaults {
-        let mut all = [Defaults::Plain, Defaults::Tls, Defaults::Reset].into_iter();
-        all.find(|it| comment == Some(it.comment()))
-            .unwrap_or(if may_connect {
-                Defaults::Tls
-            } else {
-                Defaults::Plain
-            })
-    }
-}
-
-/// The comment on the role `r`.
-const COMMENT: &str = "pg_catalog.shobj_description(r.oid, 'pg_authid')";
+/// The role's comment. A pooler of the last release that finds another one stops resetting its server connections.
+const COMMENT: &str = "Howdah pooler defaults: tls, reset";
 /// Whether the role `r` has its own right to connect to the current database.
 const MAY_CONNECT: &str = "EXISTS (SELECT FROM pg_catalog.pg_database d, pg_catalog.aclexplode(d.datacl) g WHERE d.datname = pg_catalog.current_database() AND g.grantee = r.oid AND g.privilege_type = 'CONNECT')";
 
@@ -72,7 +38,6 @@ pub struct PrimaryFacts {
     pub version: PgVersion,
     /// The connections that the server admits of ordinary roles.
     pub connections: u32,
-    pub defaults: Defaults,
     /// The database for look-ups exists, and the role has been admitted to it.
     pub has_lookup_database: bool,
 }
@@ -84,7 +49,7 @@ impl PrimaryFacts {
     /// The server does not answer, or not as expected.
     pub async fn take(client: &tokio_postgres::Client) -> anyhow::Result<PrimaryFacts> {
         let query = format!(
-            "SELECT {COMMENT}, {MAY_CONNECT}, pg_catalog.current_setting('server_version_num'), pg_catalog.current_setting('max_connections')::int - \
+            "SELECT pg_catalog.current_setting('server_version_num'), pg_catalog.current_setting('max_connections')::int - \
              (SELECT pg_catalog.sum(setting::int) FROM pg_catalog.pg_settings WHERE name IN ('reserved_connections', 'superuser_reserved_connections')), \
              EXISTS (SELECT FROM pg_catalog.pg_database, pg_catalog.aclexplode(datacl) g WHERE {IS_LOOKUP_DATABASE} AND g.grantee = r.oid) \
              FROM pg_catalog.pg_roles r WHERE rolname = current_user"
@@ -94,10 +59,9 @@ impl PrimaryFacts {
                 let number =
                     |at: usize| anyhow::Ok(row.try_get(at)?.unwrap_or_default().parse::<u32>()?);
                 return Ok(PrimaryFacts {
-                    defaults: Defaults::of(row.try_get(0)?, row.try_get(1)? == Some("t")),
-                    version: PgVersion(number(2)?),
-                    connections: number(3)?,
-                    has_lookup_database: row.try_get(4)? == Some("t"),
+                    version: PgVersion(number(0)?),
+                    connections: number(1)?,
+                    has_lookup_database: row.try_get(2)? == Some("t"),
                 });
             }
         }
@@ -119,61 +83,36 @@ pub async fn count_connections(client: &tokio_postgres::Client) -> anyhow::Resul
     anyhow::bail!("the server has not counted its connections")
 }
 
-/// The defaults that poolers get from the role, if that exists. The session is in the agent's database.
-///
-/// # Errors
-/// The server does not answer.
-pub async fn defaults(session: &Session) -> Result<Option<Defaults>, SqlError> {
-    let query = format!(
-        "SELECT {COMMENT}, {MAY_CONNECT} FROM pg_catalog.pg_roles r WHERE rolname = $1::text"
-    );
-    let rows = session.query(&query, &[&ROLE]).await?;
-    Ok(rows.first().map(|row| Defaults::of(row.get(0), row.get(1))))
-}
-
 /// Creates or repairs the role, which may read the passwords in the agent's database and in its own. Returns `true` if anything had to be changed.
 ///
 /// # Errors
 /// The server cannot be reached or rejects a statement.
 pub async fn provide_role(settings: &Settings, password: &Secret) -> Result<bool, SqlError> {
-    let data_dir = settings.data_dir.clone();
-    let release = tokio::task::spawn_blocking(move || Release::of_data(&data_dir))
-        .await
-        .map_err(std::io::Error::from)?;
     let agents = session(settings, &settings.database).await?;
-    let found = format!(
-        "SELECT {COMMENT}, {MAY_CONNECT}, rolpassword, NOT rolsuper FROM pg_catalog.pg_authid r WHERE rolname = $1::text"
-    );
-    let found = agents.query(&found, &[&ROLE]).await?;
+    let found = "SELECT pg_catalog.shobj_description(oid, 'pg_authid'), rolpassword, NOT rolsuper FROM pg_catalog.pg_authid WHERE rolname = $1::text";
+    let found = agents.query(found, &[&ROLE]).await?;
     let role = quote_identifier(ROLE);
-    // The defaults are recorded before the role can log in, and before the grant below hides which release has made it.
-    let record = |before: &str, defaults: Defaults| {
-        let comment = defaults.comment();
+    let commented = |before: &str| {
         format!(
-            "BEGIN; SET LOCAL synchronous_commit = 'local'; {before} COMMENT ON ROLE {role} IS '{comment}'; COMMIT"
+            "BEGIN; SET LOCAL synchronous_commit = 'local'; {before} COMMENT ON ROLE {role} IS '{COMMENT}'; COMMIT"
         )
     };
     let mut can_log_in = false;
     if let Some(row) = found.first() {
-        let comment: Option<&str> = row.try_get(0)?;
-        let defaults = match release {
-            Some(_) => Defaults::Reset,
-            None => Defaults::of(comment, row.try_get(1)?),
-        };
-        if comment != Some(defaults.comment()) {
-            agents.execute(&record("", defaults)).await?;
+        if row.try_get::<_, Option<&str>>(0)? != Some(COMMENT) {
+            agents.execute(&commented("")).await?;
         }
-        let stored: Option<&str> = row.try_get(2)?;
+        let stored: Option<&str> = row.try_get(1)?;
         // A stored password that cannot be compared is set again.
         let is_same = stored.and_then(|stored| is_password(stored, password.expose()));
-        can_log_in = is_same == Some(true) && row.try_get(3)?;
+        can_log_in = is_same == Some(true) && row.try_get(2)?;
     } else {
         // The database comes first, because only a missing role shows that the cluster is new to poolers.
         if !has_database(&agents, &format!("datname = '{ROLE}'")).await? {
             let create = format!("CREATE DATABASE {role} TEMPLATE template0 IS_TEMPLATE true");
             agents.execute(&create).await?;
         }
-        let create = record(&format!("CREATE ROLE {role};"), Defaults::Reset);
+        let create = commented(&format!("CREATE ROLE {role};"));
         agents.execute(&create).await?;
     }
     let mut has_granted = admit(&agents, &settings.database).await?;

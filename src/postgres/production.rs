@@ -7,7 +7,7 @@ use anyhow::Context as _;
 use serde::{Deserialize, Serialize};
 
 use super::sql::{SqlError, Target};
-use super::{Settings, hazards, pooler};
+use super::{Settings, hazards};
 use crate::exposure::{Exposure, Rule};
 
 /// The facts that come from the running PostgreSQL.
@@ -22,8 +22,6 @@ pub struct Server {
     /// The bytes of `/dev/shm` that a parallel index build can take.
     pub index_build_memory: u64,
     pub hazards: hazards::Hazards,
-    /// Poolers get the defaults of an earlier release.
-    pub has_older_pooler: bool,
     /// A primary's unlogged tables, or why they could not be listed.
     pub unlogged: Option<Result<Vec<String>, String>>,
     /// The databases that fail their clients here, or why they could not be checked.
@@ -72,7 +70,7 @@ struct Answer {
 ///
 /// # Errors
 /// The connection or the query failed. The query needs PostgreSQL 10.
-pub async fn facts(settings: &Settings) -> anyhow::Result<Server> {
+pub async fn facts(settings: &Settings, members: &[String]) -> anyhow::Result<Server> {
     let session = Target::local(settings).connect().await?;
     let rows = session.simple(FACTS_SQL).await?;
     let text = rows.into_iter().flatten().flatten().next();
@@ -93,25 +91,24 @@ pub async fn facts(settings: &Settings) -> anyhow::Result<Server> {
         index_build_memory: answer.index_build_memory,
         md5_roles: answer.md5_roles,
         asks_for_scram: answer.asks_for_scram,
-        hazards: hazards::query(&session).await?,
-        has_older_pooler: pooler::defaults(&session)
-            .await?
-            .is_some_and(|it| it < pooler::Defaults::Reset),
+        hazards: hazards::query(&session, members).await?,
         unlogged: Some(unlogged),
         broken_databases: Some(broken_databases),
     })
 }
 
-/// The parameters that the server's files set.
+/// The parameters that the user's own files set, with their values.
 ///
 /// # Errors
 /// The connection or the query failed.
-pub async fn parameters_in_files(settings: &Settings) -> Result<Vec<String>, SqlError> {
+pub async fn parameters_in_files(
+    settings: &Settings,
+) -> Result<BTreeMap<String, String>, SqlError> {
     let session = Target::local(settings).connect().await?;
-    let rows = session
-        .simple("SELECT lower(name) FROM pg_file_settings")
-        .await?;
-    Ok(rows.into_iter().flatten().flatten().collect())
+    let query = "SELECT lower(name), setting FROM pg_catalog.pg_file_settings \
+        WHERE sourcefile <> current_setting('config_file') AND name IS NOT NULL ORDER BY seqno";
+    let rows = session.query(query, &[]).await?;
+    Ok(rows.iter().map(|row| (row.get(0), row.get(1))).collect())
 }
 
 async fn in_each_database<T>(

@@ -1,6 +1,5 @@
-//! Disables the subscriptions of a copied cluster. The publisher identifies a subscriber by its replication slot and sends each change once, so a
-//! change that the copy consumes never reaches the original. The copy therefore consumes nothing until an operator enables it. `pg_dump` disables
-//! subscriptions too (PostgreSQL documentation, pg_dump, "Notes").
+//! Changes the subscriptions of all databases at once. It updates the catalogue directly, because `ALTER SUBSCRIPTION` works only in the
+//! subscription's own database and fires event triggers there.
 
 use tokio_postgres::Row;
 
@@ -10,7 +9,10 @@ use crate::types::PgVersion;
 /// A setting that keeps a server from running its subscriptions, until it is started without it.
 pub const NO_WORKERS: &str = "max_logical_replication_workers=0";
 
-/// Updates the catalogue directly, because `ALTER SUBSCRIPTION` works only in the subscription's own database and fires event triggers there.
+/// The condition that leaves out the subscriptions of a move and of Citus.
+pub(super) const OF_USERS: &str =
+    r"subname <> 'howdah_move' AND subname NOT LIKE 'citus\_shard\_%'";
+
 const DISABLE_SQL: &str =
     "UPDATE pg_catalog.pg_subscription AS s SET subenabled = false FROM pg_catalog.pg_database AS d
     WHERE s.subenabled AND d.oid = s.subdbid RETURNING s.subname::text, d.datname::text";
@@ -44,6 +46,9 @@ fn names(rows: &[Row]) -> Vec<String> {
 
 /// Disables all subscriptions, on a server that runs with [`NO_WORKERS`]. Returns the names of those that were enabled, for display.
 ///
+/// A publisher sends each change once, so a change that a copy of the cluster consumes never reaches the original. `pg_dump` disables subscriptions
+/// too (PostgreSQL documentation, pg_dump, "Notes").
+///
 /// # Errors
 /// The statement fails. The subscriptions are then unchanged.
 pub async fn disable(session: &Session, version: PgVersion) -> Result<Vec<String>, SqlError> {
@@ -60,4 +65,17 @@ pub async fn disable(session: &Session, version: PgVersion) -> Result<Vec<String
         );
     }
     Ok(names)
+}
+
+/// Makes the subscriptions that have PostgreSQL's default wait for the synchronous standbys, and returns their names. Running workers read the
+/// change by themselves.
+///
+/// # Errors
+/// The statement fails.
+pub async fn make_synchronous(session: &Session) -> Result<Vec<String>, SqlError> {
+    let statement = format!(
+        "UPDATE pg_catalog.pg_subscription AS s SET subsynccommit = 'on' FROM pg_catalog.pg_database AS d
+        WHERE subsynccommit = 'off' AND {OF_USERS} AND d.oid = s.subdbid RETURNING s.subname::text, d.datname::text"
+    );
+    Ok(names(&session.query(&statement, &[]).await?))
 }

@@ -485,6 +485,10 @@ impl Dcs for RaftStore {
         Ok(keys::assemble_groups(entries(&all, &records)))
     }
 
+    fn has_removed_voter_on(&self, host: &str) -> bool {
+        matches!(&self.access, Access::Member(running) if running.node.has_removed_voter_on(host))
+    }
+
     fn has_ordered_copy(&self) -> bool {
         true
     }

@@ -54,6 +54,8 @@ pub struct Status {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cannot_serve: Option<Value>,
     #[serde(skip_serializing_if = "Option::is_none")]
+    pub lacking_slots: Option<Value>,
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub last_failure: Option<Value>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cut: Option<Value>,

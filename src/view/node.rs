@@ -162,6 +162,8 @@ pub struct NodeView {
     pub watchdog_failed: bool,
     /// Why this node could not serve as leader.
     pub cannot_serve: Option<String>,
+    /// See [`crate::ha::observation::Local::lacking_slots`].
+    pub lacking_slots: Option<usize>,
     /// PostgreSQL has crashed and not recovered yet, is being started as the primary, or runs and does not serve its clients.
     pub fails_clients: bool,
     /// Commits on this primary wait for a standby that does not confirm them.
@@ -278,6 +280,18 @@ pub enum SynchronousMode {
 }
 
 impl NodeView {
+    /// The `application_name` of each member in the last snapshot.
+    #[must_use]
+    pub fn member_names(&self) -> Vec<String> {
+        let members = self
+            .snapshot
+            .iter()
+            .flat_map(|it| it.cluster.members.keys());
+        members
+            .map(|it| it.application_name().into_owned())
+            .collect()
+    }
+
     /// Returns the view before the first turn, in which nothing is known and PostgreSQL is stopped.
     #[must_use]
     pub fn starting(name: MemberName, scope: impl Into<String>, now: Moment) -> Self {
@@ -318,6 +332,7 @@ impl NodeView {
             scheduled_restart: None,
             watchdog_failed: false,
             cannot_serve: None,
+            lacking_slots: None,
             fails_clients: false,
             commits_wait: false,
             last_failure: None,

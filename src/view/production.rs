@@ -10,8 +10,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::config::defaults::Release;
-use crate::config::{Config, DcsSection, production};
+use crate::config::{Config, DcsSection};
 pub use crate::postgres::exposure as access;
 pub use crate::postgres::production::Server;
 use crate::support::build;
@@ -54,14 +53,6 @@ pub struct Facts {
     pub ports: clients::Ports,
     /// The round trip to each other member, in milliseconds.
     pub round_trips: BTreeMap<String, u64>,
-    /// The release whose defaults this member gives a new cluster.
-    pub latest_defaults: Option<String>,
-    /// The production mode's defaults that the dynamic configuration lacks, by their keys.
-    pub missed_defaults: BTreeMap<String, serde_json::Value>,
-    /// The sample configuration's access rules apply, which a new cluster ignores.
-    pub has_sample_rules: bool,
-    /// This cluster of the production mode is too old to apply changed variables.
-    pub ignores_changed_variables: bool,
     /// PostgreSQL has yet to get the configuration that this member has read, so a pending restart may not show yet.
     pub is_applying: bool,
     /// Sentences about variables that the cluster does not follow, and about clients that were refused.
@@ -75,34 +66,6 @@ pub struct Facts {
 }
 
 impl Facts {
-    /// What a new cluster would do differently.
-    pub fn newer_defaults(&self) -> impl Iterator<Item = String> {
-        let others = [
-            (
-                self.server.as_ref().is_ok_and(|it| it.has_older_pooler),
-                "the pooler resets server connections between clients, and requires TLS if pg_hba.conf does",
-            ),
-            (
-                self.ignores_changed_variables,
-                "a cluster-wide variable that has changed is applied when its member starts",
-            ),
-            (
-                self.has_sample_rules,
-                "the sample configuration's pg_hba is ignored, so clients need TLS",
-            ),
-        ];
-        let settings = self
-            .missed_defaults
-            .iter()
-            .map(|(key, value)| format!("{key} = {value}"));
-        settings.chain(
-            others
-                .into_iter()
-                .filter(|it| it.0)
-                .map(|it| it.1.to_owned()),
-        )
-    }
-
     /// Adds what the local configuration says to what the member has measured.
     #[must_use]
     pub fn of(
@@ -139,18 +102,10 @@ impl Facts {
             shared_memory,
             ports: clients::Ports::of(config),
             round_trips: BTreeMap::new(),
-            latest_defaults: Some(Release::LATEST.to_string()),
-            missed_defaults: BTreeMap::new(),
             advice: Vec::new(),
             failed_login: None,
             full_disk: None,
-            ignores_changed_variables: false,
             is_applying: false,
-            has_sample_rules: config
-                .production
-                .as_ref()
-                .is_some_and(|it| it.has_sample_file)
-                && production::has_sample_rules(&config.local.0),
             server,
         }
     }

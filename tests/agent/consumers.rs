@@ -100,8 +100,7 @@ fn standbys_restart_for_a_new_slot_one_at_a_time() {
 #[test]
 fn a_consumer_gets_no_commit_that_the_standby_lacks() {
     let programs = crate::versions::fetch("17");
-    let settings = "{ttl: 90, loop_wait: 1, retry_timeout: 30, synchronous_mode: quorum, keep_user_slots: true, \
-        consumers_wait_for_standbys: true, postgresql: {parameters: {wal_level: logical}}}";
+    let settings = "{ttl: 90, loop_wait: 1, retry_timeout: 30, synchronous_mode: quorum, postgresql: {parameters: {wal_level: logical}}}";
     let variables = [
         ("PATRONI_BOOTSTRAP_DCS", settings),
         ("PATRONI_POSTGRESQL_BIN_DIR", programs.trim()),
@@ -155,6 +154,80 @@ fn a_consumer_gets_no_commit_that_the_standby_lacks() {
     wait_until("the commit arrives", TIMEOUT, || has("second"));
     consumer.kill().unwrap();
     consumer.wait().unwrap();
+}
+
+#[test]
+fn a_users_slot_outlasts_its_consumers_absence_unless_the_cluster_has_a_rule_for_slots() {
+    for (rule, is_kept) in [
+        ("", true),
+        ("keep_user_slots: false,", false),
+        ("ignore_slots: [{name: other}],", false),
+    ] {
+        let settings =
+            format!("{{loop_wait: 1, {rule} postgresql: {{parameters: {{wal_level: logical}}}}}}");
+        let cluster = Cluster::start_with(1, &[("PATRONI_BOOTSTRAP_DCS", &settings)]);
+        let node = &cluster.nodes[0];
+        // A physical slot decides nothing.
+        node.query("SELECT pg_create_physical_replication_slot('stray')");
+        wait_until("it is dropped", TIMEOUT, || {
+            slot(node, "stray", "1").is_empty()
+        });
+        node.query("SELECT pg_create_logical_replication_slot('events', 'test_decoding')");
+        let is_decided = || {
+            ctl(node, &["show-config"])
+                .unwrap()
+                .contains("keep_user_slots: true")
+        };
+        wait_until("it is kept or dropped", TIMEOUT, || {
+            is_decided() || slot(node, "events", "1").is_empty()
+        });
+        assert_eq!(
+            (is_decided(), slot(node, "events", "1") == "1"),
+            (is_kept, is_kept),
+            "{rule}"
+        );
+    }
+}
+
+#[test]
+fn the_standby_with_the_copy_of_a_slot_becomes_the_leader() {
+    for is_planned in [true, false] {
+        let settings = "{loop_wait: 1, synchronous_mode: quorum, postgresql: {parameters: {wal_level: logical}}}";
+        let mut cluster = Cluster::start_with(3, &[("PATRONI_BOOTSTRAP_DCS", settings)]);
+        let leader = cluster.await_primary();
+        let [first, last] = cluster.others(leader)[..] else {
+            unreachable!()
+        };
+        // Among equals the first name leads. That member cannot put a copy in place while this file is in the way.
+        std::fs::write(cluster.nodes[first].dir.join("data/pg_replslot/events"), "").unwrap();
+        cluster.nodes[leader]
+            .query("SELECT pg_create_logical_replication_slot('events', 'test_decoding')");
+        let end = "SELECT pg_last_wal_replay_lsn()";
+        wait_until(
+            "both confirm commits, and one has the copy",
+            TIMEOUT,
+            || {
+                let [a, b] = [first, last].map(|at| &cluster.nodes[at]);
+                let is_on_duty = |it: &Node, lacking: u8| {
+                    let about = it.about();
+                    it.streams()
+                        && about["quorum_standby"] == true
+                        && about["lacking_slots"] == lacking
+                };
+                is_on_duty(a, 1) && is_on_duty(b, 0) && a.sql(end) == b.sql(end)
+            },
+        );
+        match is_planned {
+            true => assert!(cluster.nodes[leader].stop().success()),
+            false => cluster.nodes[leader].kill(),
+        }
+        assert_eq!(
+            cluster.await_other(leader, TIMEOUT),
+            last,
+            "planned: {is_planned}"
+        );
+        assert_eq!(slot(&cluster.nodes[last], "events", "1"), "1");
+    }
 }
 
 /// Logical slots and the production mode both turn `hot_standby_feedback` on.

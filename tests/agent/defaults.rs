@@ -1,24 +1,18 @@
-//! A cluster keeps the defaults that it was created with, until an operator adopts newer ones.
+//! A cluster of the production mode has the mode's defaults, whatever its age.
 
 use std::fs;
 use std::process::Command;
 
 use howdah::config::cluster_secret::ClusterSecret;
-use howdah::config::defaults;
 
-use crate::best_copy::{ALL, app, await_leader, await_rows, prepare};
+use crate::best_copy::{ALL, app, await_leader, await_rows, prepare, start};
 use crate::cluster::{Cluster, Node, PROGRAMS, TIMEOUT, wait_until};
 use crate::restore::ctl;
 
 const SAMPLE_RULES: &str = "{postgresql: {pg_hba: [host all all all scram-sha-256, host replication replicator all scram-sha-256]}}";
 
-/// Whether the data of every member is marked with the latest defaults.
-pub(crate) fn is_marked(cluster: &Cluster) -> bool {
-    let mut marks = cluster
-        .nodes
-        .iter()
-        .map(|it| defaults::Release::of_data(&it.data()));
-    marks.all(|it| it == Some(defaults::Release::LATEST))
+fn configuration(node: &Node) -> String {
+    ctl(node, &["show-config"]).unwrap()
 }
 
 fn admits_without_tls(node: &Node) -> bool {
@@ -47,52 +41,61 @@ fn restart_each(cluster: &mut Cluster, meanwhile: fn(&Node)) {
 }
 
 #[test]
-fn an_older_cluster_keeps_its_rules_until_it_adopts_the_new_ones() {
+fn the_rules_of_the_sample_are_ignored_also_where_they_were_in_force() {
     let mut cluster = prepare(&ClusterSecret::generate());
     for node in &mut cluster.nodes {
         node.environment
             .insert("PATRONI_CONFIGURATION".to_owned(), SAMPLE_RULES.to_owned());
         node.start();
     }
-    app(
-        &cluster.nodes[await_leader(&cluster, &ALL)],
-        "CREATE TABLE t ()",
-    )
-    .unwrap();
+    let leader = &cluster.nodes[await_leader(&cluster, &ALL)];
+    app(leader, "CREATE TABLE t ()").unwrap();
     await_rows(&cluster, &ALL, "0");
-    let older = ["edit-config", "--force", "-p", "log_line_prefix=null"];
-    ctl(&cluster.nodes[0], &older).unwrap();
-    for node in &cluster.nodes {
-        let file = node.data().join("postgresql.base.conf");
-        fs::write(
-            &file,
-            fs::read_to_string(&file).unwrap() + "log_line_prefix = 'mine'\n",
-        )
-        .unwrap();
-    }
     restart_each(&mut cluster, |node| {
-        fs::remove_file(node.data().join("howdah.defaults")).unwrap();
         let rules = node.data().join("pg_hba.conf");
         let sample = fs::read_to_string(&rules).unwrap() + "host all all all scram-sha-256\n";
         fs::write(rules, sample).unwrap();
     });
-
-    let standby = cluster.others(await_leader(&cluster, &ALL))[0];
-    let replaced = &mut cluster.nodes[standby];
-    assert!(replaced.stop().success());
-    fs::remove_dir_all(replaced.data()).unwrap();
-    replaced.start();
-    await_rows(&cluster, &ALL, "0");
-    assert!(cluster.nodes.iter().all(admits_without_tls));
-    assert!(!is_marked(&cluster));
-
-    let said = ctl(&cluster.nodes[0], &["adopt-defaults", "--force"]).unwrap();
-    assert!(said.contains("clients need TLS"), "{said}");
-    wait_until("the members have the mark", TIMEOUT, || is_marked(&cluster));
-    restart_each(&mut cluster, |_| {});
     assert!(!cluster.nodes.iter().any(admits_without_tls));
-    assert_eq!(
-        app(&cluster.nodes[0], "SHOW log_line_prefix").unwrap(),
-        "mine"
-    );
+}
+
+#[test]
+fn the_leader_writes_what_the_cluster_lacks_and_leaves_the_users_choices() {
+    let (cluster, [leader, ..]) = start();
+    let node = &cluster.nodes[leader];
+    let file = node.data().join("postgresql.base.conf");
+    let own = fs::read_to_string(&file).unwrap() + "log_line_prefix = 'mine'\n";
+    fs::write(&file, own).unwrap();
+
+    ctl(node, &["pause", "--wait"]).unwrap();
+    let older = [
+        "edit-config",
+        "--force",
+        "-sfailsafe_mode=false",
+        "-ssynchronous_majority=null",
+        "-phot_standby_feedback=null",
+        "-plog_line_prefix=null",
+        "-pmax_slot_wal_keep_size=null",
+    ];
+    ctl(node, &older).unwrap();
+    wait_until("the leader has read the change", TIMEOUT, || {
+        app(node, "SHOW log_line_prefix").as_deref() == Ok("mine")
+    });
+    assert!(!configuration(node).contains("synchronous_majority"));
+
+    ctl(node, &["resume", "--wait"]).unwrap();
+    node.await_log("added defaults to the dynamic configuration");
+    let now = configuration(node);
+    for line in [
+        "synchronous_majority: true",
+        "failsafe_mode: false",
+        "hot_standby_feedback: 'on'",
+    ] {
+        assert!(now.contains(line), "{now}");
+    }
+    assert!(!now.contains("log_line_prefix") && !now.contains("max_slot_wal_keep_size"));
+    let said = ctl(node, &["check"]).unwrap_or_else(|said| said);
+    for name in ["log_line_prefix", "max_slot_wal_keep_size"] {
+        assert!(said.contains(&format!("edit-config -p {name}=")), "{said}");
+    }
 }

@@ -101,7 +101,6 @@ fn a_survivor_that_meets_its_serving_cluster_stops_and_can_still_be_chosen() {
         cluster.nodes[at].start();
     }
     await_rows(&cluster, &ALL, "1");
-    assert!(crate::defaults::is_marked(&cluster));
     assert!(
         cluster.nodes[first]
             .dir

@@ -27,13 +27,10 @@ fn commits_that_wait_for_no_standby_are_named_with_the_statement_that_mends_them
         "CREATE ROLE loader; ALTER ROLE loader SET synchronous_commit = off; ALTER DATABASE \"Shop\" SET synchronous_commit = 'LOCAL'; \
          ALTER ROLE loader IN DATABASE postgres SET synchronous_commit = false; ALTER ROLE postgres SET synchronous_commit = remote_apply",
     );
-    let subscribe = "CREATE SUBSCRIPTION feed CONNECTION 'host=/nonexistent' PUBLICATION p WITH (connect = false); ALTER SUBSCRIPTION feed ENABLE";
-    node.sql_in("Shop", subscribe).unwrap();
     assert!(!check(node).contains("ALTER"), "nothing is promised yet");
 
     cluster.configure(r#"{"synchronous_mode": "quorum"}"#);
     let remedies = [
-        "ALTER SUBSCRIPTION feed SET (synchronous_commit = on)",
         "ALTER ROLE loader RESET synchronous_commit",
         "ALTER DATABASE \"Shop\" RESET synchronous_commit",
         "ALTER ROLE loader IN DATABASE postgres RESET synchronous_commit",
@@ -41,12 +38,50 @@ fn commits_that_wait_for_no_standby_are_named_with_the_statement_that_mends_them
     remedies.iter().for_each(|it| await_warning(node, it));
     let said = check(node);
     assert_eq!(said.matches("`ALTER").count(), remedies.len(), "{said}");
-    assert!(said.contains("subscription feed in the database \"Shop\""));
     for remedy in remedies {
         assert!(said.contains(remedy), "{said}");
         node.sql_in("Shop", remedy).unwrap();
     }
     assert!(!check(node).contains("ALTER"));
+}
+
+#[test]
+fn a_subscription_waits_for_the_standbys_unless_it_declines() {
+    let cluster = Cluster::start(1);
+    let node = &cluster.nodes[0];
+    node.query("CREATE DATABASE shop");
+    for (name, commit) in [
+        ("feed", "off"),
+        ("fast", "local"),
+        ("howdah_move", "off"),
+        ("citus_shard_move_subscription_1", "off"),
+    ] {
+        let subscribe = format!(
+            "CREATE SUBSCRIPTION {name} CONNECTION 'host=/nonexistent' PUBLICATION p WITH (connect = false, synchronous_commit = {commit}); \
+             ALTER SUBSCRIPTION {name} ENABLE"
+        );
+        node.sql_in("shop", &subscribe).unwrap();
+    }
+    let waiting = || {
+        node.query(
+            "SELECT string_agg(subname, ' ') FROM pg_subscription WHERE subsynccommit = 'on'",
+        )
+    };
+    assert!(!check(node).contains("ALTER"), "nothing is promised yet");
+    cluster.configure(r#"{"synchronous_mode": "quorum", "pause": true}"#);
+    let remedy = |name: &str| format!("ALTER SUBSCRIPTION {name} SET (synchronous_commit = on)");
+    await_warning(node, &remedy("feed"));
+    assert_eq!(waiting(), "");
+
+    cluster.configure(r#"{"pause": false}"#);
+    node.await_log("the subscription feed in shop now has synchronous_commit = on");
+    assert_eq!(waiting(), "feed");
+    let said = check(node);
+    let lines: Vec<&str> = said.lines().filter(|it| it.contains("ALTER")).collect();
+    assert!(
+        matches!(lines[..], [it] if it.starts_with("advice") && it.contains(&remedy("fast"))),
+        "{said}"
+    );
 }
 
 #[test]

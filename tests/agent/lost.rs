@@ -87,7 +87,6 @@ fn the_same_members_bring_rows_and_settings_back_twice() {
             round.to_string()
         );
         assert_eq!(configuration(leader), before);
-        assert!(crate::defaults::is_marked(&cluster));
         let settings = "SELECT current_setting('work_mem'), current_setting('timezone'), current_setting('max_connections')";
         assert_eq!(
             leader.query(settings),

@@ -26,8 +26,17 @@ pub(crate) fn program() -> String {
     String::from_utf8(found.stdout).unwrap().trim().to_owned()
 }
 
-/// Prepares members with a pooler each, without starting them. Also returns the poolers' ports.
+/// Prepares members with a pooler in transaction mode each, without starting them. Also returns the poolers' ports.
 pub(crate) fn prepare(count: usize) -> (Cluster, Vec<u16>) {
+    let (mut cluster, ports) = prepare_with_defaults(count);
+    for node in &mut cluster.nodes {
+        let mode = "{pool_mode: transaction}".to_owned();
+        (node.environment).insert("PATRONI_POOLER_PARAMETERS".to_owned(), mode);
+    }
+    (cluster, ports)
+}
+
+pub(crate) fn prepare_with_defaults(count: usize) -> (Cluster, Vec<u16>) {
     let mut cluster = Cluster::prepare(count);
     let path = format!("{}:/usr/bin:/bin", program());
     let mut ports = Vec::new();

@@ -59,7 +59,7 @@ fn left_behind(port: u16) -> String {
 }
 
 #[test]
-fn nothing_of_one_client_reaches_the_next_unless_the_cluster_is_older() {
+fn nothing_of_one_client_reaches_the_next_unless_the_user_declines() {
     let (mut cluster, port) = start_one(&[("POOLER_SIZE", "1")]);
     await_pooler(port);
     assert_eq!(left_behind(port), "");
@@ -88,27 +88,21 @@ fn nothing_of_one_client_reaches_the_next_unless_the_cluster_is_older() {
     });
     assert!(!cluster.nodes[0].log().contains(LEAK_WARNING));
 
-    // The mark counts, whatever a user does to the comment.
-    let comment = "SELECT shobj_description('howdah_pooler'::regrole, 'pg_authid')";
-    let await_reset = |node: &Node| {
-        wait_until("the role has the defaults", TIMEOUT, || {
-            node.query(comment).ends_with("reset")
-        })
-    };
-    cluster.nodes[0].query("COMMENT ON ROLE howdah_pooler IS 'mine'");
-    restart(&mut cluster);
-    await_reset(&cluster.nodes[0]);
-    let advises = |node: &Node| {
-        ctl(node, &["check"])
-            .unwrap_err()
-            .contains("adopt-defaults")
-    };
-    assert!(!advises(&cluster.nodes[0]));
-
-    // The cluster is as 1b3dd43 made it.
-    let mark = cluster.nodes[0].data().join("howdah.defaults");
-    std::fs::remove_file(&mark).unwrap();
+    // The role is as an early release made it.
     cluster.nodes[0].query("COMMENT ON ROLE howdah_pooler IS NULL");
+    restart(&mut cluster);
+    await_pooler(port);
+    assert_eq!(left_behind(port), "");
+    let comment = "SELECT shobj_description('howdah_pooler'::regrole, 'pg_authid')";
+    wait_until("the role has its comment again", TIMEOUT, || {
+        cluster.nodes[0].query(comment).ends_with("reset")
+    });
+
+    set(
+        &mut cluster.nodes[0],
+        "POOLER_PARAMETERS",
+        "{pool_mode: transaction, server_reset_query_always: 0}",
+    );
     restart(&mut cluster);
     await_pooler(port);
     assert_eq!(left_behind(port), "a pg_monitor lock jobs mine held");
@@ -117,25 +111,6 @@ fn nothing_of_one_client_reaches_the_next_unless_the_cluster_is_older() {
         let said = ctl(&cluster.nodes[0], &["check"]).unwrap_err();
         said.contains("pooler-reset") && said.contains("server_reset_query_always")
     });
-
-    set(
-        &mut cluster.nodes[0],
-        "POOLER_PARAMETERS",
-        "{server_reset_query_always: 1}",
-    );
-    restart(&mut cluster);
-    await_pooler(port);
-    assert_eq!(left_behind(port), "");
-
-    let node = &mut cluster.nodes[0];
-    assert!(advises(node) && !mark.exists());
-    ctl(node, &["adopt-defaults", "--force"]).unwrap();
-    await_reset(node);
-    assert!(!advises(node) && mark.exists());
-    node.environment.remove("PATRONI_POOLER_PARAMETERS");
-    restart(&mut cluster);
-    await_pooler(port);
-    assert_eq!(left_behind(port), "");
 }
 
 #[test]
@@ -249,7 +224,7 @@ fn a_client_that_still_reads_its_result_keeps_its_session_through_a_switchover()
 }
 
 #[test]
-fn the_pooler_requires_tls_unless_its_cluster_has_always_had_it_without() {
+fn the_pooler_requires_tls_where_the_rules_do() {
     let (mut cluster, ports) = prepare(1);
     let node = &mut cluster.nodes[0];
     let made = Command::new("openssl")
@@ -288,16 +263,11 @@ fn the_pooler_requires_tls_unless_its_cluster_has_always_had_it_without() {
     });
     assert!(!logs_in("disable"));
 
-    // The role is as f936d37 made it. The second start shows that repairing it does not change the verdict.
-    std::fs::remove_file(cluster.nodes[0].data().join("howdah.defaults")).unwrap();
+    // The role is as the first release with a pooler made it.
     cluster.nodes[0].query("COMMENT ON ROLE howdah_pooler IS NULL; REVOKE CONNECT ON DATABASE postgres FROM howdah_pooler");
-    for _ in 0..2 {
-        restart(&mut cluster);
-        wait_until("a client without TLS is served", TIMEOUT, || {
-            logs_in("disable")
-        });
-        wait_until("the role is repaired", TIMEOUT, || {
-            (cluster.nodes[0].query("SELECT datacl FROM pg_database")).contains("howdah_pooler")
-        });
-    }
+    restart(&mut cluster);
+    wait_until("a client with TLS is served", TIMEOUT, || {
+        logs_in("require")
+    });
+    assert!(!logs_in("disable"));
 }

@@ -117,7 +117,6 @@ fn a_running_cluster_goes_back_to_an_earlier_moment_with_all_its_members() {
                 && member.sql("SELECT to_regclass('later') IS NULL") == Ok("t".to_owned())
         });
     }
-    assert!(crate::defaults::is_marked(&cluster));
     // Replication and backups continue after the restore. A second restore must not remove the data that the first one kept.
     node.query("CREATE TABLE after AS SELECT 1 AS v");
     let replica = &cluster.nodes[cluster.others(leader)[0]];

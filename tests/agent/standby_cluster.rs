@@ -107,6 +107,54 @@ fn a_standby_cluster_follows_changes_its_leader_and_changes_sides() {
     change_back_by_force(&home, &away, third);
 }
 
+/// Starts a standby cluster of one member with this name.
+fn follower_of(source: &Node, name: &str, chosen: Option<&str>) -> Cluster {
+    let mut site = Cluster::prepare(1);
+    let port = source.port.to_string();
+    let variables = [
+        ("NAME", name),
+        ("STANDBY_CLUSTER_HOST", "127.0.0.1"),
+        ("STANDBY_CLUSTER_PORT", &port),
+        (
+            "STANDBY_CLUSTER_APPLICATION_NAME",
+            chosen.unwrap_or_default(),
+        ),
+    ];
+    let variables = variables.map(|(name, value)| (format!("PATRONI_{name}"), value.to_owned()));
+    site.nodes[0].environment.extend(variables);
+    site.nodes[0].start();
+    await_standby_leader(&site);
+    site
+}
+
+#[test]
+fn a_standby_leader_gives_up_the_name_of_one_of_its_sources_standbys() {
+    let (home, leader, standby) = Cluster::pair("{}");
+    let (source, name) = (&home.nodes[leader], &home.nodes[standby].name);
+    let senders = || {
+        source.query("SELECT string_agg(split_part(application_name, '/', 1), ' ' ORDER BY application_name) FROM pg_stat_replication")
+    };
+    let is_named = || {
+        let said = crate::restore::ctl(source, &["check"]).unwrap_err();
+        said.contains(&format!(
+            "several standbys connect as the member {name}, from 127.0.0.1 and 127.0.0.1"
+        ))
+    };
+    let _other = follower_of(source, "west", None);
+    let namesake = follower_of(source, name, None);
+    wait_until("only the namesake has another name", TIMEOUT, || {
+        senders() == format!("{name} standby west")
+    });
+    assert!(!is_named());
+    drop(namesake);
+
+    let _stubborn = follower_of(source, "east", Some(name));
+    wait_until("check and the log name both", TIMEOUT, || {
+        source.status_of("/metrics");
+        is_named() && source.log().contains("several standbys connect as")
+    });
+}
+
 /// Switches over within the standby cluster, and returns the new leader.
 /// No server is stopped, and the new leader takes over the slot at the other site.
 fn change_the_leader(away: &Cluster, old: usize, home: &Node) -> usize {

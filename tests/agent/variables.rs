@@ -2,8 +2,6 @@
 
 use std::fs;
 
-use howdah::config::defaults;
-
 use crate::best_copy::{ALL, app, await_leader, await_rows, start};
 use crate::cluster::{Cluster, Node, TIMEOUT, wait_until};
 use crate::restore::ctl;
@@ -115,9 +113,14 @@ fn only_a_change_since_the_members_own_last_start_is_applied() {
 }
 
 #[test]
-fn an_older_cluster_names_a_changed_password_and_a_newer_one_applies_it() {
+fn a_changed_password_is_applied_and_a_member_without_a_record_only_names_it() {
     let (mut cluster, [leader, one, other]) = start();
-    fs::remove_file(cluster.nodes[one].data().join(defaults::FILE)).unwrap();
+    fs::remove_file(
+        cluster.nodes[one]
+            .data()
+            .join("pg_replslot/howdah.variables"),
+    )
+    .unwrap();
     change(
         &mut cluster,
         one,

@@ -171,6 +171,8 @@ fn a_single_node_of_d313282_opens_with_its_backups() {
         "PATRONI_POOLER_LISTEN=0.0.0.0:6432",
         "-e",
         "PATRONI_POSTGRESQL_PARAMETERS_WAL_LEVEL=logical",
+        "-e",
+        "PATRONI_POOLER_PARAMETERS={pool_mode: transaction}",
     ];
     let start = ("bee08ccc6002", &options[..], &[][..]);
     opens_with_its_backups("d313282", "7725280703148101696", (1001, 2), start, |node| {
@@ -224,10 +226,6 @@ fn a_single_node_of_8a725f0b_opens_and_knows_the_foreign_timeline() {
                     .to_string()
                     .contains("note-2000,")
             );
-            let mark = node
-                .container
-                .shell("cat /var/lib/postgresql/data/howdah.defaults");
-            assert_eq!(mark.unwrap().trim(), "0.2.0");
             assert_kept(&node.container, "20270103-004857F");
             let list = node
                 .container

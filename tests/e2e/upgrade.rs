@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use howdah::clock;
-use howdah::config::defaults::Release;
 use serde_json::Value;
 use testkit::judge::{assert_kept, assert_one_steady_writer, longest_gap};
 use testkit::recorder::Recorder;
@@ -134,8 +133,6 @@ fn clients_miss_a_moment_and_no_data() {
         wait_until("nothing is left over", TIMEOUT, || {
             leftovers(node).is_empty()
         });
-        let mark = sql(node, "select pg_read_file('howdah.defaults')");
-        assert_eq!(Release::parse(&mark), Some(Release::LATEST));
         assert_eq!(
             node.container.logs().contains("upgraded in place"),
             node.name() != leader.name()

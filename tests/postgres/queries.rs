@@ -771,7 +771,9 @@ async fn the_files_show_a_logical_slot_and_the_catalogs_a_closed_database() {
 
     cluster.psql("CREATE DATABASE closed ALLOW_CONNECTIONS false");
     let session = Target::local(&cluster.settings).connect().await.unwrap();
-    let hazards = howdah::postgres::hazards::query(&session).await.unwrap();
+    let hazards = howdah::postgres::hazards::query(&session, &[])
+        .await
+        .unwrap();
     assert_eq!(
         (hazards.closed_databases, hazards.aged_databases),
         (vec!["closed".to_owned()], vec![])

@@ -83,6 +83,7 @@ pub(crate) fn server(pg: &Pg) -> Local {
         replay_paused: pg.replay_paused,
         standby_names: None,
         missing_slots: Vec::new(),
+        lacking_slots: None,
         missing_wal: None,
         is_astray: false,
         is_left_behind: pg.is_left_behind,
@@ -125,6 +126,10 @@ pub(crate) fn settings(dynamic: Dynamic, allowed: Allowed) -> Settings {
     Settings {
         tunables,
         synchronous: dynamic.synchronous,
+        standby_hosts: match allowed.production {
+            true => vec!["db2".to_owned(), "db3".to_owned()],
+            false => Vec::new(),
+        },
         standby_cluster: dynamic.standby_cluster.then(remote),
         may_rewind: allowed.rewind,
         may_remove_diverged: allowed.replace,

@@ -192,6 +192,7 @@ impl Picture {
                 replay_paused: false,
                 standby_names: None,
                 missing_slots: Vec::new(),
+                lacking_slots: None,
                 missing_wal: None,
                 is_astray: false,
                 is_left_behind: false,
@@ -613,6 +614,7 @@ impl Picture {
     /// - `newer` (on timeline 3), `newest` (on timeline 2) or `old-newer` (on timeline 3, with data from before an upgrade)
     /// - `hears` (the leader), `suspects` (the leader), `away` (cut off from the leader) or `receives` (streams WAL from any sender)
     /// - `heir` (has the WAL of `b`)
+    /// - `slots` (has a copy of the logical slot) or `slotless` (has none), also after `away-`
     ///
     /// A suffix as in `standby+300` gives the megabytes that the peer has yet to replay.
     fn peers(&mut self, rest: &[&str]) -> Change {
@@ -642,6 +644,11 @@ impl Picture {
                         unreplayed: match kind.split_once('+') {
                             Some((_, megabytes)) => number(megabytes)? << 20,
                             None => 0,
+                        },
+                        lacking_slots: match kind {
+                            "slots" | "away-slots" => Some(0),
+                            "slotless" | "away-slotless" => Some(1),
+                            _ => None,
                         },
                         cannot_serve: kind.starts_with("ailing"),
                         replaying: kind == "replaying",
@@ -752,6 +759,9 @@ impl Picture {
             ["start-timeout", time] => settings.primary_start_timeout = secs(time)?,
             ["stop-timeout", time] => settings.primary_stop_timeout = secs(time)?,
             ["answer-timeout", time] => settings.primary_answer_timeout = secs(time)?,
+            ["others", hosts] => {
+                settings.standby_hosts = hosts.split(',').map(str::to_owned).collect()
+            }
             ["own-store"] => settings.has_own_store = true,
             ["restore-if-lost"] => settings.restores_if_lost = true,
             ["no-disk-timeout"] => settings.disk_timeout = None,

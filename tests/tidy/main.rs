@@ -273,8 +273,12 @@ fn files_are_renamed_in_two_places() {
 
 #[test]
 fn only_the_spool_touches_the_marks_of_the_archive() {
-    // An upgrade creates the empty directory.
-    let others = product_code(&["wal/spool.rs", "upgrade/standby.rs"]);
+    // An upgrade creates the empty directory. A `restore_command` marks the placeholder that it leaves, as PostgreSQL marks what it restores.
+    let others = product_code(&[
+        "wal/spool.rs",
+        "upgrade/standby.rs",
+        "files/newer_history.rs",
+    ]);
     let banned = ["archive_status", "howdah-unarchived", "howdah-refused"];
     let found = offences(&others, &banned);
     assert!(found.is_empty(), "{}", found.join("\n"));

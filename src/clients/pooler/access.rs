@@ -8,7 +8,6 @@ use crate::config::hba::{self, HostRule};
 use crate::config::production::CERTIFICATE_MAP;
 use crate::config::{Config, Pooler};
 use crate::hba::{Files, Hosts, hosts};
-use crate::postgres::pooler::Defaults;
 
 use super::server_key::LockedKey;
 
@@ -81,7 +80,7 @@ impl Access {
     }
 
     /// Adds the settings that the rules call for, unless the user has given them. Returns warnings about the rules that still do not hold.
-    pub(super) fn apply(&self, pooler: &mut Pooler, defaults: Defaults) -> Vec<String> {
+    pub(super) fn apply(&self, pooler: &mut Pooler) -> Vec<String> {
         let is_local = pooler
             .listen
             .as_ref()
@@ -98,9 +97,7 @@ impl Access {
             .take_while(|rule| !(rule.rejects && is_universal(rule)))
             .any(|rule| !rule.rejects);
         let parameters = &mut pooler.parameters;
-        // A mode that the user has chosen gets the server's certificate in any cluster.
-        let follows_rules = defaults >= Defaults::Tls || parameters.contains_key(MODE);
-        if follows_rules && !admits_plain && rules.iter().any(|rule| rule.tls && !rule.rejects) {
+        if !admits_plain && rules.iter().any(|rule| rule.tls && !rule.rejects) {
             parameters
                 .entry(MODE.to_owned())
                 .or_insert_with(|| "require".to_owned());
@@ -224,7 +221,7 @@ mod tests {
                 .map(|mode| (MODE.to_owned(), (*mode).to_owned()))
                 .collect(),
         };
-        let warnings = access.apply(&mut pooler, Defaults::Tls);
+        let warnings = access.apply(&mut pooler);
         let subject = |warning: &String| {
             Some(
                 warning

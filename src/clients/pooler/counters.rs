@@ -29,6 +29,8 @@ pub struct PoolerCounters {
     pub lacks_program: bool,
     /// What a client leaves on a server connection reaches the next client.
     pub leaks_sessions: bool,
+    /// In session mode, a client waits until another one disconnects.
+    pub blocks_clients: bool,
     /// Startup parameters for which clients have been refused.
     pub refused_parameters: BTreeSet<String>,
 }
@@ -113,6 +115,7 @@ impl SharedCounters {
             clients_limit: before.clients_limit,
             lacks_program: before.lacks_program,
             leaks_sessions: before.leaks_sessions,
+            blocks_clients: before.blocks_clients && reported.is_some(),
             refused_parameters: before.refused_parameters,
             ..reported.unwrap_or_default()
         });

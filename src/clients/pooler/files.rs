@@ -1,11 +1,11 @@
 //! The files that PgBouncer is started with.
 
 use std::fs;
-use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail};
 
+use super::servers::Listeners;
 use super::settings::{self, Settings};
 use crate::support::durable;
 
@@ -57,7 +57,7 @@ impl RuntimeDir {
         self.0.join("pgbouncer.ini")
     }
 
-    pub(super) fn write(&self, settings: &Settings, server: SocketAddr) -> anyhow::Result<()> {
+    pub(super) fn write(&self, settings: &Settings, server: Listeners) -> anyhow::Result<()> {
         let users = self.0.join(settings::AUTH_FILE);
         place(&users, &settings.users())?;
         if let Some(key) = settings.key() {

@@ -1,7 +1,6 @@
 //! One run of PgBouncer: the one that serves clients, or one that only tries settings.
 
 use std::cell::RefCell;
-use std::net::SocketAddr;
 use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
@@ -19,6 +18,7 @@ use super::console::Console;
 use super::counters::SharedCounters;
 use super::files::RuntimeDir;
 use super::program::{self, Program};
+use super::servers::Listeners;
 use super::settings::Settings;
 
 /// How long PgBouncer may take to start, and how often it is checked meanwhile.
@@ -40,16 +40,16 @@ pub(super) struct Instance {
     port: u16,
     /// The commands that restore the configured limits on server connections.
     limits: RefCell<[String; 2]>,
-    server: SocketAddr,
+    server: Listeners,
     home: RuntimeDir,
 }
 
 impl Instance {
-    /// Starts the PgBouncer that serves clients, and waits until it listens. `server` is the router's listener for it.
+    /// Starts the PgBouncer that serves clients, and waits until it listens.
     pub(super) async fn start(
         program: &Program,
         settings: &Settings,
-        server: SocketAddr,
+        server: Listeners,
         counters: SharedCounters,
     ) -> anyhow::Result<Instance> {
         let home = RuntimeDir::prepare(settings)?;
@@ -67,7 +67,7 @@ impl Instance {
     pub(super) async fn try_out(
         program: &Program,
         settings: &Settings,
-        server: SocketAddr,
+        server: Listeners,
     ) -> anyhow::Result<Instance> {
         let (settings, home) = (settings.unreachable(), RuntimeDir::for_trial()?);
         Instance::launch(program, &settings, server, home, |_| {}).await
@@ -76,7 +76,7 @@ impl Instance {
     async fn launch(
         program: &Program,
         settings: &Settings,
-        server: SocketAddr,
+        server: Listeners,
         home: RuntimeDir,
         show: impl Fn(&str) + Send + 'static,
     ) -> anyhow::Result<Instance> {

@@ -19,9 +19,9 @@ use crate::config::superusers::is_password;
 use crate::postgres::pooler::{self, PrimaryFacts, ROLE};
 use crate::support::causes;
 
-use super::Primary;
 use super::files::place;
 use super::instance::Instance;
+use super::{Primary, Surroundings};
 
 /// The first and the longest delay before the session is reopened.
 const RECONNECT_BACKOFF: Backoff =
@@ -66,27 +66,44 @@ pub(super) async fn query_primary(
     answer.context("the primary does not answer")?
 }
 
-/// Counts the primary's connections, of all roles.
-pub(super) async fn count_connections(
-    instance: &Instance,
-    password: &Secret,
-) -> anyhow::Result<u32> {
-    let asking = async {
-        let (client, connection) = login(instance, password).connect(NoTls).await?;
-        tokio::select! {
-            count = pooler::count_connections(&client) => count,
-            _ = connection => anyhow::bail!("the pooler has closed the connection"),
+/// Counts the primary's connections, of all roles. It keeps its session, because in session mode there is a count for nearly every new connection.
+pub(super) struct Census {
+    login: tokio_postgres::Config,
+    client: Option<Client>,
+}
+
+impl Census {
+    pub(super) fn new(instance: &Instance, password: &Secret) -> Census {
+        Census {
+            login: login(instance, password),
+            client: None,
         }
-    };
-    let answer = tokio::time::timeout(LOGIN_TIMEOUT, asking).await;
-    answer.context("the primary does not answer")?
+    }
+
+    pub(super) async fn take(&mut self) -> anyhow::Result<u32> {
+        let asking = async {
+            let client = match self.client.take().filter(|it| !it.is_closed()) {
+                Some(client) => client,
+                None => {
+                    let (client, connection) = self.login.connect(NoTls).await?;
+                    tokio::spawn(connection);
+                    client
+                }
+            };
+            let count = pooler::count_connections(&client).await?;
+            self.client = Some(client);
+            Ok(count)
+        };
+        let answer = tokio::time::timeout(LOGIN_TIMEOUT, asking).await;
+        answer.context("the primary does not answer")?
+    }
 }
 
 /// Keeps the session open. Returns only when the role may have got the configured password in place of the one in use.
 pub(super) async fn keep(
     instance: &Instance,
     passwords: Passwords,
-    mut primary: watch::Receiver<Primary>,
+    mut surroundings: Surroundings,
     facts: &Cell<PrimaryFacts>,
 ) {
     let mut wait = RECONNECT_BACKOFF;
@@ -96,7 +113,7 @@ pub(super) async fn keep(
             let told = connection.parameter("server_version").map(str::to_owned);
             tokio::select! {
                 ended = connection => Ok(ended.map(|()| Finding::Closed)?),
-                found = watch_server(instance, &client, told, &passwords, &mut primary, &mut wait, facts) => found,
+                found = watch_server(instance, &client, told, &passwords, &mut surroundings, &mut wait, facts) => found,
             }
         };
         let found = attending.await;
@@ -135,16 +152,20 @@ async fn watch_server(
     client: &Client,
     told_version: Option<String>,
     passwords: &Passwords,
-    primary: &mut watch::Receiver<Primary>,
+    surroundings: &mut Surroundings,
     backoff: &mut Backoff,
     facts: &Cell<PrimaryFacts>,
 ) -> anyhow::Result<Finding> {
+    let primary = &mut surroundings.primary;
     let is_rotating = passwords.in_use != passwords.configured;
     let look = "SELECT pg_catalog.current_setting('server_version'), rolpassword FROM pg_catalog.pg_authid WHERE rolname = current_user";
     loop {
         let exists = |it: &Primary| matches!(it, Primary::Serves | Primary::Drains);
         if *primary.wait_for(exists).await? == Primary::Drains {
-            outlast_clients(instance, client, primary).await?;
+            // In session mode the clients give nothing back, and their sessions end like those of the router's other clients.
+            if !surroundings.servers.is_session_mode() {
+                outlast_clients(instance, client, primary).await?;
+            }
             primary.wait_for(|it| *it != Primary::Drains).await?;
             continue;
         }

@@ -1,21 +1,20 @@
 //! PgBouncer's configuration file, and the file with the password of the role that looks up users.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use crate::config::value::parse_bool;
 use crate::config::{HostPort, Pooler, Secret};
-use crate::postgres::pooler::{AUTH_QUERY, Defaults, ROLE};
+use crate::postgres::pooler::{AUTH_QUERY, ROLE};
 use crate::support::silent_peers::Keepalive;
 
 use super::access::KEY;
-use super::share::{LOOKUP_POOL_SIZE, Share};
+use super::servers::Listeners;
+use super::share::{LOOKUP_POOL_SIZE, Usage};
 
 /// Defaults that the user's parameters override.
-const DEFAULT_PARAMETERS: [(&str, &str); 7] = [
-    ("pool_mode", "transaction"),
+const DEFAULT_PARAMETERS: [(&str, &str); 6] = [
     // Without this, the statements that drivers prepare fail in transaction mode.
     ("max_prepared_statements", "200"),
     // pgjdbc sends this parameter, and the server's own value works for it.
@@ -41,27 +40,14 @@ const RESET_QUERY: &str = "SET exit_on_error = on; SET SESSION AUTHORIZATION DEF
     SELECT pg_catalog.pg_advisory_unlock_all(), \
     (SELECT pg_catalog.pg_terminate_backend(pg_catalog.pg_backend_pid()) FROM pg_catalog.pg_prepared_statement() WHERE from_sql LIMIT 1); RESET ALL";
 
-/// What the settings depend on, besides the configuration.
-#[derive(Debug, Clone)]
+/// What the settings depend on, besides the configuration. The default is for a PgBouncer that no application uses.
+#[derive(Debug, Clone, Default)]
 pub(super) struct Circumstances {
-    pub(super) defaults: Defaults,
     /// Both the server and PgBouncer can keep a client's `search_path`.
     pub(super) tracks_search_path: bool,
     /// Users are looked up in the database that the cluster has for this, and not in the agent's.
     pub(super) uses_lookup_database: bool,
-    pub(super) share: Share,
-}
-
-impl Circumstances {
-    /// For a PgBouncer that no application uses.
-    pub(super) fn of_trial(defaults: Defaults) -> Circumstances {
-        Circumstances {
-            defaults,
-            tracks_search_path: false,
-            uses_lookup_database: false,
-            share: Share::default(),
-        }
-    }
+    pub(super) usage: Usage,
 }
 
 /// How much PgBouncer's `server_connect_timeout` exceeds the time for which the router lets a connection wait.
@@ -104,7 +90,7 @@ pub(super) struct Settings {
     password: Secret,
     /// The decrypted key, which takes the place of the configured file.
     key: Option<Secret>,
-    keeps_to_share: bool,
+    shares_sessions: bool,
     /// The hosts of all members' poolers, by their `peer_id`.
     peers: BTreeMap<u32, String>,
     /// When each file that a setting names was last changed. Certificates are renewed in place.
@@ -139,16 +125,10 @@ impl Settings {
                 .zip(Keepalive::OF_CLIENTS.values()),
         );
         all.extend(pooler.parameters.clone());
-        let shares_sessions = all["pool_mode"] != "session";
-        let is_new = circumstances.defaults >= Defaults::Reset;
-        // In session mode, a client that is left without a connection waits until another disconnects. An older cluster may rely on having none wait.
-        let keeps_to_share = shares_sessions || is_new;
-        let size = match keeps_to_share {
-            true => circumstances.share.pool_size(pooler.size),
-            false => Some(pooler.size),
-        };
+        let shares_sessions = !pooler.is_session_mode();
+        let size = circumstances.usage.share(pooler).pool_size();
         for (applies, name, value) in [
-            (shares_sessions && is_new, RESET_ALWAYS, "1"),
+            (shares_sessions, RESET_ALWAYS, "1"),
             (shares_sessions, "server_reset_query", RESET_QUERY),
             (
                 circumstances.tracks_search_path,
@@ -158,6 +138,8 @@ impl Settings {
             // More pools than connections have to take turns, also those that are never idle.
             (size.is_none(), "server_lifetime", "5"),
             (size.is_none(), "server_idle_timeout", "1"),
+            // A connection that its client has left may be wanted by another pool, or by another member's pooler.
+            (!shares_sessions, "server_idle_timeout", "5"),
         ] {
             if applies {
                 all.entry(name.to_owned())
@@ -191,7 +173,7 @@ impl Settings {
             password,
             key: None,
             peers: BTreeMap::new(),
-            keeps_to_share,
+            shares_sessions,
         })
     }
 
@@ -207,11 +189,6 @@ impl Settings {
                 .collect();
         }
         self
-    }
-
-    /// Whether the sum of the server connections is limited.
-    pub(super) fn keeps_to_share(&self) -> bool {
-        self.keeps_to_share
     }
 
     /// Whether what one client leaves on a server connection reaches the next.
@@ -246,7 +223,7 @@ impl Settings {
 
     /// Whether sessions share connections, so that nothing of a session outlives its transaction.
     pub(super) fn shares_sessions(&self) -> bool {
-        self.all["pool_mode"] != "session"
+        self.shares_sessions
     }
 
     /// Whether PgBouncer must be restarted to change from `before` to these settings.
@@ -281,12 +258,13 @@ impl Settings {
         settings
     }
 
-    /// Renders the configuration file. `home` is the directory of PgBouncer's files and socket. `server` is the router's listener for PgBouncer.
-    pub(super) fn configuration(&self, home: &Path, server: SocketAddr) -> String {
-        let (home, host, port) = (home.display(), server.ip(), server.port());
+    /// Renders the configuration file. `home` is the directory of PgBouncer's files and socket.
+    pub(super) fn configuration(&self, home: &Path, server: Listeners) -> String {
+        let (home, host) = (home.display(), server.applications.ip());
+        let (port, lookups) = (server.applications.port(), server.lookups.port());
         let database = self.database.replace('\'', "''");
         let mut text = format!(
-            "[databases]\n{ROLE} = host={host} port={port} dbname='{database}' pool_size={LOOKUP_POOL_SIZE} min_pool_size=1\n* = host={host} port={port}\n\n[pgbouncer]\nunix_socket_dir = {home}\nauth_file = {home}/{AUTH_FILE}\n"
+            "[databases]\n{ROLE} = host={host} port={lookups} dbname='{database}' pool_mode=transaction pool_size={LOOKUP_POOL_SIZE} min_pool_size=1\n* = host={host} port={port}\n\n[pgbouncer]\nunix_socket_dir = {home}\nauth_file = {home}/{AUTH_FILE}\n"
         );
         for (name, value) in &self.all {
             text.push_str(&match self.key.is_some() && name == KEY {
@@ -334,7 +312,7 @@ mod tests {
     }
 
     fn settings(pooler: &Pooler) -> Settings {
-        settings_in(pooler, &Circumstances::of_trial(Defaults::Reset))
+        settings_in(pooler, &Circumstances::default())
     }
 
     fn settings_in(pooler: &Pooler, circumstances: &Circumstances) -> Settings {
@@ -343,36 +321,34 @@ mod tests {
     }
 
     #[test]
-    fn only_a_new_cluster_resets_its_connections_unasked() {
-        let leaks = |defaults, given: &[(&str, &str)]| {
+    fn shared_connections_are_reset_unless_the_user_declines() {
+        let leaks = |given: &[(&str, &str)]| {
             let mut pooler = pooler();
-            let given = given.iter().map(|it| (it.0.to_owned(), it.1.to_owned()));
-            pooler.parameters = given.collect();
-            settings_in(&pooler, &Circumstances::of_trial(defaults)).leaks_sessions()
+            let given = [("pool_mode", "transaction")].iter().chain(given);
+            pooler.parameters = given.map(|it| (it.0.to_owned(), it.1.to_owned())).collect();
+            settings(&pooler).leaks_sessions()
         };
-        assert!(!leaks(Defaults::Reset, &[]));
-        assert!(leaks(Defaults::Reset, &[(RESET_ALWAYS, "0")]));
-        assert!(leaks(Defaults::Reset, &[("server_reset_query", "")]));
-        assert!(leaks(Defaults::Tls, &[]));
-        assert!(!leaks(Defaults::Tls, &[(RESET_ALWAYS, "1")]));
-        assert!(!leaks(Defaults::Plain, &[("pool_mode", "session")]));
+        assert!(!leaks(&[]));
+        assert!(leaks(&[(RESET_ALWAYS, "0")]));
+        assert!(leaks(&[("server_reset_query", "")]));
+        assert!(!leaks(&[("pool_mode", "session"), (RESET_ALWAYS, "0")]));
     }
 
     #[test]
     fn the_files_say_what_was_asked_for() {
         let mut pooler = pooler();
-        let given = [("pool_mode", "session"), ("verbose", "1")];
+        let given = [("verbose", "1")];
         pooler.parameters = (given.iter())
             .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))
             .collect();
         let settings = settings(&pooler);
-        let server = "127.0.0.1:4711".parse().unwrap();
+        let server = Listeners {
+            applications: "127.0.0.1:4711".parse().unwrap(),
+            lookups: "127.0.0.1:4712".parse().unwrap(),
+        };
         let text = settings.configuration(Path::new("/run/p"), server);
         let (databases, rest) = text.split_once("\n\n").unwrap();
-        let server = "host=127.0.0.1 port=4711";
-        let wanted = format!(
-            "[databases]\nhowdah_pooler = {server} dbname='postgres' pool_size=2 min_pool_size=1\n* = {server}"
-        );
+        let wanted = "[databases]\nhowdah_pooler = host=127.0.0.1 port=4712 dbname='postgres' pool_mode=transaction pool_size=2 min_pool_size=1\n* = host=127.0.0.1 port=4711";
         assert_eq!(databases, wanted);
         for line in [
             "unix_socket_dir = /run/p",
@@ -383,7 +359,6 @@ mod tests {
             "listen_port = 6432",
             "max_client_conn = 300",
             "max_prepared_statements = 200",
-            "pool_mode = session",
             "server_connect_timeout = 125",
             "verbose = 1",
         ] {
@@ -396,7 +371,7 @@ mod tests {
         assert!(!settings.shares_sessions());
         assert_eq!(settings.users(), "\"howdah_pooler\" \"a \"\"b\"\" 'c'\"\n");
         pooler.listen = None;
-        let trial = Circumstances::of_trial(Defaults::Reset);
+        let trial = Circumstances::default();
         let none = Settings::new(&pooler, "postgres", Duration::ZERO, Secret::new(""), &trial);
         assert_eq!(none, None);
     }

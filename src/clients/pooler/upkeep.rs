@@ -10,18 +10,20 @@ use crate::backoff::Backoff;
 use crate::clock;
 use crate::config::pooler::password_in_use;
 use crate::config::{Config, Loaded, Secret, secrets};
-use crate::postgres::pooler::{Defaults, PrimaryFacts, ROLE};
+use crate::postgres::pooler::{PrimaryFacts, ROLE};
 use crate::support::causes;
 use crate::support::silent_peers::SilentPeers;
+use crate::types::Moment;
+use crate::view::production::clients::{BLOCKED_CLIENTS, BLOCKED_CLIENTS_REMEDY};
 
 use super::access::Access;
 use super::console::Console;
 use super::instance::Instance;
-use super::own_session::{self, Passwords};
+use super::own_session::{self, Census, Passwords};
 use super::program::{self, Program};
 use super::server_key::LockedKey;
 use super::settings::{Circumstances, Settings};
-use super::{CHECK_INTERVAL, Primary, Surroundings};
+use super::{CHECK_INTERVAL, Listeners, Primary, Surroundings};
 
 /// How often a pooler that has yet to start looks for its member's pg_hba.conf.
 const RULES_POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -31,7 +33,10 @@ const LOGIN_BACKOFF: Backoff = Backoff::millis(100, 5000);
 /// From this version on, PostgreSQL reports changes of `search_path`. Before, PgBouncer would accept the parameter and ignore it.
 const REPORTS_SEARCH_PATH: u32 = 18;
 
-const LEAK_WARNING: &str = "the pooler does not reset server connections between clients: a client can run another's unnamed statement (lib/pq, pg8000) and get its settings. Use the router's port, or set server_reset_query_always: 1 in pooler.parameters, which turns this into errors";
+/// Clients that wait for each other are logged again only after this long without any.
+const QUIET_TIME: Duration = Duration::from_secs(60);
+
+const LEAK_WARNING: &str = "the pooler does not reset server connections between clients: a client can run another's unnamed statement (lib/pq, pg8000) and get its settings. Use the router's port, or take server_reset_query_always out of pooler.parameters, which turns this into errors";
 
 /// The sources of PgBouncer's settings.
 pub(super) struct Upkeep {
@@ -45,6 +50,8 @@ pub(super) struct Upkeep {
     unlocked: Option<(LockedKey, Secret)>,
     /// The warnings that have been logged.
     warnings: Vec<String>,
+    /// When a client last waited for another one to disconnect.
+    blocked_at: Option<Moment>,
 }
 
 impl Upkeep {
@@ -58,9 +65,10 @@ impl Upkeep {
             surroundings,
             hangups,
             access: None,
-            circumstances: Circumstances::of_trial(Defaults::Plain),
+            circumstances: Circumstances::default(),
             unlocked: None,
             warnings: Vec::new(),
+            blocked_at: None,
         }
     }
 
@@ -108,10 +116,8 @@ impl Upkeep {
             true => u32::try_from(*self.surroundings.members.borrow()).unwrap_or(u32::MAX),
             false => 1,
         };
-        let (share, pooler) = (&mut self.circumstances.share, &self.loaded.config.pooler);
-        (share.connections, share.poolers) = (facts.connections, poolers);
-        share.promised = pooler.is_size_given.then_some(pooler.size);
-        self.circumstances.defaults = facts.defaults;
+        let usage = &mut self.circumstances.usage;
+        (usage.connections, usage.poolers) = (facts.connections, poolers);
         let Built {
             settings,
             mut warnings,
@@ -126,36 +132,43 @@ impl Upkeep {
     }
 
     /// Reads what the pools use, and what others use if that matters. A figure that cannot be read stays as it was.
-    async fn measure(&mut self, instance: &Instance, console: &mut Console, password: &Secret) {
+    async fn measure(&mut self, console: &mut Console, census: &mut Census) {
         let Ok(pools) = console.pools().await else {
             return;
         };
-        let share = &mut self.circumstances.share;
-        share.pools = pools;
-        if !share.needs_count() {
-            share.others = None;
-        } else if let Ok(all) = own_session::count_connections(instance, password).await {
-            share.others = Some(all.saturating_sub(share.held()));
+        let usage = &mut self.circumstances.usage;
+        usage.pools = pools;
+        if !usage.share(&self.loaded.config.pooler).needs_count() {
+            usage.others = None;
+        } else if let Ok(all) = census.take().await {
+            usage.others = Some(all.saturating_sub(usage.held()));
         }
     }
 
     /// Tells the router and the agent about the settings in force.
-    fn publish(&self, settings: &Settings) {
-        let limit = settings
-            .keeps_to_share()
-            .then(|| self.circumstances.share.limit());
-        self.surroundings.server_limit.set(limit);
+    fn publish(&mut self, settings: &Settings) {
+        let pooler = &self.loaded.config.pooler;
+        let share = self.circumstances.usage.share(pooler);
+        (self.surroundings.servers).set(share.limit(), !settings.shares_sessions());
+        let is_blocking = share.has_blocked_clients();
         self.surroundings.counters.note(|counters| {
-            counters.clients_limit = self.loaded.config.pooler.max_connections.into();
+            counters.clients_limit = pooler.max_connections.into();
             counters.leaks_sessions = settings.leaks_sessions();
+            counters.blocks_clients = is_blocking;
         });
+        let now = clock::now();
+        if is_blocking
+            && (self.blocked_at.replace(now)).is_none_or(|at| now.since(at) >= QUIET_TIME)
+        {
+            tracing::warn!("{BLOCKED_CLIENTS}. {BLOCKED_CLIENTS_REMEDY}");
+        }
     }
 
     /// What to start with. A member's pooler waits for its pg_hba.conf, which may forbid clients without TLS. Every pooler waits until it can log in,
-    /// because the primary knows the cluster's defaults.
+    /// because its settings depend on the primary's.
     pub(super) async fn first_settings(&mut self, program: &Program) -> anyhow::Result<Start> {
         let is_member = self.surroundings.is_member;
-        self.circumstances = Circumstances::of_trial(Defaults::Plain);
+        self.circumstances = Circumstances::default();
         self.wanted().await?;
         let mut has_said = false;
         while is_member && self.access.is_none() && !Access::is_decided(&self.loaded.config.pooler)
@@ -271,13 +284,14 @@ impl Upkeep {
     pub(super) async fn maintain(&mut self, program: &Program, instance: &Instance, start: Start) {
         let (mut settings, mut passwords) = (start.settings, start.passwords);
         let (primary, facts) = (self.surroundings.primary.clone(), Cell::new(start.facts));
+        let surroundings = self.surroundings.clone();
         let attend = |passwords: &Passwords| {
-            own_session::keep(instance, passwords.clone(), primary.clone(), &facts)
+            own_session::keep(instance, passwords.clone(), surroundings.clone(), &facts)
         };
+        let mut census = Census::new(instance, &passwords.in_use);
         let mut session = std::pin::pin!(attend(&passwords));
         let (mut console, mut clients) = (instance.console(), SilentPeers::default());
         let mut looks_at_clients = false;
-        let server_limit = self.surroundings.server_limit.clone();
         // Settings that were refused are tried again only once they change, or on request.
         let mut last_seen = Some(settings.with_password(&passwords.configured));
         loop {
@@ -285,14 +299,13 @@ impl Upkeep {
             tokio::select! {
                 () = self.reloaded() => is_requested = true,
                 () = &mut session => has_session_ended = true,
-                () = server_limit.reached() => {}
+                () = surroundings.servers.reached() => {}
                 () = tokio::time::sleep_until(clock::beat(CHECK_INTERVAL)) => {}
             }
             let checking = async {
                 // Without a primary, every pool has waiting clients and no connection.
-                if *primary.borrow() == Primary::Serves && settings.keeps_to_share() {
-                    self.measure(instance, &mut console, &passwords.in_use)
-                        .await;
+                if *primary.borrow() == Primary::Serves {
+                    self.measure(&mut console, &mut census).await;
                     self.publish(&settings);
                 }
                 // The kernel's table is long, so it is read in every other check.
@@ -337,6 +350,7 @@ impl Upkeep {
             }
             if has_session_ended || passwords != before {
                 session.set(attend(&passwords));
+                census = Census::new(instance, &passwords.in_use);
             }
         }
     }
@@ -405,7 +419,7 @@ fn build(
     circumstances: &Circumstances,
 ) -> anyhow::Result<Built> {
     let mut pooler = config.pooler.clone();
-    let warnings = access.map(|access| access.apply(&mut pooler, circumstances.defaults));
+    let warnings = access.map(|access| access.apply(&mut pooler));
     let (database, wait) = (config.local_database(), config.router.wait);
     let settings = Settings::new(&pooler, &database, wait, password, circumstances);
     let mut settings = settings.context("pooler.listen is not set")?;
@@ -431,10 +445,7 @@ pub async fn validate(config: &Config) -> anyhow::Result<Vec<String>> {
     if config.pooler.listen.is_none() {
         return Ok(Vec::new());
     }
-    let (access, trial) = (
-        Access::read(config),
-        Circumstances::of_trial(Defaults::Reset),
-    );
+    let (access, trial) = (Access::read(config), Circumstances::default());
     let built = build(config, access.as_ref(), Secret::new("unused"), &trial)?;
     let (mut settings, mut warnings) = (built.settings, built.warnings);
     if let Some(locked) = built.locked_key {
@@ -442,6 +453,10 @@ pub async fn validate(config: &Config) -> anyhow::Result<Vec<String>> {
     }
     // Without a client, PgBouncer does not connect to its server.
     let nowhere = SocketAddr::from((Ipv4Addr::LOCALHOST, 1));
+    let nowhere = Listeners {
+        applications: nowhere,
+        lookups: nowhere,
+    };
     let tried = match program::find().await {
         Ok(program) => Instance::try_out(&program, &settings, nowhere)
             .await

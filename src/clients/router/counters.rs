@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use serde::{Deserialize, Serialize};
 
-use crate::pooler::{PoolerCounters, ServerLimit, SharedCounters};
+use crate::pooler::{PoolerCounters, Servers, SharedCounters};
 
 use super::clients::Clients;
 use super::routing::Port;
@@ -81,7 +81,7 @@ pub(super) struct LiveCounters {
     replica: Counts,
     pub(super) is_partitioned: AtomicBool,
     pub(super) pooler: SharedCounters,
-    pub(super) pooled_limit: Arc<ServerLimit>,
+    pub(super) pooled: Arc<Servers>,
     pub(super) loopback: super::loopback::Loopback,
     pub(super) clients: Clients,
 }

@@ -31,7 +31,7 @@ use super::counters::{CloseReason, LiveCounters, add, take};
 use super::protocol::{self, Opening, ProtocolState, Refusal};
 use super::report::HeldSessions;
 use super::routing::{Backend, Port, Routes};
-use super::session::{End, ForwardOutcome, Session, Stage};
+use super::session::{End, ForwardOutcome, Pooled, Session, Stage};
 use super::source::{Origin, source};
 use super::table::{Key, Table};
 use hold::{HOLD_TIMER_KEY, Holding};
@@ -61,8 +61,7 @@ pub(super) struct Limits {
     /// How long a server's host may leave everything unanswered. A client that leaves its server's first answer without a reply for this long can be
     /// evicted.
     pub(super) silence: Duration,
-    /// The address to which the pooler connects.
-    pub(super) pooler: Option<SocketAddr>,
+    pub(super) pooler: Option<crate::pooler::Listeners>,
     /// Whether other machines may reach the pooler.
     pub(super) is_pooler_public: bool,
     /// Whether the encrypted sessions of one host all go to the same replica.
@@ -70,14 +69,19 @@ pub(super) struct Limits {
 }
 
 impl Limits {
-    /// Whether this local address is the one to which the pooler connects.
-    fn is_for_pooler(&self, local: io::Result<SocketAddr>) -> bool {
-        self.pooler.is_some() && local.ok() == self.pooler
+    /// What the pooler uses this local address for, if it does.
+    fn pooled(&self, local: io::Result<SocketAddr>) -> Option<Pooled> {
+        let (pooler, local) = (self.pooler?, local.ok()?);
+        match local {
+            _ if local == pooler.applications => Some(Pooled::Application),
+            _ if local == pooler.lookups => Some(Pooled::Lookup),
+            _ => None,
+        }
     }
 
     /// How long this session waits for a server.
     fn wait_of(&self, session: &Session) -> Duration {
-        match session.is_pooled {
+        match session.is_pooled() {
             true => crate::pooler::server_wait(self.wait),
             false => self.wait,
         }
@@ -345,7 +349,7 @@ impl Forwarder {
                         (Stage::Connecting, Port::Primary) => {
                             let stopping = self.routes.stopping_primary.iter();
                             let mut allowed = stopping
-                                .filter(|_| session.is_pooled)
+                                .filter(|_| session.is_pooled())
                                 .chain(&self.routes.primary);
                             allowed.any(is_wanted)
                         }
@@ -463,7 +467,9 @@ impl Forwarder {
         // The client's own first message may be why servers close, and each attempt costs them a process.
         let backoff = RETRY_DELAY * u32::from(session.lost.max(1));
         let (port, has_tried) = (session.port, !session.unreachable.is_empty());
-        let is_over_limit = session.is_pooled && self.is_pooler_at_its_limit();
+        let is_over_limit = session.pooled == Some(Pooled::Application)
+            && protocol::opening(&session.unanswered) != Opening::Cancel
+            && self.is_pooler_at_its_limit();
         let Some(place) = self.choose(key, now).filter(|_| !is_over_limit) else {
             if now >= until || (self.routes.is_partitioned && port == Port::Primary) {
                 return self.refuse(key, Refusal::NoServer);
@@ -546,7 +552,7 @@ impl Forwarder {
             .stream
             .local_addr()
             .ok()
-            .filter(|_| !session.is_pooled);
+            .filter(|_| !session.is_pooled());
         if let (Some(client), Some(member), Some(seen_as)) =
             (session.peer, &session.member, seen_as)
         {

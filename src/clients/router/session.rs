@@ -146,8 +146,8 @@ pub(super) struct Session {
     pub(super) peer: Option<SocketAddr>,
     /// Where the client is, as far as that matters for its current server.
     pub(super) origin: Origin,
-    /// Whether the client is this router's pooler.
-    pub(super) is_pooled: bool,
+    /// Set if the client is this router's pooler.
+    pub(super) pooled: Option<Pooled>,
     /// Whether the server has sent something since the client last did.
     pub(super) is_clients_turn: bool,
     /// How often that has become so, not counting the answer to the first packet.
@@ -187,7 +187,18 @@ pub(super) struct Session {
     pub(super) due: Option<Moment>,
 }
 
+/// What a connection of the pooler is for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Pooled {
+    Application,
+    Lookup,
+}
+
 impl Session {
+    pub(super) fn is_pooled(&self) -> bool {
+        self.pooled.is_some()
+    }
+
     pub(super) fn new(port: Port, client: TcpStream) -> Session {
         Session {
             port,
@@ -196,7 +207,7 @@ impl Session {
             peer: (client.peer_addr().ok())
                 .map(|it| SocketAddr::new(it.ip().to_canonical(), it.port())),
             origin: Origin::Pooler,
-            is_pooled: false,
+            pooled: None,
             is_clients_turn: false,
             answers: 0,
             client: End::new(client),

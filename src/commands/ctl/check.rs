@@ -1,6 +1,6 @@
 //! `check` (not in Patroni): lists what stands between the cluster and production. `crate::view::production` judges; this module asks and prints.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use clap::Args;
@@ -93,17 +93,6 @@ impl Session<'_> {
             }
             if let Some(line) = findings::tolerance(&view.cluster) {
                 self.screen.line(&line)?;
-            }
-            let newer: BTreeSet<String> = of_members
-                .iter()
-                .flatten()
-                .flat_map(Facts::newer_defaults)
-                .collect();
-            if !newer.is_empty() {
-                self.screen.line("advice: a new cluster has these defaults, which `patronictl adopt-defaults` applies here:")?;
-            }
-            for default in newer {
-                self.screen.line(&format!("    {default}"))?;
             }
         }
         let mut advice: BTreeMap<String, Vec<&str>> = BTreeMap::new();
@@ -211,7 +200,9 @@ pub(super) async fn facts_of(peers: &Members, member: &Member) -> Result<Facts, 
 async fn facts_at(peers: &Members, member: &Member, endpoint: &str) -> Result<Facts, String> {
     let facts = ask(peers, member, Method::POST, endpoint).await?;
     let facts = facts.ok_or("it runs Patroni, which reports no facts")?;
-    serde_json::from_value(facts).map_err(|error| error.to_string())
+    serde_json::from_value(facts).map_err(|error| {
+        format!("its answer is not understood ({error}); patronictl and the members must run the same release, or consecutive ones")
+    })
 }
 
 fn of_member(member: &Member, facts: &Facts) -> Vec<Finding> {

@@ -300,27 +300,7 @@ impl Session<'_> {
         let from_stdin = [&arguments.apply, &arguments.replace]
             .iter()
             .any(|source| source.as_deref() == Some("-"));
-        let keeps_rest = data
-            .iter()
-            .all(|(key, it)| current.data.get(key) == Some(it))
-            && current.data.keys().all(|key| {
-                data.contains_key(key)
-                    || [crate::moving::KEY, "standby_cluster"].contains(&key.as_str())
-            });
-        let opens = crate::moving::opens_cancelled(&current.data, &data);
-        let is_reached = opens && super::moving::source_answers(&target).await?;
-        // A file that merely lacks the record must open no copy beside its source.
-        let detaches = is_reached && arguments.replace.is_none();
-        if detaches {
-            self.screen
-                .complain(&format!("Warning: {}", crate::moving::DETACH_WARNING));
-            crate::moving::detach(&current.data, &mut data);
-        } else if opens && !is_reached && keeps_rest {
-            self.screen.line("No member reaches the source, so this is `patronictl move cutover --without-source`: the source is closed if it returns")?;
-            return self.take_over(&target, arguments.force).await;
-        } else {
-            crate::moving::check_change(&current.data, &data).or_else(error)?;
-        }
+        crate::moving::check_change(&current.data, &data).or_else(error)?;
         let local = super::settings::load(&self.arguments, None, self.environment)?;
         for line in config::side_effects::of_change(&local, &current.data, &data) {
             self.screen.complain(&format!("Warning: {line}"));
@@ -352,11 +332,6 @@ impl Session<'_> {
             )
             .await
         {
-            Write::Done(_) if detaches && !super::moving::has_opened(&target).await => {
-                self.screen.line(
-                    "Configuration changed. The copy is not open yet: see `patronictl move status`",
-                )
-            }
             Write::Done(_) => self.screen.line("Configuration changed"),
             Write::Refused(Refusal::Rejected(why)) => {
                 error(format!("the store refuses the configuration: {why}"))

@@ -16,7 +16,7 @@ const TASKS: [(&str, &str); 7] = [
     ),
     (
         "Configure and maintain",
-        "show-config edit-config apply adopt-defaults reload restart voters upgrade reindex",
+        "show-config edit-config apply reload restart voters upgrade reindex",
     ),
     (
         "Back up, restore and move in",

@@ -20,6 +20,9 @@ use howdah_moving::report::{Status, fingerprint};
 use howdah_moving::tools::Tools;
 use howdah_moving::{LISTS_ALL, PREFIX, Source, fence};
 
+use crate::cluster::wire;
+use crate::stores::{Document, Expect, Write};
+
 use super::backups::Leader;
 use super::calls::{call, leader_first};
 use super::{ClusterArgument, Done, Failure, Session, Target, error, settings};
@@ -90,6 +93,9 @@ struct Cutover {
 struct Cancel {
     #[command(flatten)]
     cluster: ClusterArgument,
+    /// Open the copy as a database of its own, beside the source. This also works after the move was cancelled.
+    #[arg(long)]
+    open_copy: bool,
     /// Do not ask for confirmation.
     #[arg(long)]
     force: bool,
@@ -111,7 +117,8 @@ impl Session<'_> {
             Action::Clean(source) => self.clean_source(&source).await,
             Action::Status(cluster) => self.move_status(&cluster).await,
             Action::Cutover(cutover) => self.cut_over(&cutover).await,
-            Action::Cancel(Cancel { cluster, force }) => {
+            Action::Cancel(cancel) if cancel.open_copy => self.open_copy(&cancel).await,
+            Action::Cancel(Cancel { cluster, force, .. }) => {
                 let target = self.open_default(&cluster).await?;
                 if !force {
                     let question = format!(
@@ -441,7 +448,7 @@ impl Session<'_> {
     }
 
     /// `cutover --without-source`.
-    pub(super) async fn take_over(&mut self, target: &Target, force: bool) -> Done {
+    async fn take_over(&mut self, target: &Target, force: bool) -> Done {
         let view = target.load().await?;
         let Some(record) = view
             .cluster
@@ -529,6 +536,53 @@ impl Session<'_> {
         }
     }
 
+    /// Cancels the move, and opens its copy beside the source.
+    async fn open_copy(&mut self, cancel: &Cancel) -> Done {
+        let target = self.open_default(&cancel.cluster).await?;
+        self.screen
+            .complain(&format!("Warning: {}", crate::moving::DETACH_WARNING));
+        if !cancel.force {
+            self.screen
+                .confirm_or("Cancel the move, and open its copy?", "Nothing was changed")?;
+        }
+        let stored = target.load().await?.cluster.config;
+        if stored
+            .and_then(|it| Move::of(&it.data))
+            .is_none_or(|it| it.phase != Phase::Cancelled)
+        {
+            self.cancel_move(&target).await?;
+        }
+        let view = target.load().await?;
+        let peers = target.peers(view.system_ids())?;
+        let asking = howdah_moving::detach::is_source_reached(&peers, &view.cluster);
+        if !asking.await.or_else(error)? {
+            return error(
+                "no member reaches the source, so the copy stays closed. If the source is lost for good, run `patronictl move cutover --without-source`",
+            );
+        }
+        let mut data = view.cluster.config.map(|it| it.data).unwrap_or_default();
+        if !crate::moving::detach(&mut data) {
+            return error(
+                "the move is not cancelled yet; see `patronictl move status`, and try again",
+            );
+        }
+        let (text, expect) = (
+            wire::config_text(&data),
+            Expect::unchanged(view.cluster.config_revision),
+        );
+        let Write::Done(_) = target.store.put(Document::Config, &text, expect).await else {
+            return error(
+                "the store has not confirmed the change; see `patronictl move status`, and try again",
+            );
+        };
+        match has_opened(&target).await {
+            true => self
+                .screen
+                .line("The move is cancelled, and its copy is open"),
+            false => error("the copy is not open yet: see `patronictl move status`"),
+        }
+    }
+
     /// Sends a request to the leader, and prints its answer.
     async fn request_action(&mut self, target: &Target, body: &Value) -> Done {
         let leader = Leader::of(target, "can go on with the move").await?;
@@ -551,16 +605,8 @@ async fn report_of(peers: &Members, member: &Member) -> Option<Status> {
     serde_json::from_str(&answer.ok()?.body).ok()
 }
 
-/// Whether any member reaches the source.
-pub(super) async fn source_answers(target: &Target) -> Result<bool, Failure> {
-    let view = target.load().await?;
-    let peers = target.peers(view.system_ids())?;
-    let asking = howdah_moving::detach::is_source_reached(&peers, &view.cluster);
-    asking.await.or_else(error)
-}
-
 /// Waits for a detached copy to open.
-pub(super) async fn has_opened(target: &Target) -> bool {
+async fn has_opened(target: &Target) -> bool {
     let opening = async {
         while !target.load().await.is_ok_and(|it| {
             it.cluster

@@ -367,7 +367,6 @@ mod tests {
             directory: place.join(&ClusterSecret::generate()[..8]),
             in_memory: BTreeMap::new(),
             has_sample_file: false,
-            ignores_sample_rules: false,
             system_user: "postgres".to_owned(),
         };
         provide_at(&production, TODAY).unwrap();

@@ -41,6 +41,8 @@ pub(super) fn add(rows: &mut Rows) {
         .about("Port of the remote primary.");
     rows.add("bootstrap.dcs.standby_cluster.primary_slot_name", Text)
         .about("Slot on the remote primary.");
+    rows.add("bootstrap.dcs.standby_cluster.application_name", Text)
+        .about("The standby leader's name on the remote primary. By default the member's, and `standby/MEMBER/SCOPE` in the production mode.");
     rows.add("bootstrap.dcs.standby_cluster.create_replica_methods", List)
         .about("Methods of creating the standby leader.");
     rows.add("bootstrap.dcs.standby_cluster.restore_command", Text)

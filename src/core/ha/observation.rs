@@ -206,6 +206,9 @@ pub struct Settings {
     /// The two timeouts of a fast failover are `None` here if `fast_failover` is off, or the store does not allow one.
     pub tunables: Tunables,
     pub synchronous: Synchronous,
+    /// The hosts of the other listed members that are to stay in the cluster. With two or more, the primary does not go on without standbys
+    /// (`sync::second_copy`). It is empty where the user has decided that with `synchronous_mode_strict`.
+    pub standby_hosts: Vec<String>,
     /// Where this member runs.
     pub site: Option<String>,
     /// From which sites the synchronous standbys are taken.
@@ -264,6 +267,7 @@ impl Default for Settings {
             stop_margin: crate::lease::stop_margin(tunables.ttl),
             tunables,
             synchronous: Synchronous::Off,
+            standby_hosts: Vec::new(),
             site: None,
             cross_site: CrossSite::Any,
             standby_cluster: None,
@@ -461,6 +465,8 @@ pub struct Local {
     pub replication: Option<Replication>,
     /// The leader's logical slots that this standby should have but lacks.
     pub missing_slots: Vec<String>,
+    /// How many permanent logical slots would be lost if this member led, or `None` if the cluster has none. This is known without a leader too.
+    pub lacking_slots: Option<usize>,
     /// The WAL segment that this standby needs next and its upstream has removed.
     pub missing_wal: Option<String>,
     /// The running standby waits for a timeline that the cluster has abandoned, and only a restart ends that.
@@ -808,6 +814,8 @@ pub struct PeerAnswer {
     pub lsn: Lsn,
     /// The bytes that a standby has received and not replayed. Its promotion has to wait for them.
     pub unreplayed: u64,
+    /// The peer's [`Local::lacking_slots`], if it reports them.
+    pub lacking_slots: Option<usize>,
     /// The peer's timeline, if it knows it.
     pub timeline: Option<Timeline>,
     /// The system identifier of the peer's data, if it reports one.

@@ -12,6 +12,7 @@ mod grace;
 pub(super) mod memory;
 mod names;
 mod plan;
+mod second_copy;
 #[cfg(test)]
 mod tests;
 
@@ -61,7 +62,7 @@ fn mode(turn: &Turn<'_>) -> Option<Mode> {
     };
     Some(Mode {
         style,
-        strict,
+        strict: strict || second_copy::is_required(turn),
         wanted,
     })
 }
@@ -73,6 +74,7 @@ fn version(turn: &Turn<'_>) -> PgVersion {
 /// Forgets a value whose write failed, because it will not take effect, and what each decision finds out anew.
 pub(super) fn note(turn: &mut Turn<'_>) {
     turn.memory.sync.holds_up_commits = None;
+    second_copy::note(turn);
     if turn.obs.tried.names == Some(Outcome::Refused) {
         turn.memory.sync.names_written = None;
     }
@@ -216,6 +218,7 @@ pub(super) fn keep(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
         },
         false => plan::next(&situation),
     };
+    second_copy::note_plan(turn, cluster, change == Change::Settled);
     let spares_one = situation.active.len() > situation.state.needed;
     let known = !doubt && in_force.reference.is_some();
     let rests = known && matches!(change, Change::Settled);
@@ -237,7 +240,8 @@ pub(super) fn keep(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
         }
         Change::Wait if situation.active.is_empty() && mode.strict => {
             turn.wake_in(200);
-            Some((Step::Rest, Why::CommitsWait))
+            let by_default = second_copy::is_required(turn);
+            Some((Step::Rest, Why::CommitsWait { by_default }))
         }
         Change::Wait => {
             let soon = in_force.reference.is_none() && !replication.checkpointing;

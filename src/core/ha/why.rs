@@ -670,8 +670,10 @@ pub enum Why {
     },
     /// The lease is renewed first, because the next change needs a lease that was confirmed in this turn.
     ConfirmingLease,
-    /// Commits wait, because the mode is strict and no standby is available.
-    CommitsWait,
+    /// Commits wait, because no standby is available. The mode is strict, or `by_default` the cluster has members enough to demand a second copy.
+    CommitsWait {
+        by_default: bool,
+    },
     /// Commits wait for a standby that confirms nothing, and no other can replace it.
     StandbyStalls {
         standby: MemberName,

@@ -291,7 +291,7 @@ impl Why {
                 bytes >> 20
             )),
             Why::AwaitingSuccessor => says("PostgreSQL has crashed, and stays down while the standbys elect a leader").waits_for("a standby to lead, for a moment"),
-            Why::PeerReadier { peer } => says(format!("leaving the leader lock to {peer}, which has the same WAL and less of it to replay"))
+            Why::PeerReadier { peer } => says(format!("leaving the leader lock to {peer}, which has the same WAL and less of it to replay, or more of the logical slots"))
                 .waits_for(format!("{peer} to lead, for a moment")),
             Why::GivingUpLock => {
                 says("released leader key voluntarily: PostgreSQL is down and another member can lead")
@@ -680,7 +680,12 @@ impl Why {
                 names.as_deref().unwrap_or("None")
             )),
             Why::ConfirmingLease => says("renewing the lock before synchronous_standby_names is changed"),
-            Why::CommitsWait => says(
+            Why::CommitsWait { by_default: true } => says(
+                "no standby is connected, so commits wait for one to return; to go on with a single copy, run patronictl edit-config -s synchronous_mode_strict=false",
+            )
+            .that_is("it holds the leader key, but commits wait: no synchronous standby is connected")
+            .waits_for("a standby, or `patronictl edit-config -s synchronous_mode_strict=false` to go on with a single copy"),
+            Why::CommitsWait { by_default: false } => says(
                 "No standbys available! No active replication connections from Patroni members and synchronous_mode_strict is requested; commits are delayed",
             )
             .that_is("it holds the leader key, but commits wait: no synchronous standby is connected")

@@ -37,6 +37,8 @@ pub(in crate::host) struct Plan {
     pub(in crate::host) scope: String,
     pub(in crate::host) effective: Effective,
     pub(in crate::host) standby_cluster: Option<dynamic::StandbyCluster>,
+    /// The `application_name` towards the source of a standby cluster.
+    pub(in crate::host) name_at_source: String,
     pub(in crate::host) bootstrap: Bootstrap,
     /// The settings that the `postgres` program knows.
     pub(in crate::host) known_names: Option<Arc<BTreeSet<String>>>,
@@ -304,7 +306,10 @@ impl Plan {
                 address,
                 &PrimaryConninfo {
                     credentials: &self.effective.settings.towards(address).replication,
-                    application_name: &self.me.application_name(),
+                    application_name: &match upstream {
+                        Upstream::Remote { .. } => self.name_at_source.as_str().into(),
+                        Upstream::Member { .. } | Upstream::Nobody => self.me.application_name(),
+                    },
                     database: &self.effective.settings.database,
                     krbsrvname: self.effective.settings.krbsrvname.as_deref(),
                     passfile: &passfile,

@@ -58,6 +58,8 @@ pub(in crate::host) struct Slots {
     /// The start time of the running server. What is known about slots applies to that server only.
     server: Option<PgTimestamp>,
     missing: Vec<String>,
+    /// How many permanent logical slots this server had no usable copy of when it last answered, if the cluster has any.
+    lacking: Option<usize>,
     /// WAL may have been fetched for a slot copy, and must be discarded once no slot is missing.
     fetched: bool,
     /// The problems that were logged last, so that each is logged once.
@@ -96,6 +98,11 @@ impl Slots {
     /// The leader's logical slots that this standby should have but lacks.
     pub(in crate::host) fn missing(&self) -> &[String] {
         &self.missing
+    }
+
+    /// See [`crate::ha::observation::Local::lacking_slots`].
+    pub(in crate::host) fn lacking(&self) -> Option<usize> {
+        self.lacking
     }
 
     /// Aborts all work on slots before a job changes the server.
@@ -328,6 +335,12 @@ impl Host {
             self.keep_unarchived(agent, &mut desired, slot.map(|slot| (slot, position)));
         }
         let configured = self.logical_slots();
+        let has_copy = |name: &&String| {
+            let mut usable = present.iter().chain(&synced).filter(|it| !it.lost);
+            usable.any(|it| it.name == **name) && !self.slots.broken.contains(*name)
+        };
+        let lacking = configured.keys().filter(|it| !has_copy(it)).count();
+        self.slots.lacking = Some(lacking).filter(|_| !configured.is_empty());
         let (mut logical, taken) = slots::permanent_logical(&inputs, &configured);
         let may_be_permanent = inputs.use_slots && version.at_least(11);
         let mut problems = slot_problems(&desired, &taken, &configured, version);
@@ -362,8 +375,14 @@ impl Host {
         problems.extend(invalidated.map(|slot| lost::invalidated_message(&slot.name)));
         // PostgreSQL looks after the slots that it has synchronised.
         logical.retain(|name, _| !synced.iter().any(|slot| slot.name == *name));
-        let (present, mut of_users) =
-            self.divide_slots(agent, present, &desired.slots, &mut logical, leader);
+        let (present, mut of_users) = self.divide_slots(
+            agent,
+            cluster,
+            present,
+            &desired.slots,
+            &mut logical,
+            leader,
+        );
         of_users.extend(synced);
         if is_primary {
             problems.extend(self.slots.withhold_lost(&present, &mut logical, published));
@@ -386,8 +405,8 @@ impl Host {
             version,
         });
         self.slots.users.announce(&actions, is_leader);
-        if is_leader && writable && !promoting && !stale && may_be_permanent {
-            self.record_user_slots(agent, cluster, &of_users, &ignored)
+        if is_leader && writable && !promoting && !stale {
+            self.record_user_slots(agent, cluster, &of_users, &ignored, may_be_permanent)
                 .await;
         }
 

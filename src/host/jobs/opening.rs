@@ -4,8 +4,6 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 
-use crate::config::defaults::Release;
-use crate::host::defaults::raise_mark;
 use crate::host::instance::plan::StartAs;
 use crate::postgres::declared::Occasion;
 use crate::postgres::directory::{self, FillMethod};
@@ -130,10 +128,6 @@ impl JobContext {
             let names = &self.plan.effective.extensions.creatable;
             provision::extensions(settings, application, names).await;
         }
-        if contents != InitialContents::Imported || !has_older_pooler(settings).await? {
-            raise_mark(&settings.data_dir, Some(Release::LATEST))
-                .context("record which defaults the cluster has")?;
-        }
         // Poolers log in as soon as there is a primary. After a failure here, the leader tries again and reports it.
         if let Some(password) = &self.plan.pooler_password
             && let Ok(true) = pooler::provide_role(settings, password).await
@@ -149,11 +143,4 @@ impl JobContext {
         }
         Ok(())
     }
-}
-
-/// Whether an import has brought the pooler's role of an older cluster, whose applications rely on its defaults.
-async fn has_older_pooler(settings: &Settings) -> anyhow::Result<bool> {
-    let session = provision::session(settings, &settings.database).await?;
-    let defaults = pooler::defaults(&session).await?;
-    Ok(defaults.is_some_and(|it| it < pooler::Defaults::Reset))
 }

@@ -60,7 +60,19 @@ pub(super) async fn start(
     spawn_local(tasks::pooler::provide(pooler_password, context.clone()));
     if config.production.is_some() {
         spawn_local(tasks::replication_role::provide(context.clone()));
+    } else {
+        spawn_local(tasks::name_at_source::keep_distinct(
+            config.clone(),
+            context.clone(),
+            store.clone(),
+        ));
     }
+    spawn_local(tasks::subscriptions::keep_synchronous(context.clone()));
+    spawn_local(tasks::defaults::keep_written(
+        config.clone(),
+        context.clone(),
+        store.clone(),
+    ));
     spawn_local(tasks::copy::switch_effects(context.clone(), store.clone()));
     spawn_local(tasks::presumed_copy::limit_wal(
         context.clone(),

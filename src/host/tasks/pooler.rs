@@ -5,16 +5,13 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 use crate::clock;
-use crate::config::defaults::Release;
 use crate::config::pooler::password_in_use;
 use crate::config::{Config, Secret};
-use crate::host::defaults::raise_mark;
 use crate::postgres::pooler::{ROLE, has_password, provide_role, standbys};
 use crate::postgres::sql::SqlError;
 use crate::view::node::NodeView;
 
 use super::Context;
-use crate::support::threads::spawn_blocking_with;
 
 /// The delay before a retry after a failure.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
@@ -60,10 +57,6 @@ async fn members_left_behind(
     Ok(names.filter(|name| !standbys.contains(name)).collect())
 }
 
-fn adopted_in(view: &NodeView) -> Option<Release> {
-    Release::adopted(view.configuration.as_deref()?)
-}
-
 /// Keeps the lookup role up to date whenever this member leads. Runs until the agent ends.
 pub(in crate::host) async fn provide(
     mut passwords: watch::Receiver<Option<Secret>>,
@@ -85,20 +78,11 @@ pub(in crate::host) async fn provide(
         if view.wait_for(leads).await.is_err() {
             return;
         }
-        let adopted = adopted_in(&view.borrow());
         let pooler_password = passwords.borrow_and_update().clone();
         if let Some(password) = pooler_password {
             let current = context.settings();
             let provided = match members_left_behind(&context, &password).await {
-                Ok(members) if members.is_empty() => {
-                    let marking =
-                        spawn_blocking_with(&current.data_dir, move |it| raise_mark(it, adopted));
-                    async {
-                        marking.await?;
-                        provide_role(&current, &password).await
-                    }
-                    .await
-                }
+                Ok(members) if members.is_empty() => provide_role(&current, &password).await,
                 Ok(members) => {
                     let members = members.join(", ");
                     if last_problem.as_ref() != Some(&members) {
@@ -129,7 +113,7 @@ pub(in crate::host) async fn provide(
         last_problem = None;
         tokio::select! {
             changed = passwords.changed() => if changed.is_err() { return },
-            ended = view.wait_for(|view| !leads(view) || adopted_in(view) != adopted) => if ended.is_err() { return },
+            ended = view.wait_for(|view| !leads(view)) => if ended.is_err() { return },
         }
     }
 }

@@ -170,7 +170,7 @@ impl Reader {
         let Some(session) = &self.session else { return };
         let is_promised =
             view.settings.synchronous_mode != SynchronousMode::Off && view.is_leader(clock::now());
-        match hazards::query(session).await {
+        match hazards::query(session, &view.member_names()).await {
             Ok(hazards) => {
                 let found = crate::view::production::hazards::findings(&hazards, is_promised);
                 for new in found.iter().filter(|it| !self.hazards.contains(it)) {

@@ -13,7 +13,6 @@ use super::Context;
 use crate::clock;
 use crate::cluster::wire;
 use crate::config::changes::Untried;
-use crate::config::defaults::Release;
 use crate::config::{Config, Dynamic, Secret, changes};
 use crate::host::log_dedup::LogDedup;
 use crate::postgres::files::validate;
@@ -67,9 +66,7 @@ impl Variables {
         store: Store,
     ) -> Variables {
         let reading = spawn_blocking_with(config, |config| {
-            let follows = config.production.is_some()
-                && Release::of_data(&config.postgresql.data_dir).is_some();
-            Ok(Record::read(config).filter(|_| follows))
+            Ok(Record::read(config).filter(|_| config.production.is_some()))
         });
         let current = Record::of(config);
         let done = reading

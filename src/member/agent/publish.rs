@@ -89,7 +89,7 @@ impl Agent {
             return;
         }
         let now = clock::now();
-        if *why == Why::CommitsWait {
+        if matches!(why, Why::CommitsWait { .. }) {
             if self.logged.problems.standbys.is_new_line(&line) {
                 tracing::warn!("{line}");
             }
@@ -161,8 +161,7 @@ impl Agent {
     pub fn member_tags(&self) -> Tags {
         let mut tags = self.tags.clone();
         if self.memory.requests_nosync() {
-            tags.nosync = Some(true);
-            tags.sync_priority = Some(0);
+            tags.leave_sync();
         }
         tags
     }
@@ -374,7 +373,7 @@ mod tests {
         let id = |id: &str| id.parse().unwrap();
         for (why, text) in [
             (
-                Why::CommitsWait,
+                Why::CommitsWait { by_default: false },
                 "No active replication connections from Patroni members and synchronous_mode_strict is requested",
             ),
             (

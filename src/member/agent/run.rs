@@ -507,6 +507,7 @@ impl Agent {
         settings.fast_failover_timeout = settings
             .fast_failover_timeout
             .filter(|_| self.store.guarantees_full_ttl());
+        (settings.standby_hosts).retain(|host| !self.store.has_removed_voter_on(host));
         let (now, job) = (clock::now(), self.job.view());
         let check_results = server.check_results(self);
         Observation {

@@ -144,13 +144,9 @@ impl Mover {
             .import
             .as_ref()
             .map_or(u64::MAX, |it| it.wal_limit);
-        let me = self
-            .context
-            .view
-            .get()
-            .name()
-            .application_name()
-            .into_owned();
+        let view = self.context.view.get();
+        let document = view.configuration().cloned().unwrap_or_default();
+        let me = crate::config::name_at_source::of(&self.config, &document, view.name());
         let theirs = source.session(&source.first).await?;
         // This comes first, so that the source is protected even while this member's server is down.
         within(

@@ -11,7 +11,13 @@ pub struct Ports {
     pub has_router: bool,
     /// What the pooler has last reported, if one is configured.
     pub pooler: Option<PoolerState>,
+    /// A client of the pooler waits until another one disconnects.
+    #[serde(default)]
+    pub blocks_clients: bool,
 }
+
+pub const BLOCKED_CLIENTS: &str = "clients of the pooler wait until others disconnect: in session mode each keeps a server connection, and the pooler may open no more";
+pub const BLOCKED_CLIENTS_REMEDY: &str = "If they keep no session state, set PATRONI_POOLER_PARAMETERS='{pool_mode: transaction}'. Otherwise raise max_connections, or PATRONI_POOLER_SIZE if you have set it.";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -29,6 +35,7 @@ impl Ports {
         Ports {
             has_router: config.router.is_wanted(),
             pooler: config.pooler.listen.as_ref().map(|_| PoolerState::Down),
+            blocks_clients: false,
         }
     }
 }

@@ -2,7 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use super::clients::{FailedLogin, LoginFailure, PoolerState, Ports};
+use super::clients::{
+    BLOCKED_CLIENTS, BLOCKED_CLIENTS_REMEDY, FailedLogin, LoginFailure, PoolerState, Ports,
+};
 use super::{Facts, Server};
 pub use super::{Finding, unchecked};
 use crate::backup::document::{Backups, ForeignWal, Gap};
@@ -109,6 +111,9 @@ pub fn of_member(api_url: &str, facts: &Facts) -> Vec<Finding> {
 #[must_use]
 pub fn advice(facts: &Facts) -> Vec<String> {
     let mut lines = facts.advice.clone();
+    let servers = facts.server.iter().filter(|_| facts.is_synchronous);
+    let chosen = servers.flat_map(|it| super::hazards::advice(&it.hazards));
+    lines.extend(chosen.map(|it| as_advice(&it)));
     if let Some(login) = &facts.failed_login {
         let (role, through) = (&login.role, &login.through);
         lines.extend(match &login.failure {
@@ -184,8 +189,19 @@ fn locked_out(login: &FailedLogin) -> Finding {
 
 /// The findings about the router and the pooler.
 fn of_ports(facts: &Facts) -> Vec<Finding> {
-    let Ports { has_router, pooler } = facts.ports;
+    let Ports {
+        has_router,
+        pooler,
+        blocks_clients,
+    } = facts.ports;
     let mut found = Vec::new();
+    if blocks_clients {
+        found.push(finding(
+            "pooler-waits",
+            BLOCKED_CLIENTS,
+            BLOCKED_CLIENTS_REMEDY,
+        ));
+    }
     match pooler {
         Some(PoolerState::LacksProgram) => found.push(finding(
             "pooler",
@@ -200,7 +216,7 @@ fn of_ports(facts: &Facts) -> Vec<Finding> {
         Some(PoolerState::LeaksSessions) => found.push(finding(
             "pooler-reset",
             "the pooler does not reset server connections between clients, so one can run another's unnamed statement (lib/pq, pg8000) and get its settings",
-            "Move such applications to the router's port, and set PATRONI_POOLER_PARAMETERS='{server_reset_query_always: 1}', which turns this into errors.",
+            "Move such applications to the router's port, and take server_reset_query_always out of PATRONI_POOLER_PARAMETERS, which turns this into errors.",
         )),
         Some(PoolerState::Sound) | None => {}
     }
@@ -500,7 +516,6 @@ mod tests {
     fn each_fact_of_a_member_has_its_finding() {
         let judged = |change: fn(&mut Facts, &mut Server)| {
             let mut server = Server {
-                has_older_pooler: false,
                 ssl: true,
                 access: Exposure::default(),
                 commits_wait: true,
@@ -517,11 +532,7 @@ mod tests {
                 advice: Vec::new(),
                 failed_login: None,
                 full_disk: None,
-                ignores_changed_variables: false,
                 is_applying: false,
-                latest_defaults: None,
-                missed_defaults: Default::default(),
-                has_sample_rules: false,
                 open_ports: None,
                 store_is_open: false,
                 store_is_plain: false,

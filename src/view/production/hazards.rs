@@ -2,6 +2,7 @@
 
 use super::{Facts, Finding, unchecked};
 pub use crate::postgres::hazards::{BrokenDatabase, Hazards, SessionDefault, Subscription};
+pub use crate::postgres::wal::senders::Namesakes;
 
 /// The most unlogged tables that one message names.
 const MAX_NAMES_SHOWN: usize = 50;
@@ -9,7 +10,9 @@ const MAX_NAMES_SHOWN: usize = 50;
 /// `is_synchronous` says whether the cluster promises to keep commits in a failover.
 #[must_use]
 pub fn findings(hazards: &Hazards, is_synchronous: bool) -> Vec<Finding> {
-    let subscriptions = hazards.unwaiting_subscriptions.iter().map(of_subscription);
+    let subscriptions = (hazards.unwaiting_subscriptions.iter())
+        .filter(|it| !it.declines)
+        .map(of_subscription);
     let sessions = hazards.unwaiting_sessions.iter().map(of_session_default);
     let commits = subscriptions.chain(sessions).filter(|_| is_synchronous);
     let conflicts = (hazards.cancelled_queries > 0).then(|| Finding {
@@ -30,10 +33,36 @@ check: "wraparound",
 problem: format!("the database {name} is running out of transaction IDs, after which the whole cluster refuses writes"),
 remedy: "End old transactions, prepared transactions and unused replication slots, and run `VACUUM` in that database.".to_owned(),
 });
-    commits.chain(conflicts).chain(closed).chain(aged).collect()
+    let namesakes = hazards.namesakes.iter().map(of_namesakes);
+    (commits
+        .chain(namesakes)
+        .chain(conflicts)
+        .chain(closed)
+        .chain(aged))
+    .collect()
 }
 
-fn of_subscription(Subscription { name, database }: &Subscription) -> Finding {
+/// What the user has chosen, and may not know the price of.
+pub fn advice(hazards: &Hazards) -> impl Iterator<Item = Finding> {
+    let declining = hazards
+        .unwaiting_subscriptions
+        .iter()
+        .filter(|it| it.declines);
+    declining.map(of_subscription)
+}
+
+fn of_namesakes(Namesakes { name, addresses }: &Namesakes) -> Finding {
+    Finding {
+        check: "standby-name",
+        problem: format!(
+            "several standbys connect as the member {name}, from {}. PostgreSQL cannot tell them apart, so a failover can lose commits that the wrong one has confirmed",
+            addresses.join(" and ")
+        ),
+        remedy: "Give the one that is not the member another application_name. In a standby cluster, run `patronictl edit-config -s standby_cluster.application_name=NAME`.".to_owned(),
+    }
+}
+
+fn of_subscription(Subscription { name, database, .. }: &Subscription) -> Finding {
     Finding {
         check: "subscription",
         problem: format!(

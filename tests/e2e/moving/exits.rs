@@ -7,6 +7,7 @@ use crate::docker::{docker, wait_until};
 
 const TAKE_OVER: [&str; 4] = ["move", "cutover", "--without-source", "--force"];
 const CANCEL: [&str; 3] = ["move", "cancel", "--force"];
+const OPEN_COPY: [&str; 4] = ["move", "cancel", "--open-copy", "--force"];
 
 fn is_open(scene: &Scene) -> bool {
     scene.at_source(
@@ -39,11 +40,6 @@ fn opens_without_its_source(route: &str, is_cancelled: bool) {
             .unwrap()
             == "3"
     });
-    let open = if is_cancelled {
-        ["edit-config", "--force", "-s", "move=null"]
-    } else {
-        TAKE_OVER
-    };
     if is_cancelled {
         scene.ctl(&CANCEL).unwrap();
     } else {
@@ -58,7 +54,10 @@ fn opens_without_its_source(route: &str, is_cancelled: bool) {
 
     scene.old.kill();
     leader.clear_firewall();
-    assert!(scene.ctl(&open).unwrap().contains("May be missing"));
+    if is_cancelled {
+        assert_refused(&scene, &OPEN_COPY, "--without-source");
+    }
+    assert!(scene.ctl(&TAKE_OVER).unwrap().contains("May be missing"));
     let inserted = as_client(
         &scene,
         "app",
@@ -109,22 +108,21 @@ fn a_cancelled_move_opens_beside_a_source_that_answers_and_never_closes_it() {
         ];
         scene.start_members(1, route, PROVIDER, &backups);
         scene.await_status("Expected pause");
-        scene.ctl(&CANCEL).unwrap();
-        scene.members[0]
-            .shell("echo 'ttl: 40' >/tmp/dcs.yml")
-            .unwrap();
-        let replace = ["edit-config", "--force", "--replace", "/tmp/dcs.yml"];
-        assert_refused(&scene, &replace, "-s move=null");
-        scene
-            .ctl(&[
-                "edit-config",
-                "--force",
-                "-s",
-                "move=null",
-                "-p",
-                "work_mem=5MB",
-            ])
-            .unwrap();
+        // The option works with and without a cancellation before it.
+        if route == "logical" {
+            scene.ctl(&CANCEL).unwrap();
+            scene.members[0]
+                .shell("echo 'ttl: 40' >/tmp/dcs.yml")
+                .unwrap();
+            let replace = ["edit-config", "--force", "--replace", "/tmp/dcs.yml"];
+            assert_refused(&scene, &replace, "--open-copy");
+            assert_refused(
+                &scene,
+                &["edit-config", "--force", "-s", "move=null"],
+                "--open-copy",
+            );
+        }
+        scene.ctl(&OPEN_COPY).unwrap();
         let insert = "INSERT INTO orders DEFAULT VALUES RETURNING id > 1000000";
         assert_eq!(as_client(&scene, "app", insert).unwrap(), "t");
         assert_refused(&scene, &["move", "status"], "no move");
@@ -221,8 +219,7 @@ fn a_move_is_cancelled_in_its_copy_and_later_and_the_next_has_backups() {
     writer.end();
     scene.await_status("Phase: cancelled");
     assert_eq!(schema(&scene), before);
-    let open = ["edit-config", "--force", "-s", "move=null"];
-    assert_refused(&scene, &open, "there is none to open");
+    assert_refused(&scene, &OPEN_COPY, "there is none to open");
     scene.at_source("app", "ALTER TABLE orders FORCE ROW LEVEL SECURITY");
 
     for end in [&CANCEL[..], &CUTOVER] {

@@ -18,7 +18,19 @@ fn members_of_the_last_release_and_of_this_build_take_over_from_each_other() {
     let lab = Lab::new("mixed");
     let (released, this) = (LastImage::build(&lab), image());
     let stored = production_volumes(&lab, "a0f41f4a", NAMES);
-    let start = |at, image: &str| stored(at, image, &variables("second-word", "pg_read_all_data"));
+    let mut settings = variables("second-word", "pg_read_all_data");
+    // The changelog's first step.
+    settings.push("PATRONI_POOLER_PARAMETERS={pool_mode: transaction}".to_owned());
+    let start = |at, image: &str| stored(at, image, &settings);
+    let serves_a_crowd = |node: &Node| {
+        let crowd = format!(
+            "echo 'SELECT 1' | PGPASSWORD=app-password timeout 40 pgbench -n -f - -c 200 -t 2 -h {} -p 6432 -U app app",
+            node.name()
+        );
+        wait_until("200 clients are served at once", TIMEOUT, || {
+            node.container.shell(&crowd).is_ok()
+        });
+    };
     let mut nodes: Vec<Node> = (0..3).map(|at| start(at, &released.0)).collect();
     let through_router = |node: &Node, statement: &str| {
         let address = format!(
@@ -41,6 +53,7 @@ fn members_of_the_last_release_and_of_this_build_take_over_from_each_other() {
         await_quorum(&nodes);
         assert!(nodes[leader].is_primary());
         let standby = &nodes[(leader + 1) % 3];
+        serves_a_crowd(standby);
         let write = format!("create table if not exists round{round} as select 1 id");
         wait_until("the router passes a write on", TIMEOUT, || {
             through_router(standby, &write).is_ok()

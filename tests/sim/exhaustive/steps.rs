@@ -191,6 +191,7 @@ impl Model {
             tags: howdah::cluster::Tags::default(),
             watchdog_failed: false,
             unreplayed: 0,
+            lacking_slots: None,
             cannot_serve: false,
             replaying: false,
             streaming: self.streams(node).is_some(),

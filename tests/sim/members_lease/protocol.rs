@@ -335,6 +335,7 @@ fn peer(node: usize, grant: Option<Grant>) -> Peer {
         tags: Tags::default(),
         watchdog_failed: false,
         unreplayed: 0,
+        lacking_slots: None,
         cannot_serve: false,
         replaying: false,
         streaming: false,

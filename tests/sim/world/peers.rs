@@ -211,6 +211,7 @@ impl World {
             tags: view.tags.clone(),
             watchdog_failed: view.watchdog_failed,
             // A slow node is behind with its replay, which its own position does not show.
+            lacking_slots: None,
             unreplayed: if n.slow { 64 << 20 } else { 0 },
             cannot_serve: view.cannot_serve,
             replaying: false,

@@ -33,7 +33,10 @@ impl Host {
     }
 
     pub(super) fn settings(self, dynamic: Dynamic, allowed: Allowed) -> Settings {
+        let others = (0..with(|world| world.nodes.len())).filter(|it| *it != self.0);
+        let listed = others.filter(|_| allowed.production);
         Settings {
+            standby_hosts: listed.map(|it| format!("n{it}")).collect(),
             site: self.node(|n| n.site.map(|it| format!("site{it}"))),
             ..observation::settings(dynamic, allowed)
         }

@@ -1,6 +1,6 @@
 {{- $name := include "howdah.name" . -}}
 {{- if include "howdah.pooler" . -}}
-# Reaches the leader through the pooler of any ready member. Its clients stay connected during a switchover.
+# Reaches the leader through the pooler of any ready member. In transaction mode, its clients stay connected during a switchover.
 apiVersion: v1
 kind: Service
 metadata:

@@ -33,9 +33,7 @@ impl Forwarder {
             add(&counts.accepted, 1);
             add(&counts.open, 1);
             let mut session = Session::new(port, client);
-            session.is_pooled = self
-                .limits
-                .is_for_pooler(session.client.stream.local_addr());
+            session.pooled = self.limits.pooled(session.client.stream.local_addr());
             let key = self.sessions.insert(session);
             if self.watch(key, Side::Client).is_err() {
                 self.end(key, CloseReason::Broken);

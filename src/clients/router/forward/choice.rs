@@ -11,8 +11,8 @@ impl Forwarder {
         match session.port {
             Port::Primary if self.routes.is_partitioned => None,
             Port::Primary => {
-                let is_late_login =
-                    session.is_pooled && self.pooler_logs_in_until.is_some_and(|until| now < until);
+                let is_late_login = session.is_pooled()
+                    && self.pooler_logs_in_until.is_some_and(|until| now < until);
                 let stopping = (self.routes.stopping_primary.iter()).filter(|_| is_late_login);
                 let mut allowed = self.routes.primary.iter().chain(stopping);
                 allowed.find(can_be_tried).cloned()
@@ -49,8 +49,8 @@ impl Forwarder {
         let open = self
             .sessions
             .iter()
-            .filter(|it| it.is_pooled && it.server.is_some());
-        self.counters.pooled_limit.holds_up(open.count())
+            .filter(|it| it.pooled == Some(Pooled::Application) && it.server.is_some());
+        self.counters.pooled.holds_up(open.count())
     }
 
     /// Where the client of a session with this server is.
@@ -61,7 +61,7 @@ impl Forwarder {
         if self.counters.loopback.is_open(server.port) {
             return Origin::ThisHost;
         }
-        if session.is_pooled {
+        if session.is_pooled() {
             // A server that is published on loopback is meant to be reached through the pooler, which checks every password itself.
             return match self.limits.is_pooler_public && !is_loopback_name(&server.host) {
                 true => Origin::Pooler,

@@ -12,10 +12,19 @@ const SLOW_READER_TIMEOUT: Duration = Duration::from_secs(30);
 const SHUTDOWN_MESSAGE: &str = "terminating connection due to administrator command";
 
 impl Forwarder {
+    /// Whether this is a connection that the pooler hands from client to client between transactions.
+    pub(super) fn is_shared(&self, session: &Session) -> bool {
+        match session.pooled {
+            Some(Pooled::Application) => !self.counters.pooled.is_session_mode(),
+            Some(Pooled::Lookup) => true,
+            None => false,
+        }
+    }
+
     /// Whether the session is to end between two transactions, because its server or this router is about to stop.
     pub(super) fn is_draining(&self, session: &Session) -> bool {
-        // The pooler closes its own connections. One that it keeps is about to get a transaction.
-        if session.is_pooled || session.is_dismissed {
+        // The pooler closes these itself. One that it keeps is about to get a transaction.
+        if self.is_shared(session) || session.is_dismissed {
             return false;
         }
         let member = session.member.as_ref();
@@ -33,7 +42,7 @@ impl Forwarder {
         for at in 0..self.listeners.len() {
             // Closing a listener resets the connections that it has not handed over.
             self.accept(at);
-            self.listeners[at].take_if(|(_, it)| !self.limits.is_for_pooler(it.local_addr()));
+            self.listeners[at].take_if(|(_, it)| self.limits.pooled(it.local_addr()).is_none());
         }
         for key in self.sessions.keys() {
             self.dismiss_if_drained(key);
@@ -42,7 +51,7 @@ impl Forwarder {
 
     /// Whether a client other than the pooler has yet to be sent the end of its session.
     pub(super) fn has_own_clients(&self) -> bool {
-        (self.sessions.iter()).any(|it| !it.is_pooled && !matches!(it.stage, Stage::Closing(_)))
+        (self.sessions.iter()).any(|it| !it.is_pooled() && !matches!(it.stage, Stage::Closing(_)))
     }
 
     /// Ends the session if it drains and its client would notice that before it relies on the connection.

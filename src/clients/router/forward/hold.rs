@@ -3,7 +3,7 @@
 //!
 //! - An encrypted session is held before its next request. The server ends it if its client has just finished some work, so that the client's next
 //!   health check fails and it connects elsewhere.
-//! - A session of a stopping pooler is held before its answer. It is cut if that answers a health check, and PgBouncer then disconnects the client
+//! - A shared session of a stopping pooler is held before its answer. It is cut if that answers a health check, and PgBouncer then disconnects the client
 //!   that sent the check. PgBouncer itself cannot tell a check from the work that follows it.
 
 use super::*;
@@ -70,7 +70,7 @@ impl Forwarder {
         {
             return None;
         }
-        if session.is_pooled {
+        if self.is_shared(session) {
             // Each cut costs the pooler a login, for which other clients' transactions may be waiting. So logins are held as little as possible.
             let may_be_logged_in = match session.protocol {
                 ProtocolState::Opaque => session.answers >= MIN_LOGIN_ANSWERS,
@@ -179,7 +179,7 @@ impl Forwarder {
     fn carry_all(&mut self) {
         for key in self.sessions.keys() {
             match self.sessions.peek(key) {
-                Some(session) if session.is_pooled => self.carry(key, Side::Server),
+                Some(session) if self.is_shared(session) => self.carry(key, Side::Server),
                 Some(session) if session.protocol == ProtocolState::Opaque => {
                     self.carry(key, Side::Client)
                 }

@@ -13,7 +13,7 @@ impl Forwarder {
     pub(super) fn follow_partition(&mut self) {
         (self.counters.is_partitioned).store(self.routes.is_partitioned, Ordering::Relaxed);
         for (port, listener) in self.listeners.iter().flatten() {
-            if *port != Port::Primary || self.limits.is_for_pooler(listener.local_addr()) {
+            if *port != Port::Primary || self.limits.pooled(listener.local_addr()).is_some() {
                 continue;
             }
             let changed = match self.routes.is_partitioned {

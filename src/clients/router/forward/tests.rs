@@ -33,7 +33,10 @@ impl Router {
     fn start(mut limits: Limits) -> Router {
         let listeners = [Port::Primary, Port::Replica].map(|port| (port, server()));
         let [address, replicas] = [0, 1].map(|at| listeners[at].1.local_addr().unwrap());
-        limits.pooler = limits.pooler.map(|_| address);
+        limits.pooler = limits.pooler.map(|it| crate::pooler::Listeners {
+            applications: address,
+            ..it
+        });
         let figures = Arc::new(LiveCounters::default());
         let (sender, requests) = tokio::sync::mpsc::unbounded_channel();
         let (forwarder, route_sender) =
@@ -569,7 +572,13 @@ fn exchange(mut client: &TcpStream, mut server: &TcpStream, tag: &str, status: u
 fn the_pooler_completes_a_login_that_began_before_the_primary_announced_its_drain() {
     let primary = server();
     let mut router = Router::start(Limits {
-        pooler: primary.local_addr().ok(),
+        pooler: primary
+            .local_addr()
+            .ok()
+            .map(|it| crate::pooler::Listeners {
+                applications: it,
+                lookups: it,
+            }),
         ..LIMITS
     });
     router.is_closed = true;

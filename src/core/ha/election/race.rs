@@ -397,7 +397,7 @@ fn defer_to_readier(
             answer.lsn,
             sites::rank(turn, cluster, peer, &answer.tags),
         ) == mine
-            && Backlog::of(answer) < Backlog::mine(turn)
+            && Backlog::of(answer).compare(Backlog::mine(turn)).is_lt()
             && Eligibility::of_answer(answer).is_clear(Route::Election)
             && electorate.is_none_or(|it| it.includes(peer))
     })?;

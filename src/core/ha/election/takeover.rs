@@ -5,7 +5,6 @@
 //! acknowledged. It takes the leader key by compare-and-set, writes `sync` with its own name by compare-and-set on that revision, and is promoted.
 //! Safety does not depend on clocks, the lease or any message from the leader. Those only decide when a take-over is tried.
 
-use std::cmp::Reverse;
 use std::time::Duration;
 
 use crate::cluster::{Cluster, Leader, Member, SyncState, WalLink};
@@ -468,10 +467,12 @@ fn decide_takeover(
                     turn.obs.tags.leader_priority(),
                 );
                 let peer = peer.clone();
-                Some(match Backlog::of(answer) < Backlog::mine(turn) {
-                    true => Why::PeerReadier { peer },
-                    false => Why::PeerPreferred { peer, theirs, mine },
-                })
+                Some(
+                    match Backlog::of(answer).compare(Backlog::mine(turn)).is_lt() {
+                        true => Why::PeerReadier { peer },
+                        false => Why::PeerPreferred { peer, theirs, mine },
+                    },
+                )
             });
         }
     }
@@ -517,17 +518,11 @@ fn is_preferred(
     peer: &MemberName,
     answer: &PeerAnswer,
 ) -> bool {
-    let theirs = (
-        Reverse(sites::rank(turn, cluster, peer, &answer.tags)),
-        Backlog::of(answer),
-        peer,
-    );
-    theirs
-        < (
-            Reverse(sites::my_rank(turn, cluster)),
-            Backlog::mine(turn),
-            &turn.obs.me,
-        )
+    sites::my_rank(turn, cluster)
+        .cmp(&sites::rank(turn, cluster, peer, &answer.tags))
+        .then(Backlog::of(answer).compare(Backlog::mine(turn)))
+        .then(peer.cmp(&turn.obs.me))
+        .is_lt()
 }
 
 /// Lets a live leader readmit the members that have stopped receiving, by writing the same synchronous state under a new revision.

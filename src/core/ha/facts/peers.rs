@@ -1,5 +1,6 @@
 //! The other members: whom to ask, and what they have answered.
 
+use std::cmp::Ordering;
 use std::time::Duration;
 
 use crate::cluster::{Cluster, Member};
@@ -79,26 +80,37 @@ impl Turn<'_> {
     }
 }
 
-/// How much WAL a standby has left to replay, on a scale that is coarse enough for healthy standbys to be equal. The lower serves sooner.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(in crate::ha) struct Backlog(Option<u32>);
+/// What a standby would cost the clients as the next leader, apart from its WAL.
+#[derive(Debug, Clone, Copy)]
+pub(in crate::ha) struct Backlog {
+    /// How much WAL it has left to replay, on a scale that is coarse enough for healthy standbys to be equal.
+    replay: Option<u32>,
+    lacking_slots: Option<usize>,
+}
 
 impl Backlog {
-    fn of_bytes(bytes: u64) -> Backlog {
-        Backlog((bytes >> 20).checked_ilog2())
+    fn new(unreplayed: u64, lacking_slots: Option<usize>) -> Backlog {
+        Backlog {
+            replay: (unreplayed >> 20).checked_ilog2(),
+            lacking_slots,
+        }
     }
 
     pub(in crate::ha) fn of(answer: &PeerAnswer) -> Backlog {
-        Backlog::of_bytes(answer.unreplayed)
+        Backlog::new(answer.unreplayed, answer.lacking_slots)
     }
 
     pub(in crate::ha) fn mine(turn: &Turn<'_>) -> Backlog {
-        Backlog::of_bytes(
-            turn.obs
-                .postgres
-                .position
-                .as_ref()
-                .map_or(0, Position::unreplayed),
-        )
+        let postgres = &turn.obs.postgres;
+        let unreplayed = postgres.position.as_ref().map_or(0, Position::unreplayed);
+        Backlog::new(unreplayed, postgres.lacking_slots)
+    }
+
+    /// The lesser serves sooner, or as soon and with more of the logical slots. Those count only if both members report them, so that both come
+    /// to the same result.
+    pub(in crate::ha) fn compare(self, other: Backlog) -> Ordering {
+        let slots = self.lacking_slots.zip(other.lacking_slots);
+        let by_slots = slots.map_or(Ordering::Equal, |(mine, theirs)| mine.cmp(&theirs));
+        self.replay.cmp(&other.replay).then(by_slots)
     }
 }

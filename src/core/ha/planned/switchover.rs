@@ -1,7 +1,6 @@
 //! Planned changes of the leader: a request in the `failover` document, the stop, and giving the key to a member that is up to date
 //! (spec/ha.md §9, §6.6, §7.3, §23.4).
 
-use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -505,13 +504,10 @@ fn await_preferred(
         turn,
         cluster,
         behind.into_iter().filter(|(name, answer)| {
-            let rank = |(name, answer): (&MemberName, &PeerAnswer)| {
-                (
-                    sites::rank(turn, cluster, name, &answer.tags),
-                    Reverse(Backlog::of(answer)),
-                )
-            };
-            sends && receiving.contains(name) && rank((name, answer)) > rank(to)
+            let order = sites::rank(turn, cluster, name, &answer.tags)
+                .cmp(&sites::rank(turn, cluster, to.0, &to.1.tags))
+                .then(Backlog::of(to.1).compare(Backlog::of(answer)));
+            sends && receiving.contains(name) && order.is_gt()
         }),
     )?;
     let now = turn.obs.now;
@@ -536,14 +532,11 @@ fn best(
 ) -> Option<(MemberName, PeerAnswer)> {
     able.into_iter().max_by(|(a_name, a), (b_name, b)| {
         let rank = |name: &MemberName, answer: &PeerAnswer| {
-            (
-                sites::rank(turn, cluster, name, &answer.tags),
-                answer.lsn,
-                Reverse(Backlog::of(answer)),
-            )
+            (sites::rank(turn, cluster, name, &answer.tags), answer.lsn)
         };
         rank(a_name, a)
             .cmp(&rank(b_name, b))
+            .then(Backlog::of(b).compare(Backlog::of(a)))
             .then_with(|| b_name.cmp(a_name))
     })
 }

@@ -1,6 +1,6 @@
 //! What the core remembers about synchronous replication.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::ha::memory::Memory;
@@ -32,6 +32,26 @@ pub(in crate::ha) struct SyncMemory {
     pub(super) sync_sent: Option<Option<Revision>>,
     pub(super) admission: Admission,
     pub(super) grace: Option<Grace>,
+    pub(super) second_copy: SecondCopy,
+}
+
+/// What decides whether commits wait for standbys that are away (`second_copy`).
+#[derive(Debug, Clone, PartialEq, Default)]
+pub(super) struct SecondCopy {
+    /// The hosts of the members that were last seen with a tag that keeps them from being synchronous.
+    pub(super) unwilling: BTreeSet<String>,
+    pub(super) standbys: Standbys,
+}
+
+/// What this leader knows about the standbys in the `sync` document.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(super) enum Standbys {
+    #[default]
+    AsPublished,
+    /// Commits wait for some. The document is empty for a moment while one standby replaces another.
+    ReliedOn,
+    /// They have the data from before a restore or an upgrade, and cannot follow until they are repaired.
+    Outdated,
 }
 
 /// Whether commits go on waiting for standbys that have lost their connection (`grace`).

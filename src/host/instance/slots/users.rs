@@ -3,6 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use serde_json::Value;
+
 use crate::cluster::{Cluster, wire};
 use crate::config::user_slots;
 use crate::ha::observation::Outcome;
@@ -57,11 +59,22 @@ impl UserSlots {
 }
 
 impl Host {
-    /// Whether slots that users create on the primary are kept.
-    fn keeps_user_slots(&self) -> bool {
+    /// Whether slots that users create on the primary are kept. In a cluster that has not decided, a user's logical slot among `present` does, because
+    /// its consumer would miss rows without an error. A cluster with `ignore_slots` or a member that runs Patroni relies on Patroni's rule.
+    fn keeps_user_slots(&self, cluster: &Cluster, present: &[PresentSlot]) -> bool {
+        let by_default = || {
+            let mut lasting = users::to_make_permanent(present, &[]).into_keys();
+            self.always_keeps_user_slots()
+                || self.dynamic.ignore_slots.is_empty()
+                    && !cluster.has_patroni_member()
+                    && lasting.any(|name| !self.slots.users.own.has(&name))
+        };
+        self.dynamic.keep_user_slots.unwrap_or_else(by_default)
+    }
+
+    fn always_keeps_user_slots(&self) -> bool {
         let config = &self.loaded.config;
-        let by_default = config.bootstrap.official || config.production.is_some();
-        self.dynamic.keep_user_slots.unwrap_or(by_default)
+        config.bootstrap.official || config.production.is_some()
     }
 
     /// Divides this server's slots into those that the cluster manages and those of users, which are left alone. `members` holds the slots that
@@ -69,6 +82,7 @@ impl Host {
     pub(super) fn divide_slots(
         &mut self,
         agent: &Agent,
+        cluster: &Cluster,
         present: Vec<PresentSlot>,
         members: &BTreeMap<String, crate::slots::DesiredSlot>,
         logical: &mut BTreeMap<String, LogicalSlot>,
@@ -78,7 +92,7 @@ impl Host {
         self.slots.users.own.note(wanted, &present);
         // A restarting primary is a standby without an upstream until it leads again. That does not count as following.
         let follows = !agent.lead.is_held() && leader.is_some_and(|leader| *leader != agent.me);
-        if follows || !self.keeps_user_slots() {
+        if follows || !self.keeps_user_slots(cluster, &present) {
             self.slots.users.had.clear();
             return (present, Vec::new());
         }
@@ -101,10 +115,12 @@ impl Host {
         cluster: &Cluster,
         of_users: &[PresentSlot],
         ignored: &[IgnoreSlot],
+        may_be_permanent: bool,
     ) {
-        if !self.keeps_user_slots() {
+        if !self.keeps_user_slots(cluster, of_users) {
             return;
         }
+        let decides = self.dynamic.keep_user_slots.is_none() && !self.always_keeps_user_slots();
         let had = &mut self.slots.users.had;
         for slot in of_users.iter().filter(|slot| slot.physical) {
             if had.insert(slot.name.clone()) {
@@ -120,14 +136,31 @@ impl Host {
         let Some(revision) = cluster.config_revision.filter(|_| is_readable) else {
             return;
         };
-        let document = cluster.config.as_ref();
-        let Some(changed) = document.and_then(|it| user_slots::record(&it.data, &lasting)) else {
+        let Some(document) = cluster.config.as_ref().map(|it| &it.data) else {
+            return;
+        };
+        let mut changed = user_slots::record(document, &lasting).filter(|_| may_be_permanent);
+        // With the key, the choice stays when the slot goes or a member of Patroni joins.
+        let decides = decides && document.get("keep_user_slots").is_none_or(Value::is_null);
+        if decides {
+            let changed = changed.get_or_insert_with(|| document.clone());
+            changed.insert("keep_user_slots".to_owned(), true.into());
+        }
+        let Some(changed) = changed else {
             had.extend(lasting.into_keys());
             return;
         };
         let text = wire::config_text(&changed);
         let written = agent.put(Document::Config, &text, Expect::At(revision));
         if written.await != Outcome::Done {
+            return;
+        }
+        if decides {
+            tracing::info!(
+                "a user has created a logical replication slot, so the dynamic configuration now has keep_user_slots: true"
+            );
+        }
+        if !may_be_permanent {
             return;
         }
         let known = self.dynamic.slots.iter();

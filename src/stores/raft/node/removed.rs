@@ -31,6 +31,25 @@ impl Node {
         removed.any(|(_, record)| record.value == address)
     }
 
+    /// Whether a node on this host has been removed, and no other has become a voter there since.
+    pub(crate) fn has_removed_voter_on(&self, host: &str) -> bool {
+        let is_there = |address: &str| {
+            let split = address.rsplit_once(':');
+            split.is_some_and(|(it, _port)| it.trim_matches(['[', ']']) == host)
+        };
+        let votes = |raft: Raft<TypeConfig>| {
+            let membership = raft.server_metrics().borrow().membership_config.clone();
+            let (membership, mut voters) = (membership.membership(), membership.voter_ids());
+            voters.any(|id| {
+                membership
+                    .get_node(&id)
+                    .is_some_and(|it| is_there(&it.addr))
+            })
+        };
+        let removed = self.records(PREFIX);
+        removed.iter().any(|(_, it)| is_there(&it.value)) && !self.raft().is_some_and(votes)
+    }
+
     pub(super) async fn mark_removed(&self, id: NodeId, address: &str) -> Result<(), String> {
         self.record(Change::permanent(key(id), address)).await
     }

@@ -1,0 +1,56 @@
+//! Makes a synchronous cluster's subscriptions wait for its standbys. By default they confirm a change to their publisher that only the primary has,
+//! and a failover loses it.
+//!
+//! This has a session of its own, because `DROP SUBSCRIPTION` locks the catalogue for as long as the publisher takes to answer.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::Context;
+use crate::clock;
+use crate::host::log_dedup::LogDedup;
+use crate::postgres::sql::{SqlError, Target};
+use crate::postgres::subscriptions;
+use crate::view::node::{NodeView, SynchronousMode};
+
+const INTERVAL: Duration = Duration::from_secs(2);
+const RETRY_DELAY: Duration = Duration::from_secs(10);
+
+fn is_due(view: &Arc<NodeView>) -> bool {
+    view.settings.synchronous_mode != SynchronousMode::Off
+        && !view.settings.pause
+        && !view.waits_for_standbys
+        && view.is_leader(clock::now())
+        && (view.postgres.as_ref())
+            .is_some_and(|it| it.is_writable() && subscriptions::exist(it.server_version))
+}
+
+/// Runs until the agent ends.
+pub(in crate::host) async fn keep_synchronous(context: Context) {
+    let (mut view, mut logged) = (context.view.clone(), LogDedup::default());
+    while view.wait_for(is_due).await.is_ok() {
+        let error = tokio::select! {
+            Err(error) = watch(&context) => error.to_string(),
+            _ = view.wait_for(|view| !is_due(view)) => continue,
+        };
+        tokio::time::sleep(RETRY_DELAY).await;
+        // A primary that stops or restarts ends the session, which is no news.
+        if is_due(&view.borrow()) && logged.is_new_line(&error) {
+            tracing::info!("looking at the subscriptions again after a failure: {error}");
+        }
+    }
+}
+
+async fn watch(context: &Context) -> Result<(), SqlError> {
+    let target = Target::local(&context.settings()).named("Patroni subscriptions");
+    let session = target.any_database().connect().await?;
+    loop {
+        for name in subscriptions::make_synchronous(&session).await? {
+            tracing::warn!(
+                "the subscription {name} now has synchronous_commit = on, so that a failover loses none of its rows. It applies small transactions \
+                 more slowly; ALTER SUBSCRIPTION … SET (synchronous_commit = local) declines"
+            );
+        }
+        tokio::time::sleep_until(clock::beat(INTERVAL)).await;
+    }
+}

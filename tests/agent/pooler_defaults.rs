@@ -1,0 +1,148 @@
+//! The pooler with its default settings, which is session mode.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use howdah::clock;
+use tokio::time::timeout;
+use tokio_postgres::{Client, NoTls};
+
+use crate::cluster::{Cluster, TIMEOUT, wait_until};
+use crate::pooler::{await_pooler, client_of, connect, in_runtime, prepare_with_defaults};
+use crate::restore::ctl;
+
+const BLOCKED: &str = "clients of the pooler wait until others disconnect";
+const REMEDY: &str = "PATRONI_POOLER_PARAMETERS='{pool_mode: transaction}'";
+/// Far more than any stop here may take.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(40);
+
+fn start(count: usize) -> (Cluster, Vec<u16>) {
+    let (mut cluster, ports) = prepare_with_defaults(count);
+    for node in &mut cluster.nodes {
+        let seconds = DRAIN_TIMEOUT.as_secs().to_string();
+        (node.environment).insert("PATRONI_DRAIN_TIMEOUT".to_owned(), seconds);
+        node.start();
+    }
+    cluster.await_healthy();
+    cluster.nodes[cluster.await_primary()].query("CREATE ROLE app LOGIN PASSWORD 'x'");
+    ports.iter().copied().for_each(await_pooler);
+    (cluster, ports)
+}
+
+/// A client that has run a statement, and so keeps a server connection.
+async fn session(port: u16) -> Client {
+    let client = connect(&client_of(port, "app", "x", "postgres")).await;
+    let client = client.unwrap();
+    client.batch_execute("SET app.tenant = 'a'").await.unwrap();
+    client
+}
+
+#[test]
+fn a_client_keeps_its_session_state_and_leaves_none_behind() {
+    let (cluster, ports) = start(1);
+    in_runtime(async {
+        let locks = async |client: &Client| {
+            let row = client.query_one("SELECT pg_try_advisory_lock(1)", &[]);
+            row.await.unwrap().get::<_, bool>(0)
+        };
+        // More than the 20 of a pool in transaction mode.
+        let mut clients = join_all((0..50).map(|_| session(ports[0]))).await;
+        assert!(locks(&clients[0]).await && !locks(&clients[1]).await);
+        let tenant = clients[0].query_one("SHOW app.tenant", &[]).await.unwrap();
+        assert_eq!(tenant.get::<_, &str>(0), "a");
+        drop(clients.remove(0));
+        let waiting = clients[0].batch_execute("SELECT pg_advisory_lock(1)");
+        timeout(TIMEOUT, waiting).await.unwrap().unwrap();
+    });
+    assert!(!cluster.nodes[0].log().contains(BLOCKED));
+}
+
+#[test]
+fn two_hundred_idle_clients_leave_a_fifth_free_and_are_reported() {
+    let (cluster, ports) = start(3);
+    let leader = &cluster.nodes[cluster.await_primary()];
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let first = runtime.block_on(session(ports[0]));
+    let clients: Vec<_> = (0..200)
+        .map(|n| runtime.spawn(session(ports[n * 3 / 200])))
+        .collect();
+    let count = |roles: &str| {
+        let query = format!("SELECT count(*) FROM pg_stat_activity WHERE usename IN ({roles})");
+        leader.query(&query).parse::<u32>().unwrap()
+    };
+    wait_until("the poolers have what they may", TIMEOUT, || {
+        count("'app'") >= 60
+    });
+    for node in &cluster.nodes {
+        node.await_log(BLOCKED);
+        assert!(node.log().contains(REMEDY));
+    }
+    wait_until("the check names the setting", TIMEOUT, || {
+        let said = ctl(leader, &["check"]).unwrap_err();
+        said.contains("pooler-waits") && said.contains(REMEDY)
+    });
+    assert!(count("'app', 'howdah_pooler'") <= 97 * 4 / 5);
+    runtime.block_on(session(leader.port));
+
+    // A client that leaves makes room for one that waits, also at another member.
+    drop(first);
+    let mut waiting: futures_util::stream::FuturesUnordered<_> = clients.into_iter().collect();
+    runtime.block_on(async {
+        use futures_util::StreamExt as _;
+        while let Some(served) = timeout(TIMEOUT, waiting.next()).await.unwrap() {
+            drop(served.unwrap());
+        }
+    });
+    wait_until("the check no longer names it", TIMEOUT, || {
+        !ctl(leader, &["check"])
+            .unwrap_err()
+            .contains("pooler-waits")
+    });
+}
+
+#[test]
+fn a_query_can_be_cancelled_while_other_clients_wait() {
+    let (cluster, ports) = start(1);
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let client = runtime.block_on(session(ports[0]));
+    let token = client.cancel_token();
+    let sleeping = runtime.spawn(async move { client.batch_execute("SELECT pg_sleep(600)").await });
+    let _others: Vec<_> = (0..90).map(|_| runtime.spawn(session(ports[0]))).collect();
+    let node = &cluster.nodes[0];
+    node.await_log(BLOCKED);
+    runtime.block_on(async {
+        token.cancel_query(NoTls).await.unwrap();
+        let ended = timeout(TIMEOUT, sleeping).await.unwrap().unwrap();
+        assert_eq!(ended.unwrap_err().code().unwrap().code(), "57014");
+    });
+}
+
+#[test]
+fn idle_sessions_hold_up_no_planned_stop_and_transactions_finish() {
+    let (mut cluster, ports) = start(2);
+    let old = cluster.await_primary();
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    // The first stop is the server's, and the second the pooler's.
+    for is_switchover in [true, false] {
+        let [idle, listener, busy] = [(); 3].map(|()| runtime.block_on(session(ports[old])));
+        runtime
+            .block_on(listener.batch_execute("LISTEN jobs"))
+            .unwrap();
+        runtime.block_on(busy.batch_execute("BEGIN")).unwrap();
+        let finishing = runtime.spawn(async move {
+            while !idle.is_closed() {
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            }
+            busy.batch_execute("SELECT txid_current(); COMMIT").await
+        });
+        let began = clock::now();
+        match is_switchover {
+            true => drop(cluster.switchover(1 - old)),
+            false => assert!(cluster.nodes[old].stop().success()),
+        }
+        assert!(clock::now().since(began) < DRAIN_TIMEOUT / 3);
+        runtime.block_on(finishing).unwrap().unwrap();
+        cluster.await_healthy();
+    }
+    assert!(!cluster.nodes[old].log().contains("cuts off"));
+}

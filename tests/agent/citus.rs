@@ -333,13 +333,14 @@ fn assert_unharmed(writes: &[(String, Duration)], during: &str) {
 
 fn its_slots_are_left_alone(groups: &Groups) {
     let own = "citus_shard_move_slot_1_10_3";
-    for name in [own, "stray"] {
-        groups.app(&format!(
-            "SELECT pg_create_logical_replication_slot('{name}', 'pgoutput')"
-        ));
-    }
+    groups.app(&format!(
+        "SELECT pg_create_logical_replication_slot('{own}', 'pgoutput')"
+    ));
+    // If Citus's slot passed for a user's, the cluster would keep this one too.
+    groups.app("SELECT pg_create_physical_replication_slot('stray')");
+    let slots = "SELECT slot_name FROM pg_replication_slots WHERE slot_type = 'logical' OR slot_name = 'stray'";
     wait_until("a slot that nobody wants is dropped", TIMEOUT, || {
-        groups.app("SELECT slot_name FROM pg_replication_slots WHERE slot_type = 'logical'") == own
+        groups.app(slots) == own
     });
     groups.app(&format!("SELECT pg_drop_replication_slot('{own}')"));
 }

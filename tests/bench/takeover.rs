@@ -110,7 +110,7 @@ impl Field {
             Commits::Quorum => "PATRONI_SYNCHRONOUS_MODE=quorum",
             Commits::Asynchronous => "PATRONI_SYNCHRONOUS_MODE=off",
         };
-        let settings = [&USUAL[..], &[mode], more].concat();
+        let settings = [&USUAL[..], &[mode, "PATRONI_FAST_FAILOVER=true"], more].concat();
         let cluster = Cluster::start("bench-takeover", store, 3, &settings);
         commits.await_successors(&cluster);
         let options = [

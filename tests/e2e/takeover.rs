@@ -312,7 +312,7 @@ fn agent_and_init_stand_still_while_postgresql_goes_on() {
 /// Kills the leader's container, and then kills one and restarts it at once, after which either member may lead. Killing only the agent must not
 /// cause a failover. It would if the agent alone held the connection that the standbys watch.
 fn is_replaced_early_without_synchronous_commits(story: &'static str, store: Store) {
-    let mut trial = Trial::of(story, store, &[]);
+    let mut trial = Trial::of(story, store, &["PATRONI_FAST_FAILOVER=true"]);
     let leader = trial.cluster.primary().name().to_owned();
     trial.loses_early(
         "agent killed",

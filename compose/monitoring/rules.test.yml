@@ -373,7 +373,7 @@ tests:
         alertname: PoolerClientsWait
         exp_alerts:
           - exp_labels: {severity: warning, scope: demo, name: db2}
-            exp_annotations: {summary: "Clients of the pooler on db2 wait more than 5 s for a server. Look for long transactions, or raise default_pool_size."}
+            exp_annotations: {summary: "Clients of the pooler on db2 wait more than 5 s for a server. In session mode, run patronictl check. In transaction mode, look for long transactions."}
       - eval_time: 18m
         alertname: PoolerNearLimit
         exp_alerts:

@@ -211,7 +211,7 @@ groups:
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "Clients of the pooler on {{ $labels.name }} wait more than 5 s for a server. Look for long transactions, or raise default_pool_size."
+          summary: "Clients of the pooler on {{ $labels.name }} wait more than 5 s for a server. In session mode, run patronictl check. In transaction mode, look for long transactions."
       - alert: PoolerNearLimit
         expr: (howdah_pooler_clients_active + howdah_pooler_clients_waiting) / howdah_pooler_clients_limit > 0.8
         for: 5m

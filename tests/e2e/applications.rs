@@ -15,7 +15,7 @@ use testkit::safety::Rule;
 
 use crate::docker::{Lab, wait_until};
 use crate::hosts::{Host, Switch};
-use crate::production::{PASSWORD, PATIENCE, lead, start_three};
+use crate::production::{PASSWORD, PATIENCE, lead, start_three_with};
 
 /// How long after a fault every driver that takes a list of hosts must be served again.
 const SERVED_WITHIN: Duration = Duration::from_secs(30);
@@ -153,10 +153,14 @@ fn all_are_served(clients: &[Client], (fault, at): (&str, howdah::types::Moment)
     });
 }
 
-fn run(drivers: &[Driver], kills_the_leader: bool) {
+fn run(drivers: &[Driver], kills_the_leader: bool, is_transaction_mode: bool) {
     let lab = Lab::new("applications");
     let switch = Switch::new(&lab);
-    let hosts = start_three(&lab, &switch);
+    let variables = match is_transaction_mode {
+        true => "PATRONI_POOLER_PARAMETERS={pool_mode: transaction}\n",
+        false => "",
+    };
+    let hosts = start_three_with(&lab, &switch, variables);
     hosts[0].run("docker exec db patronictl certificate >root.crt");
     let url = printed(&hosts[0], "libpq", "primary").remove(0);
     let pooled_url = printed(&hosts[0], "libpq", "pooler").remove(0);
@@ -194,8 +198,10 @@ fn run(drivers: &[Driver], kills_the_leader: bool) {
         let dump = tool(&["pg_dump", "-w", url]).unwrap();
         assert!(dump.contains("COPY public.auth_permission"));
     }
-    // What pg_dump has set must not reach the next clients, and the pooler must tell pg8000 that its statement is gone.
-    let (loud, right): (Vec<_>, Vec<_>) = pooled.iter().partition(|it| it.label == "pg8000_pooler");
+    // What pg_dump has set must not reach the next clients, and in transaction mode pg8000 must be told that its statement is gone.
+    let (loud, right): (Vec<_>, Vec<_>) = pooled
+        .iter()
+        .partition(|it| is_transaction_mode && it.label == "pg8000_pooler");
     for client in right {
         let before = client.progress();
         wait_until(&format!("{} writes", client.label), PATIENCE, || {
@@ -204,12 +210,13 @@ fn run(drivers: &[Driver], kills_the_leader: bool) {
         let errors = client.said("error").join("\n");
         assert!(!errors.contains("does not exist"), "{errors}");
     }
-    wait_until("pg8000 gets an error from the pooler", PATIENCE, || {
-        loud[0]
-            .said("error")
-            .iter()
-            .any(|it| it.contains("unnamed prepared statement does not exist"))
-    });
+    assert_eq!(loud.len(), usize::from(is_transaction_mode));
+    for client in loud {
+        wait_until("pg8000 gets an error from the pooler", PATIENCE, || {
+            let errors = client.said("error").join("\n");
+            errors.contains("unnamed prepared statement does not exist")
+        });
+    }
 
     let successor = if crate::production::leader(&hosts[0]) == "db2" {
         2
@@ -254,10 +261,10 @@ fn run(drivers: &[Driver], kills_the_leader: bool) {
 
 #[test]
 fn python_drivers_are_right_through_a_switchover_and_a_silent_host() {
-    run(&IN_PYTHON, false);
+    run(&IN_PYTHON, false, false);
 }
 
 #[test]
 fn seven_drivers_are_right_through_a_switchover_a_failover_and_a_silent_host() {
-    run(&[&IN_PYTHON[..], &IN_OTHER_LANGUAGES].concat(), true);
+    run(&[&IN_PYTHON[..], &IN_OTHER_LANGUAGES].concat(), true, true);
 }

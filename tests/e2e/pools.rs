@@ -9,7 +9,7 @@ use testkit::containers::production::PASSWORD;
 use testkit::containers::production::application::{Application, query};
 use testkit::containers::production::machines::{Machines, pid};
 
-use crate::docker::{docker_output, wait_until};
+use crate::docker::{docker_output, image, wait_until};
 
 /// Each pool's family for `--driver`, and its program.
 const POOLS: [(&str, &str); 5] = [
@@ -148,8 +148,9 @@ fn no_pool_sees_an_error_in_a_switchover_or_a_stop() {
 }
 
 #[test]
-fn idle_sessions_end_before_the_outage_unless_they_are_a_poolers() {
-    let application = Application::on(Machines::start());
+fn idle_sessions_end_before_the_outage_unless_a_pooler_shares_them() {
+    let mode = "--env=PATRONI_POOLER_PARAMETERS={pool_mode: transaction}";
+    let application = Application::on(Machines::start_with(&image(), |_| vec![mode.to_owned()]));
     let leader = application.machines.members()[application.leader()];
     for (port, name) in [(5000, "routed"), (6432, "pooled")] {
         let psql = format!(

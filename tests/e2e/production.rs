@@ -25,11 +25,24 @@ fn copy_secret(from: &Host, to: &Host) {
 
 /// Follows the page until the three members are ready.
 pub(crate) fn start_three<'a>(lab: &'a Lab, switch: &Switch) -> Vec<Host<'a>> {
+    start_three_with(lab, switch, "")
+}
+
+/// `variables` has more lines for the manual's file of variables.
+pub(crate) fn start_three_with<'a>(
+    lab: &'a Lab,
+    switch: &Switch,
+    variables: &str,
+) -> Vec<Host<'a>> {
     let hosts: Vec<Host> = (1..=3).map(|number| switch.host(lab, number)).collect();
     hosts[0].run(&step("Make the secret")[0]);
     for host in &hosts {
         copy_secret(&hosts[0], host);
-        host.run(&step("Start the members")[0]);
+        host.run(&step("Start the members")[0].replacen(
+            "<<END\n",
+            &format!("<<END\n{variables}"),
+            1,
+        ));
     }
     for host in &hosts {
         host.run(&step("Wait for a member")[0]);

@@ -39,6 +39,7 @@ mod root_image;
 mod services;
 mod silent_hosts;
 mod slow_network;
+mod standby_cluster;
 mod start_pages;
 mod store_trouble;
 mod switchover;

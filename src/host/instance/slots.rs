@@ -405,7 +405,9 @@ impl Host {
             version,
         });
         self.slots.users.announce(&actions, is_leader);
-        if is_leader && writable && !promoting && !stale {
+        let serves = writable || self.dynamic.standby_cluster.is_some();
+        if is_leader && serves && !promoting && !stale {
+            let may_be_permanent = may_be_permanent && writable;
             self.record_user_slots(agent, cluster, &of_users, &ignored, may_be_permanent)
                 .await;
         }

@@ -21,11 +21,17 @@ pub(super) struct UserSlots {
     own: OwnSlots,
     /// The user slots that this leader has had, so that each is logged once.
     had: BTreeSet<String>,
+    /// The unused slots that a standby cluster's member had at its start. They came with the data, from the cluster that it belonged to before.
+    inherited: Option<BTreeSet<String>>,
     /// The user slots whose removal was announced.
     announced: BTreeSet<String>,
 }
 
 impl UserSlots {
+    fn is_of_user(&self, name: &str) -> bool {
+        !self.own.has(name) && !self.inherited.iter().any(|it| it.contains(name))
+    }
+
     /// Warns once about each slot that is removed without the cluster ever having wanted it, and names the setting that would keep it.
     pub(super) fn announce(&mut self, actions: &[SlotAction], is_leader: bool) {
         let mut going = BTreeSet::new();
@@ -67,7 +73,7 @@ impl Host {
             self.always_keeps_user_slots()
                 || self.dynamic.ignore_slots.is_empty()
                     && !cluster.has_patroni_member()
-                    && lasting.any(|name| !self.slots.users.own.has(&name))
+                    && lasting.any(|name| self.slots.users.is_of_user(&name))
         };
         self.dynamic.keep_user_slots.unwrap_or_else(by_default)
     }
@@ -90,6 +96,11 @@ impl Host {
     ) -> (Vec<PresentSlot>, Vec<PresentSlot>) {
         let wanted = members.keys().chain(self.dynamic.slots.keys());
         self.slots.users.own.note(wanted, &present);
+        let is_standby_cluster = self.dynamic.standby_cluster.is_some();
+        let unused = present.iter().filter(|it| is_standby_cluster && !it.active);
+        let unused: BTreeSet<String> = unused.map(|it| it.name.clone()).collect();
+        let inherited = &mut self.slots.users.inherited;
+        (inherited.get_or_insert_with(|| unused.clone())).retain(|it| unused.contains(it));
         // A restarting primary is a standby without an upstream until it leads again. That does not count as following.
         let follows = !agent.lead.is_held() && leader.is_some_and(|leader| *leader != agent.me);
         if follows || !self.keeps_user_slots(cluster, &present) {

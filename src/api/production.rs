@@ -23,6 +23,7 @@ pub(super) async fn post(State(api): State<Arc<Api>>, RawQuery(query): RawQuery)
         reply,
     })
     .await?;
+    facts.are_commits_blocked = api.view().commits_wait;
     facts.full_disk = api.view().volumes.full().await;
     let reported = api.fresh_router_counters().and_then(|it| it.pooler);
     let refused = reported.iter().flat_map(|it| &it.refused_parameters);
@@ -30,6 +31,9 @@ pub(super) async fn post(State(api): State<Arc<Api>>, RawQuery(query): RawQuery)
         .advice
         .extend(refused.map(|name| refused_parameter_advice(name)));
     facts.ports.blocks_clients = reported.as_ref().is_some_and(|it| it.blocks_clients);
+    // The trial login has waited like the other clients, which has a finding of its own.
+    let is_blocked = facts.ports.blocks_clients;
+    (facts.failed_login).take_if(|it| is_blocked && it.through == "pooler");
     facts.ports.pooler = facts
         .ports
         .pooler

@@ -390,7 +390,7 @@ impl Tags {
             .unwrap_or_else(|| self.sync_priority.is_some_and(|p| p <= 0))
     }
 
-    /// Adds the tags with which a standby that is about to stop asks not to be synchronous (spec/ha.md §12.8).
+    /// Adds the tags with which a member that is about to stop asks not to be synchronous (spec/ha.md §12.8).
     pub fn leave_sync(&mut self) {
         (self.nosync, self.sync_priority) = (Some(true), Some(0));
     }

@@ -105,7 +105,8 @@ declare! {
     stall_failover_timeout: Option<Duration> = Millis(0);
     /// Start in maintenance mode.
     pause: bool = Switch(false);
-    /// Block commits while there is no synchronous standby.
+    /// Block commits while there is no synchronous standby. Unless you set this, a production cluster of three or more
+    /// [blocks them while its standbys are away](troubleshooting.md#commits-wait-for-a-standby).
     synchronous_mode_strict: bool = Switch(false);
     /// Number of synchronous standbys.
     synchronous_node_count: u32 = Number(1);

@@ -166,6 +166,8 @@ struct Logged {
     unreadable: unreadable::LoggedDocuments,
     /// The last reason logged, and when.
     last_line: Option<(String, Moment)>,
+    /// Since when commits have waited for a standby to connect.
+    commits_wait_since: Option<Moment>,
     sample_error: Option<String>,
 }
 

@@ -57,6 +57,9 @@ pub struct Facts {
     pub is_applying: bool,
     /// Sentences about variables that the cluster does not follow, and about clients that were refused.
     pub advice: Vec<String>,
+    /// This member leads, and no standby confirms its commits.
+    #[serde(default)]
+    pub are_commits_blocked: bool,
     /// A sentence about a volume that is full.
     pub full_disk: Option<String>,
     /// The login is tried only on request.
@@ -104,6 +107,7 @@ impl Facts {
             round_trips: BTreeMap::new(),
             advice: Vec::new(),
             failed_login: None,
+            are_commits_blocked: false,
             full_disk: None,
             is_applying: false,
             server,

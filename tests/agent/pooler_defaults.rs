@@ -79,7 +79,7 @@ fn two_hundred_idle_clients_leave_a_fifth_free_and_are_reported() {
     }
     wait_until("the check names the setting", TIMEOUT, || {
         let said = ctl(leader, &["check"]).unwrap_err();
-        said.contains("pooler-waits") && said.contains(REMEDY)
+        said.contains("pooler-waits") && said.contains(REMEDY) && !said.contains("cannot log in")
     });
     assert!(count("'app', 'howdah_pooler'") <= 97 * 4 / 5);
     runtime.block_on(session(leader.port));

@@ -43,6 +43,11 @@ fn insert_until(leader: &Node, release: impl FnOnce()) {
             let said = ctl(leader, &["explain"]).unwrap_or_else(|it| it);
             said.contains("synchronous_mode_strict=false")
         });
+        assert!(
+            ctl(leader, &["check"])
+                .unwrap_err()
+                .contains("commits-wait")
+        );
         assert!(!inserting.is_finished());
         release();
     });
@@ -58,6 +63,11 @@ fn commits_wait_for_a_standby_to_return_or_for_the_operator() {
     assert!(primary.log().contains(WAITS));
 
     await_both(primary);
+    assert!(
+        !ctl(primary, &["check"])
+            .unwrap_err()
+            .contains("commits-wait")
+    );
     let receivers = cut_off(&cluster, leader, &[a, b]);
     let alone = [
         "edit-config",
@@ -121,4 +131,50 @@ fn a_cluster_with_one_possible_standby_goes_on_without_it() {
     });
     assert!(!primary.log().contains(WAITS));
     resume(receivers);
+}
+
+#[test]
+fn reinitializing_the_last_standby_stops_no_commits() {
+    let (mut cluster, [leader, a, b]) = start();
+    cluster.nodes[a].kill();
+    let (primary, last) = (
+        &cluster.nodes[leader],
+        &cluster.nodes[b].environment["PATRONI_NAME"],
+    );
+    wait_until("commits wait for one standby only", TIMEOUT, || {
+        let names = app(primary, "SHOW synchronous_standby_names");
+        names.is_ok_and(|it| it.contains(last) && !it.contains(','))
+    });
+    ctl(primary, &["reinit", "demo", last, "--force", "--wait"]).unwrap();
+    insert(primary);
+    await_rows(&cluster, &[leader, b], "100");
+    assert!(!primary.log().contains(WAITS));
+}
+
+#[test]
+fn a_successor_waits_for_a_leader_that_was_killed_but_not_for_one_that_was_stopped() {
+    for is_planned in [true, false] {
+        let (mut cluster, [leader, successor, away]) = start();
+        // Its member stays, so the store keeps its majority.
+        let receivers = cut_off(&cluster, leader, &[away]);
+        wait_until("commits wait for one standby only", TIMEOUT, || {
+            let list = ctl(&cluster.nodes[leader], &["list"]).unwrap_or_default();
+            list.matches("Quorum Standby").count() == 1
+        });
+        if is_planned {
+            assert!(cluster.nodes[leader].stop().success());
+        } else {
+            cluster.nodes[leader].kill();
+        }
+        await_leader(&cluster, &[successor]);
+        let primary = &cluster.nodes[successor];
+        if is_planned {
+            wait_until("commits wait for nobody", TIMEOUT, || {
+                app(primary, "SHOW synchronous_standby_names").as_deref() == Ok("")
+            });
+            resume(receivers);
+        } else {
+            insert_until(primary, || resume(receivers));
+        }
+    }
 }

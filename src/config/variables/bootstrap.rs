@@ -34,7 +34,7 @@ pub(super) fn add(rows: &mut Rows) {
     rows.add("bootstrap.dcs.ignore_slots", List)
         .about("Replication slots that Howdah does not manage.");
     rows.add("bootstrap.dcs.keep_user_slots", Boolean)
-        .about("Keep replication slots that users create on the primary, and preserve logical ones across failovers. Defaults to `true` in the production mode, and in clusters created with the `POSTGRES_*` variables.");
+        .about("Keep replication slots that users create on the primary, and preserve logical ones across failovers. Unless you set this, [most clusters keep them](postgres-image.md#replication-slots).");
     rows.add("bootstrap.dcs.standby_cluster.host", Text)
         .about("Remote primary to follow: makes this a standby cluster.");
     rows.add("bootstrap.dcs.standby_cluster.port", Integer)

@@ -12,7 +12,7 @@ mod grace;
 pub(super) mod memory;
 mod names;
 mod plan;
-mod second_copy;
+pub(super) mod second_copy;
 #[cfg(test)]
 mod tests;
 

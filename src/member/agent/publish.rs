@@ -20,6 +20,9 @@ use super::{Agent, End};
 /// How often the loop looks for a standby that has lost its connection.
 const RECONNECT_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The standbys of a primary that has just started need a moment to connect, which is no reason for a warning.
+const USUAL_WAIT_FOR_STANDBYS: Duration = Duration::from_secs(10);
+
 impl Agent {
     /// Publishes the member document (unless the store is silent) and the view, schedules the next turn, logs what changed.
     pub(crate) async fn finish(
@@ -89,7 +92,13 @@ impl Agent {
             return;
         }
         let now = clock::now();
-        if matches!(why, Why::CommitsWait { .. }) {
+        let waiting_since = self.logged.commits_wait_since.take().unwrap_or(now);
+        if let Why::CommitsWait { .. } = why {
+            self.logged.commits_wait_since = Some(waiting_since);
+        }
+        if let Why::CommitsWait { by_default } = why
+            && (!by_default || now.since(waiting_since) >= USUAL_WAIT_FOR_STANDBYS)
+        {
             if self.logged.problems.standbys.is_new_line(&line) {
                 tracing::warn!("{line}");
             }

@@ -46,6 +46,13 @@ pub fn of_member(api_url: &str, facts: &Facts) -> Vec<Finding> {
             "Set PATRONI_RESTAPI_USERNAME and PATRONI_RESTAPI_PASSWORD for the REST API, and PATRONI_RAFT_PASSWORD for the embedded store.",
         ));
     }
+    if facts.are_commits_blocked {
+        found.push(finding(
+            "commits-wait",
+            "commits wait, because no standby confirms them",
+            "Bring a standby back. `patronictl explain` says why each is away, and how to go on without.",
+        ));
+    }
     if let Some(problem) = &facts.full_disk {
         found.push(finding(
             "disk",
@@ -531,6 +538,7 @@ mod tests {
                 build: String::new(),
                 advice: Vec::new(),
                 failed_login: None,
+                are_commits_blocked: false,
                 full_disk: None,
                 is_applying: false,
                 open_ports: None,

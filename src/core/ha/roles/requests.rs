@@ -13,7 +13,11 @@ use super::revive;
 /// Answers the oldest request, then begins what was accepted.
 pub(in crate::ha) fn serve(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     if let Some(accepted) = turn.memory.roles.request.accepted.clone() {
-        return begin(turn, cluster, &accepted);
+        let choice = begin(turn, cluster, &accepted);
+        if turn.memory.roles.request.accepted.is_none() {
+            turn.memory.sync.end_leaving();
+        }
+        return choice;
     }
     let request = turn.obs.requests.first()?;
     if let Request::Restart { data, .. } = request
@@ -75,7 +79,6 @@ fn begin(turn: &mut Turn<'_>, cluster: &Cluster, request: &Request) -> Choice {
             if let Some(choice) = sync::leave(turn, cluster) {
                 return Some(choice);
             }
-            turn.memory.sync.end_leaving();
             turn.memory.roles.request.accepted = None;
             turn.memory.roles.request.start_limit = *timeout;
             let timeout = timeout.unwrap_or(turn.obs.settings.start_time_limit());
@@ -98,10 +101,10 @@ fn begin(turn: &mut Turn<'_>, cluster: &Cluster, request: &Request) -> Choice {
                 return PASS;
             };
             match turn.obs.postgres.process {
-                Process::Up | Process::Starting { .. } => Some((
+                Process::Up | Process::Starting { .. } => sync::leave(turn, cluster).or(Some((
                     stop(StopMode::Immediate, StopPurpose::Maintenance),
                     Why::StoppingToReinitialize,
-                )),
+                ))),
                 Process::Down { .. } => {
                     turn.memory.roles.request.accepted = None;
                     turn.memory.planned.allow_start_in_pause();

@@ -40,6 +40,8 @@ pub(in crate::ha) struct SyncMemory {
 pub(super) struct SecondCopy {
     /// The hosts of the members that were last seen with a tag that keeps them from being synchronous.
     pub(super) unwilling: BTreeSet<String>,
+    /// The members that were last seen asking to be taken out of the `sync` document, as one does before a planned stop.
+    pub(super) released: BTreeSet<MemberName>,
     pub(super) standbys: Standbys,
 }
 
@@ -122,7 +124,7 @@ impl Memory {
         matches!(self.sync.admission, Admission::Closed(_))
     }
 
-    /// Whether this standby is about to stop and asks not to be synchronous. Its member document then has `nosync` (spec/ha.md §12.8).
+    /// Whether this member is about to stop and asks not to be synchronous. Its member document then has `nosync` (spec/ha.md §12.8).
     #[must_use]
     pub fn requests_nosync(&self) -> bool {
         self.sync.leaving.is_some()

@@ -4,7 +4,7 @@
 //! the `sync` document names standbys, commits wait for one of them, as in the strict mode. Unlike there, a primary that has had none serves alone.
 
 use super::memory::Standbys;
-use crate::cluster::{Cluster, CrossSite, Member};
+use crate::cluster::{Cluster, CrossSite};
 use crate::ha::decision::{Data, Job};
 use crate::ha::observation::{JobEnd, JobView};
 use crate::ha::turn::Turn;
@@ -29,6 +29,11 @@ pub(super) fn note(turn: &mut Turn<'_>) {
         known.standbys = Standbys::AsPublished;
     }
     for member in cluster.members.values() {
+        if member.tags.never_sync() {
+            known.released.insert(member.name.clone());
+        } else {
+            known.released.remove(&member.name);
+        }
         let Some(host) = member.api_host() else {
             continue;
         };
@@ -54,15 +59,18 @@ pub(super) fn is_required(turn: &Turn<'_>) -> bool {
     let is_relied_on = match known.standbys {
         Standbys::Outdated => false,
         Standbys::ReliedOn if cluster.sync.standbys.is_empty() => true,
-        Standbys::ReliedOn | Standbys::AsPublished => !have_all_left(cluster),
+        Standbys::ReliedOn | Standbys::AsPublished => {
+            (cluster.sync.standbys.iter()).any(|it| !known.released.contains(it))
+        }
     };
     willing.count() >= 2 && !falls_back && is_relied_on
 }
 
-/// Whether each standby in the `sync` document has asked to be taken out of it, as one does before a planned stop.
-fn have_all_left(cluster: &Cluster) -> bool {
-    let has_left = |it: &Member| it.tags.never_sync();
-    (cluster.sync.standbys.iter()).all(|name| cluster.members.get(name).is_some_and(has_left))
+/// Makes a leader that shuts down say so like a standby, because its successor would wait for it.
+pub(in crate::ha) fn leave_as_leader(turn: &mut Turn<'_>) {
+    if turn.leads && is_required(turn) {
+        turn.memory.sync.leaving.get_or_insert(turn.obs.now);
+    }
 }
 
 /// Records what a running primary has found. `is_settled` means that the document names the standbys that stream from it now.

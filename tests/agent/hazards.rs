@@ -85,6 +85,39 @@ fn a_subscription_waits_for_the_standbys_unless_it_declines() {
 }
 
 #[test]
+fn a_slow_login_leaves_no_session_that_blocks_create_database() {
+    let cluster = Cluster::start(1);
+    let node = &cluster.nodes[0];
+    node.query("CREATE DATABASE shop");
+    let exists = |rows: &str| {
+        node.sql_in("shop", &format!("SELECT EXISTS (SELECT FROM {rows})"))
+            .unwrap()
+            == "t"
+    };
+    let holder = "pg_stat_activity WHERE wait_event = 'PgSleep'";
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            node.sql("BEGIN; LOCK pg_class; SELECT pg_sleep(300)")
+                .unwrap_err()
+        });
+        wait_until("the lock is held", TIMEOUT, || exists(holder));
+        cluster.configure(r#"{"synchronous_mode": "quorum"}"#);
+        wait_until("a login has waited for it", TIMEOUT, || {
+            exists("pg_locks WHERE waitstart < now() - interval '3 s'")
+        });
+        node.sql_in(
+            "shop",
+            &format!("SELECT pg_terminate_backend(pid) FROM {holder}"),
+        )
+        .unwrap();
+    });
+    wait_until("the subscriptions are watched", TIMEOUT, || {
+        exists("pg_stat_activity WHERE application_name = 'Patroni subscriptions'")
+    });
+    node.query("CREATE DATABASE another");
+}
+
+#[test]
 fn a_database_that_accepts_no_connections_is_named_with_the_statement_that_opens_it() {
     let cluster = Cluster::start(1);
     let node = &cluster.nodes[0];

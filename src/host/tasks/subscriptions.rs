@@ -43,7 +43,7 @@ pub(in crate::host) async fn keep_synchronous(context: Context) {
 
 async fn watch(context: &Context) -> Result<(), SqlError> {
     let target = Target::local(&context.settings()).named("Patroni subscriptions");
-    let session = target.any_database().connect().await?;
+    let session = target.connect().await?;
     loop {
         for name in subscriptions::make_synchronous(&session).await? {
             tracing::warn!(

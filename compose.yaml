@@ -8,7 +8,7 @@ x-variables: &variables
   PATRONI_APPLICATION_PASSWORD: &password ${PATRONI_APPLICATION_PASSWORD:-demo}
   # Further roles, and with PATRONI_DATABASES further databases, can be added at any time (docs/roles.md).
   PATRONI_ROLES: |
-    monitor: {password: "${MONITOR_PASSWORD:-demo}", member_of: [pg_monitor], connection_limit: 5}
+    monitor: {password_file: /secret/monitor, member_of: [pg_monitor], connection_limit: 5}
   PATRONI_POSTGRESQL_PARAMETERS_WORK_MEM: 8MB
   PATRONI_POSTGRESQL_PARAMETERS_MAX_CONNECTIONS: "100"
   PATRONI_BACKUP_REPOSITORY: /backups
@@ -38,7 +38,7 @@ x-member: &member
     secret: {condition: service_completed_successfully}
 
 services:
-  # Makes the cluster's secret, once. Compose builds the image for this service if there is none.
+  # Makes the cluster's secret and the password of `monitor`, once. Compose builds the image for this service if there is none.
   secret:
     <<: *confined
     build:
@@ -47,7 +47,7 @@ services:
       args:
         BASE: ${HOWDAH_BASE:-debian:trixie-slim}
         RUST: ${HOWDAH_RUST:-rust:1-bookworm}
-    command: [sh, -ec, "umask 077; [ -s cluster ] || { howdah secret >draft; sync draft; mv draft cluster; }"]
+    command: [sh, -ec, "umask 077; for name in cluster monitor; do [ -s $$name ] || { howdah secret >draft; sync draft; mv draft $$name; }; done"]
     volumes: [secret:/var/lib/postgresql]
     network_mode: none
     healthcheck: {disable: true}

@@ -78,8 +78,8 @@ services:
       PATRONI_ROUTER_STATUS_LISTEN: 0.0.0.0:7000
     tmpfs: [/var/lib/postgresql]
     ports:
-      - ${HOWDAH_PRIMARY_PORT:-5000}:5000
-      - ${HOWDAH_REPLICA_PORT:-5001}:5001
+      - 127.0.0.1:${HOWDAH_PRIMARY_PORT:-5000}:5000
+      - 127.0.0.1:${HOWDAH_REPLICA_PORT:-5001}:5001
       - 127.0.0.1:${HOWDAH_STATS_PORT:-7000}:7000
 
 volumes:

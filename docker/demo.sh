@@ -67,7 +67,7 @@ fi
 # The passwords are generated once and kept until `make demo-down`.
 mkdir -p target
 (umask 077; touch "$secrets")
-for name in PATRONI_SUPERUSER_PASSWORD PATRONI_REPLICATION_PASSWORD PATRONI_APPLICATION_PASSWORD PATRONI_RAFT_PASSWORD MONITOR_PASSWORD; do
+for name in PATRONI_SUPERUSER_PASSWORD PATRONI_REPLICATION_PASSWORD PATRONI_APPLICATION_PASSWORD PATRONI_RAFT_PASSWORD; do
     grep -q "^$name=" "$secrets" || echo "$name=$(password)" >> "$secrets"
 done
 

@@ -202,6 +202,12 @@ fn a_changed_file_takes_effect() {
     );
     demo.sql("demo", "CREATE TABLE kept ()").unwrap();
     demo.assert_quiet();
+    let as_monitor = |password: &str| {
+        let login = format!("PGPASSWORD={password} psql -w -h howdah1 -U monitor app -c SELECT");
+        demo.compose(&format!("exec -T howdah1 sh -c '{login}'"))
+    };
+    as_monitor("$(cat /secret/monitor)").unwrap();
+    as_monitor("demo").unwrap_err();
 
     let file = demo.folder.path().join("compose.yaml");
     let text = fs::read_to_string(&file).unwrap();

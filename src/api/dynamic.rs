@@ -9,13 +9,14 @@ use std::time::Duration;
 use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::http::header::WARNING;
+use axum::http::request::Parts;
 use axum::http::{HeaderValue, Response};
 use serde_json::{Map, Value};
 use tokio::sync::oneshot;
 
 use crate::clock;
 use crate::cluster::wire;
-use crate::config::value;
+use crate::config::{masking, value};
 use crate::stores::{Document, Expect, Refusal, Write};
 use crate::view::node::Command;
 use howdah_core::moving;
@@ -26,7 +27,7 @@ use super::{Api, BodyRequirement, error_page, read_object};
 /// The timeout for checking a configuration against PostgreSQL.
 const CONFIG_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(super) async fn get(State(api): State<Arc<Api>>) -> Answer {
+pub(super) async fn get(State(api): State<Arc<Api>>, request: Parts) -> Answer {
     let cached = api
         .view()
         .current_cluster(clock::now())
@@ -36,7 +37,12 @@ pub(super) async fn get(State(api): State<Arc<Api>>) -> Answer {
         None => api.fresh_cluster().await?.config,
     };
     match config {
-        Some(config) => Ok(api.json(&config.data)),
+        Some(mut config) => {
+            if api.may_change(&request).await.is_err() {
+                masking::mask(&mut config.data, &api.view().defined_parameters);
+            }
+            Ok(api.json(&config.data))
+        }
         None => Err(error_page(
             502,
             "Bad Gateway",
@@ -45,8 +51,17 @@ pub(super) async fn get(State(api): State<Arc<Api>>) -> Answer {
     }
 }
 
+/// Reads a configuration, or a part of one, that is to be stored.
+async fn read_unmasked(request: Request) -> Result<Map<String, Value>, Response<Body>> {
+    let data = read_object(request, BodyRequirement::Body).await?;
+    match masking::refusal(&data) {
+        Some(why) => Err(super::bad_request(&why)),
+        None => Ok(data),
+    }
+}
+
 pub(super) async fn patch(State(api): State<Arc<Api>>, request: Request) -> Answer {
-    let patch = read_object(request, BodyRequirement::Body).await?;
+    let patch = read_unmasked(request).await?;
     let cluster = api.fresh_cluster().await?;
     let is_stored = cluster.config_revision.is_some();
     let Some(config) = cluster.config.clone() else {
@@ -95,7 +110,7 @@ fn refusal<T>(written: &Write<T>) -> Option<String> {
 }
 
 pub(super) async fn put(State(api): State<Arc<Api>>, request: Request) -> Answer {
-    let data = read_object(request, BodyRequirement::Body).await?;
+    let data = read_unmasked(request).await?;
     let cluster = api.fresh_cluster().await?;
     let is_stored = cluster.config_revision.is_some();
     let before = cluster.config.map(|config| config.data);
@@ -128,7 +143,7 @@ pub(super) async fn put(State(api): State<Arc<Api>>, request: Request) -> Answer
 
 /// `POST /config`: reports which values of a configuration PostgreSQL would reject, without writing it.
 pub(super) async fn check(State(api): State<Arc<Api>>, request: Request) -> Answer {
-    let data = read_object(request, BodyRequirement::Body).await?;
+    let data = read_unmasked(request).await?;
     match objections(&api, &data).await {
         Some(refused) => Ok(api.json(&crate::view::documents::ConfigCheck { refused })),
         None => Err(error_page(

@@ -65,6 +65,7 @@ use axum::extract::{Request, State};
 use axum::http::header::{
     CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, SERVER, TRANSFER_ENCODING, WWW_AUTHENTICATE,
 };
+use axum::http::request::Parts;
 use axum::http::{HeaderName, HeaderValue, Method, Response, StatusCode, Uri};
 use axum::middleware::{self, Next};
 use axum::routing::{MethodRouter, delete, get, patch, post};
@@ -443,6 +444,24 @@ impl Api {
         groups.map_or_else(|_| BTreeMap::new(), Result::unwrap_or_default)
     }
 
+    /// Whether the sender of this request may make changes, and so may read secrets.
+    async fn may_change(&self, request: &Parts) -> Result<(), Refused> {
+        let context = request.extensions.get::<Context>();
+        let caller = context.ok_or(Refused(403, "Access is denied"))?.caller;
+        if caller.avoids_tls {
+            return Err(Refused(403, "Changes need HTTPS"));
+        }
+        let rules = &self.live().rules;
+        rules.check_page(&request.headers)?;
+        let members = match request.uri.path() {
+            "/failsafe" => AllowedMembers::FailsafeTopology,
+            _ if rules.includes_members() => AllowedMembers::Members(self.workers().await),
+            _ => AllowedMembers::Members(BTreeMap::new()),
+        };
+        let (view, now) = (self.view(), clock::now());
+        (rules.check(caller, &request.headers, &view, now, &members)).await
+    }
+
     pub async fn answer(
         &self,
         request: hyper::Request<Incoming>,
@@ -483,9 +502,6 @@ impl Api {
             *request.method(),
             Method::GET | Method::HEAD | Method::OPTIONS
         );
-        if !safe && caller.avoids_tls {
-            return self.text(403, "Changes need HTTPS");
-        }
         if safe && matches!(segment, "liveness" | "readiness") {
             let query = Query::parse(request.uri().query());
             let probed = self.probe(segment, &query, now);
@@ -746,30 +762,9 @@ fn error_page(status: u16, message: &str, explanation: &str) -> Response<Body> {
 }
 
 async fn guard(State(api): State<Arc<Api>>, request: Request, next: Next) -> Response<Body> {
-    let Some(context) = request.extensions().get::<Context>().cloned() else {
-        return api.text(403, "Access is denied");
-    };
-    let live = api.live();
-    if let Err(Refused(status, message)) = live.rules.check_page(request.headers()) {
-        return api.text(status, message);
-    }
-    let allowed_members = match request.uri().path() {
-        "/failsafe" => AllowedMembers::FailsafeTopology,
-        _ if live.rules.includes_members() => AllowedMembers::Members(api.workers().await),
-        _ => AllowedMembers::Members(BTreeMap::new()),
-    };
-    let checked = live
-        .rules
-        .check(
-            context.caller,
-            request.headers(),
-            &api.view(),
-            clock::now(),
-            &allowed_members,
-        )
-        .await;
-    match checked {
-        Ok(()) => next.run(request).await,
+    let (head, body) = request.into_parts();
+    match api.may_change(&head).await {
+        Ok(()) => next.run(Request::from_parts(head, body)).await,
         Err(Refused(status, message)) => {
             let mut response = api.text(status, message);
             if status == 401 {

@@ -118,17 +118,14 @@ fn walsenders(postgres: &PostgresStatus) -> Value {
 
 /// `{param: {"old_value": …, "new_value": …}}`, `?` for an unknown value (spec §7; the store keeps it empty).
 fn pending_reasons(reasons: &BTreeMap<String, PendingChange>) -> BTreeMap<String, PendingValue> {
-    let known = |value: &str| {
-        if value.is_empty() {
-            "?".to_owned()
-        } else {
-            value.to_owned()
-        }
+    let known = |name: &str, value: &str| match value {
+        "" => "?".into(),
+        _ => crate::config::masking::of_pending(name, value),
     };
     let shown = reasons.iter().map(|(name, change)| {
         let change = PendingValue {
-            old_value: known(&change.old_value).into(),
-            new_value: known(&change.new_value).into(),
+            old_value: known(name, &change.old_value),
+            new_value: known(name, &change.new_value),
         };
         (name.clone(), change)
     });

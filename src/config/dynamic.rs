@@ -11,6 +11,7 @@ use serde_json::{Map, Value, json};
 use crate::cluster::CrossSite;
 use crate::tunables::{Scalar, Tunables};
 
+use super::masking;
 use super::{sites, value};
 
 /// The file in the data directory that caches the dynamic configuration (spec/configuration.md §2.3).
@@ -188,6 +189,9 @@ impl Dynamic {
     pub fn read(document: &Map<String, Value>) -> Result<(Dynamic, Vec<String>), InvalidDocument> {
         if let Some((key, reason)) = check(document).into_iter().next() {
             return Err(InvalidDocument(format!("{key} {reason}")));
+        }
+        if let Some(why) = masking::refusal(document) {
+            return Err(InvalidDocument(why));
         }
         Ok(Dynamic::of_checked(document.clone()))
     }

@@ -23,6 +23,7 @@ pub mod import;
 pub mod inherited;
 mod layers;
 pub mod limits;
+pub mod masking;
 pub mod name_at_source;
 mod names;
 mod official;

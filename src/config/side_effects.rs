@@ -11,26 +11,6 @@ const RULE_KEYS: [&str; 4] = [
     "pg_hba_standby_leader",
 ];
 
-/// The options of an access rule that hold a password.
-const SECRET_OPTIONS: [&str; 2] = ["ldapbindpasswd", "radiussecret"];
-
-/// Warnings about passwords in the dynamic configuration's access rules.
-#[must_use]
-pub fn exposed_secrets(document: &Map<String, Value>) -> Vec<String> {
-    let mut lines = Vec::new();
-    for key in RULE_KEYS {
-        let rules = value::at(document, &format!("postgresql.{key}")).and_then(value::lines);
-        let is_used = |option: &&str| rules.iter().flatten().any(|it| it.contains(option));
-        lines.extend(SECRET_OPTIONS.into_iter().filter(is_used).map(|option| {
-            format!(
-                "postgresql.{key} has a password in {option}, and anyone who reaches the REST API can read it at /config. Put the rules into each \
-                 member's own configuration instead (PATRONI_POSTGRESQL_PG_HBA), and change that password"
-            )
-        }));
-    }
-    lines
-}
-
 /// `local` stands for the members' own configuration.
 pub fn of_change(
     local: &Config,
@@ -39,12 +19,7 @@ pub fn of_change(
 ) -> Vec<String> {
     let warnings = |document| {
         let adjusted = Dynamic::read(document).map(|it| it.1).unwrap_or_default();
-        [
-            adjusted,
-            ignored::of_dynamic(document),
-            exposed_secrets(document),
-        ]
-        .concat()
+        [adjusted, ignored::of_dynamic(document)].concat()
     };
     let (known, mut lines) = (warnings(before), warnings(after));
     lines.retain(|it| !known.contains(it));

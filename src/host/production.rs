@@ -40,7 +40,6 @@ impl Host {
             .map_or(&self.dynamic.document, |it| &it.data);
         let mut advice =
             super::tasks::variables::advice(&config, &self.applied.previous_variables, stored);
-        advice.extend(crate::config::side_effects::exposed_secrets(stored));
         let (compares, view) = (logs_in, self.view.borrow().clone());
         let logs_in = logs_in && !crate::moving::is_closed(stored);
         let stored = stored.clone();

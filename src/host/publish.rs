@@ -184,6 +184,9 @@ impl Host {
         next.scheduled_restart = self.scheduled_restart.clone();
         next.watchdog_failed = !obs.watchdog.usable;
         next.cannot_serve = agent.memory.cannot_serve();
+        if let Some(names) = &self.instance.plan().known_names {
+            next.defined_parameters.clone_from(names);
+        }
         next.lacking_slots = self.slots.lacking();
         next.explanation = crate::ha::explain::own(obs, why);
         next.explanation.sentence =

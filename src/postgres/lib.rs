@@ -140,6 +140,13 @@ impl Settings {
         }
     }
 
+    /// The users that the agent creates and logs in as.
+    pub fn users(&self) -> impl Iterator<Item = &Credentials> {
+        [&self.superuser, &self.replication]
+            .into_iter()
+            .chain(&self.rewind)
+    }
+
     /// The source of a physical move, if it has this address.
     #[must_use]
     pub fn source_at(&self, server: &files::conninfo::Upstream) -> Option<&SourceLogin> {

@@ -6,8 +6,10 @@ use std::time::Duration;
 use anyhow::Context as _;
 use serde::{Deserialize, Serialize};
 
-use super::sql::{SqlError, Target};
+use super::sql::{Session, SqlError, Target};
 use super::{Settings, hazards};
+use crate::config::sample::FIXME;
+use crate::config::superusers::is_password;
 use crate::exposure::{Exposure, Rule};
 
 /// The facts that come from the running PostgreSQL.
@@ -28,6 +30,9 @@ pub struct Server {
     pub broken_databases: Option<Result<Vec<hazards::BrokenDatabase>, String>>,
     /// The first roles that log in with an MD5 password.
     pub md5_roles: Vec<String>,
+    /// The agent's users whose password is the sample configuration's placeholder.
+    #[serde(default)]
+    pub placeholder_roles: Vec<String>,
     /// A rule of pg_hba.conf accepts only SCRAM.
     pub asks_for_scram: bool,
 }
@@ -90,11 +95,29 @@ pub async fn facts(settings: &Settings, members: &[String]) -> anyhow::Result<Se
         unsafe_settings: answer.unsafe_settings,
         index_build_memory: answer.index_build_memory,
         md5_roles: answer.md5_roles,
+        placeholder_roles: placeholder_roles(settings, &session).await?,
         asks_for_scram: answer.asks_for_scram,
         hazards: hazards::query(&session, members).await?,
         unlogged: Some(unlogged),
         broken_databases: Some(broken_databases),
     })
+}
+
+async fn placeholder_roles(
+    settings: &Settings,
+    session: &Session,
+) -> Result<Vec<String>, SqlError> {
+    let names: Vec<&str> = settings
+        .users()
+        .filter_map(|it| it.username.as_deref())
+        .collect();
+    // A server in FIPS mode has no function md5(), and no such password either.
+    let query = "SELECT rolname::text, rolpassword, CASE WHEN rolpassword LIKE 'md5%' THEN rolpassword = 'md5' || md5($2::text || rolname) END \
+        FROM pg_authid WHERE rolpassword IS NOT NULL AND (rolname = current_user OR rolname = ANY ($1::text[])) ORDER BY 1";
+    let rows = session.query(query, &[&names, &FIXME]).await?;
+    let found =
+        (rows.iter()).filter(|row| is_password(row.get(1), FIXME).or(row.get(2)) == Some(true));
+    Ok(found.map(|row| row.get(0)).collect())
 }
 
 /// The parameters that the user's own files set, with their values.

@@ -7,7 +7,7 @@
 //! spec/rest-api.md §10 and §12, so that a hung loop cannot delay them. It then sends [`Command::Wake`]. The agent and its tasks make all other writes
 //! to the store, including clearing a `failover` request.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -162,6 +162,8 @@ pub struct NodeView {
     pub watchdog_failed: bool,
     /// Why this node could not serve as leader.
     pub cannot_serve: Option<String>,
+    /// The names of the parameters that this member's PostgreSQL defines. It is empty until they are known.
+    pub defined_parameters: Arc<BTreeSet<String>>,
     /// See [`crate::ha::observation::Local::lacking_slots`].
     pub lacking_slots: Option<usize>,
     /// PostgreSQL has crashed and not recovered yet, is being started as the primary, or runs and does not serve its clients.
@@ -332,6 +334,7 @@ impl NodeView {
             scheduled_restart: None,
             watchdog_failed: false,
             cannot_serve: None,
+            defined_parameters: Arc::default(),
             lacking_slots: None,
             fails_clients: false,
             commits_wait: false,

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use serde_json::{Map, Value, json};
 
 use crate::cluster::{Cluster, Member, PendingChange, Schedule, lag, wire};
-use crate::config::value;
+use crate::config::{masking, value};
 use crate::documents::MemberExplanation;
 use crate::ha::explain::{Explanation, of_other};
 use crate::ha::observation::Peer;
@@ -332,10 +332,12 @@ fn member_document(row: &Row) -> Value {
     if let Some(reasons) = &row.pending_restart {
         put("pending_restart", true.into());
         if !reasons.is_empty() {
-            put(
-                "pending_restart_reason",
-                wire::pending_restart_object(reasons).into(),
-            );
+            let shown = reasons.iter().map(|(name, it)| {
+                let [old, new] =
+                    [&it.old_value, &it.new_value].map(|it| masking::of_pending(name, it));
+                (name.clone(), json!({"old_value": old, "new_value": new}))
+            });
+            put("pending_restart_reason", shown.collect());
         }
     }
     if let Some(restart) = &row.scheduled_restart {

@@ -59,19 +59,16 @@ fn findings_are_listed_until_they_are_put_right() {
 }
 
 #[test]
-fn md5_passwords_and_a_readable_bind_password_are_advice() {
+fn md5_passwords_are_advice() {
     let cluster = Cluster::start_with(1, &[]);
     let node = &cluster.nodes[0];
     let said = || ctl(node, &["check"]).unwrap_err();
-    assert!(!said().contains("MD5") && !said().contains("ldapbindpasswd"));
+    assert!(!said().contains("MD5"));
     node.query("SET password_encryption = md5; CREATE ROLE legacy LOGIN PASSWORD 'secret'");
     cluster.configure(
-        r#"{"postgresql": {"pg_hba": ["local all all trust", "host all all all scram-sha-256",
-            "host all alex all ldap ldapserver=localhost ldapbasedn=o ldapbinddn=cn ldapbindpasswd=word"]}}"#,
+        r#"{"postgresql": {"pg_hba": ["local all all trust", "host all all all scram-sha-256"]}}"#,
     );
-    for text in ["MD5 password: legacy", "a password in ldapbindpasswd"] {
-        wait_until(text, TIMEOUT, || {
-            (said().lines()).any(|it| it.starts_with("advice") && it.contains(text))
-        });
-    }
+    wait_until("the role is named", TIMEOUT, || {
+        (said().lines()).any(|it| it.starts_with("advice") && it.contains("MD5 password: legacy"))
+    });
 }

@@ -49,6 +49,7 @@ mod log_lines;
 mod lone;
 mod lost;
 mod maintenance;
+mod masking;
 mod official;
 mod old_repositories;
 mod operations;

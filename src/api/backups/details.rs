@@ -1,15 +1,11 @@
 //! Keeps what programs have printed out of the documents that anyone may read, because it can hold rows and credentials.
 
-use std::collections::BTreeMap;
-
 use axum::http::request::Parts;
 use serde_json::Value;
 
-use crate::access::AllowedMembers;
-use crate::clock;
+use crate::Api;
 use crate::health::Query;
 use crate::support::causes::{self, WITHHELD};
-use crate::{Api, Context};
 
 /// The failures of work that evaluates users' objects. Any part of PostgreSQL's message for them may be a value from a table.
 const PRIVATE_FAILURES: [&str; 3] = ["/extraction/failed", "/reindex/failed", "/upgrade/failed"];
@@ -37,26 +33,9 @@ impl Api {
     /// Returns the whole document only if the request has `?details=on`, and its caller may also make changes.
     pub(crate) async fn shown_to(&self, request: &Parts, document: Value) -> Value {
         let asks = Query::parse(request.uri.query()).get("details") == Some("on");
-        let Some(context) = request.extensions.get::<Context>().filter(|_| asks) else {
-            return withheld_from(document);
-        };
-        let rules = &self.live().rules;
-        let members = AllowedMembers::Members(match rules.includes_members() {
-            true => self.workers().await,
-            false => BTreeMap::new(),
-        });
-        let view = self.view();
-        match (rules.check(
-            context.caller,
-            &request.headers,
-            &view,
-            clock::now(),
-            &members,
-        ))
-        .await
-        {
-            Ok(()) => document,
-            Err(_) => withheld_from(document),
+        match asks && self.may_change(request).await.is_ok() {
+            true => document,
+            false => withheld_from(document),
         }
     }
 }

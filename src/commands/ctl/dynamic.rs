@@ -116,10 +116,23 @@ pub(super) async fn patch_config(
 pub(super) async fn in_force(peers: &Members, cluster: &Cluster) -> Option<Map<String, Value>> {
     for member in leader_first(cluster) {
         if let Some(Value::Object(data)) = query_config(peers, member, Method::GET, None).await {
-            return Some(data);
+            match why_masked(member, &data) {
+                Some(why) => tracing::warn!("the store has no configuration, and {why}"),
+                None => return Some(data),
+            }
         }
     }
     None
+}
+
+/// What to say if the member has hidden parts of this configuration.
+pub(super) fn why_masked(member: &Member, data: &Map<String, Value>) -> Option<String> {
+    config::masking::refusal(data).map(|_| {
+        format!(
+            "{} shows its configuration only with the credential for changes; give patronictl that, or run it in the member's container",
+            member.name
+        )
+    })
 }
 
 /// Asks a member to return or check a configuration. Returns `None` unless it does.

@@ -145,6 +145,11 @@ impl Rolling<'_> {
                 .await
                 .ok()
                 .and_then(|it| serde_json::from_str(&it).ok());
+            if let Some(Value::Object(data)) = &known
+                && let Some(why) = super::dynamic::why_masked(member, data)
+            {
+                return stopped(&why);
+            }
             if known == wanted
                 && !check::facts_of(self.peers, member)
                     .await

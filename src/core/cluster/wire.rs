@@ -531,9 +531,8 @@ fn parse_pending_restart(reasons: Option<&Value>) -> BTreeMap<String, PendingCha
         .collect()
 }
 
-/// `pending_restart_reason` as an object, as the member document and the REST API show it.
-#[must_use]
-pub fn pending_restart_object(reasons: &BTreeMap<String, PendingChange>) -> Map<String, Value> {
+/// `pending_restart_reason` as an object, as the member document has it.
+fn pending_restart_object(reasons: &BTreeMap<String, PendingChange>) -> Map<String, Value> {
     reasons
         .iter()
         .map(|(setting, change)| {

@@ -11,6 +11,7 @@ use serde_json::Value;
 use super::opening::InitialContents;
 use super::restore::DataOrigin;
 use crate::backup::restore::end_of_archive;
+use crate::config::sample::FIXME;
 use crate::ha::observation::JobEnd;
 use crate::host::instance::plan::{Layout, Restored, StartAs};
 use crate::host::instance::server_files::ServerFiles;
@@ -27,7 +28,7 @@ use crate::postgres::provision;
 use crate::postgres::scripts;
 use crate::postgres::sql::Target;
 use crate::postgres::stop::{self, Mode};
-use crate::postgres::{LocalHost, Settings, bootstrap, files::write};
+use crate::postgres::{Credentials, LocalHost, Settings, bootstrap, files::write};
 use howdah_moving::import::Findings;
 
 use super::JobContext;
@@ -61,6 +62,14 @@ impl JobContext {
             return self.restore_cluster(&restore).await;
         }
         self.refuse_faulty_entries()?;
+        let is_placeholder =
+            |it: &&Credentials| it.password.as_ref().is_some_and(|it| it.expose() == FIXME);
+        if let Some(user) = self.settings().users().find(is_placeholder) {
+            let name = user.username.as_deref().unwrap_or("the superuser");
+            bail!(
+                "the password of {name} is {FIXME}, which is the sample configuration's placeholder; choose one under postgresql.authentication"
+            );
+        }
         if let Some(restore) = &self.plan.bootstrap.restore {
             return self.restore_cluster(restore).await;
         }

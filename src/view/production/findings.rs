@@ -251,6 +251,13 @@ fn of_ports(facts: &Facts) -> Vec<Finding> {
 
 fn of_server(server: &Server) -> Vec<Finding> {
     let mut found = Vec::new();
+    if !server.placeholder_roles.is_empty() {
+        found.push(finding(
+            "published-password",
+            format!("the password of {} is the sample configuration's placeholder", server.placeholder_roles.join(", ")),
+            "Change it with ALTER ROLE … PASSWORD, and under postgresql.authentication on every member.",
+        ));
+    }
     if !server.ssl {
         found.push(finding("postgres-tls", "PostgreSQL has no TLS", "Set the parameters ssl, ssl_cert_file and ssl_key_file, and use hostssl in pg_hba.conf."));
     }
@@ -531,6 +538,7 @@ mod tests {
                 unsafe_settings: Default::default(),
                 unlogged: None,
                 broken_databases: None,
+                placeholder_roles: Vec::new(),
                 md5_roles: Vec::new(),
                 asks_for_scram: false,
             };

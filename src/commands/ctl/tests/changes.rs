@@ -116,6 +116,21 @@ async fn a_pause_ends_and_settings_change_although_the_store_has_lost_them() {
 }
 
 #[tokio::test]
+async fn a_masked_configuration_does_not_replace_a_lost_one() {
+    const MASKED: &str = r#"{"postgresql": {"pg_hba": ["<hidden>"]}}"#;
+    let url = stub(&[("GET /config", 200, MASKED)]).await;
+    let mut data = plain();
+    (data.config, data.config_revision) = (None, None);
+    for member in data.members.values_mut() {
+        member.api_url = Some(url.clone());
+    }
+    let store = FixedStore::new(data);
+    let ran = run_with(&store, "edit-config -s ttl=40 --force", "").await;
+    assert_eq!(ran.code, 1, "{}", ran.out);
+    assert!(store.written.lock().unwrap().is_empty());
+}
+
+#[tokio::test]
 async fn switchover_checks_and_fallback() {
     let store = FixedStore::new(plain());
     for (line, input, want) in [

@@ -126,6 +126,9 @@ impl Trial {
     }
 }
 
+/// Without a synchronous mode, a leader is replaced before its lease ends only on request.
+const EARLY: &str = "PATRONI_FAST_FAILOVER=true";
+
 /// Waits until the standbys are ready to replace the leader as early as the store allows.
 fn await_successors(cluster: &Cluster, is_synchronous: bool) {
     match cluster.store {
@@ -312,7 +315,7 @@ fn agent_and_init_stand_still_while_postgresql_goes_on() {
 /// Kills the leader's container, and then kills one and restarts it at once, after which either member may lead. Killing only the agent must not
 /// cause a failover. It would if the agent alone held the connection that the standbys watch.
 fn is_replaced_early_without_synchronous_commits(story: &'static str, store: Store) {
-    let mut trial = Trial::of(story, store, &["PATRONI_FAST_FAILOVER=true"]);
+    let mut trial = Trial::of(story, store, &[EARLY]);
     let leader = trial.cluster.primary().name().to_owned();
     trial.loses_early(
         "agent killed",
@@ -360,7 +363,7 @@ fn a_dead_leader_of_asynchronous_standbys_over_kubernetes() {
 /// API v2 of etcd has no sessions, so the failover waits for the lease.
 #[test]
 fn a_dead_leader_of_asynchronous_standbys_over_etcds_old_api() {
-    let short = ["PATRONI_TTL=8", "PATRONI_RETRY_TIMEOUT=3"];
+    let short = [EARLY, "PATRONI_TTL=8", "PATRONI_RETRY_TIMEOUT=3"];
     let mut trial = Trial::of("death-etcd2", Store::Etcd2, &short);
     trial.lose("leader killed", |_, leader| leader.container.kill(), start);
     let restart = |_: &Cluster, leader: &Node| {
@@ -383,7 +386,11 @@ fn has_seen_a_death(cluster: &Cluster) -> bool {
 
 /// In each of these faults the leader's processes keep running, so its standbys must wait for the lease.
 fn silence_is_no_death(story: &'static str, store: Store) {
-    let mut trial = Trial::of(story, store, &["PATRONI_TTL=8", "PATRONI_RETRY_TIMEOUT=3"]);
+    let mut trial = Trial::of(
+        story,
+        store,
+        &[EARLY, "PATRONI_TTL=8", "PATRONI_RETRY_TIMEOUT=3"],
+    );
     trial.lose(
         "a firewall resets every connection but those of clients",
         |cluster, leader| {
@@ -468,7 +475,7 @@ fn a_proxy_between_the_members_leaves_the_failover_to_the_lease() {
         let address = format!("PATRONI_RESTAPI_CONNECT_ADDRESS={}", proxy.address());
         cluster
             .nodes
-            .push(cluster.start_member(number, 2, &[&address]));
+            .push(cluster.start_member(number, 2, &[EARLY, &address]));
     }
     cluster.await_healthy();
     await_explanation(&cluster, "behind a proxy");

@@ -42,15 +42,19 @@ pub(in crate::host) async fn keep_synchronous(context: Context) {
 }
 
 async fn watch(context: &Context) -> Result<(), SqlError> {
-    let target = Target::local(&context.settings()).named("Patroni subscriptions");
-    let session = target.connect().await?;
     loop {
-        for name in subscriptions::make_synchronous(&session).await? {
-            tracing::warn!(
-                "the subscription {name} now has synchronous_commit = on, so that a failover loses none of its rows. It applies small transactions \
-                 more slowly; ALTER SUBSCRIPTION … SET (synchronous_commit = local) declines"
-            );
+        let settings = context.settings();
+        let target = Target::local(&settings).named("Patroni subscriptions");
+        let session = target.connect().await?;
+        // During a move the agent's database is template1, where a session that stayed would block CREATE DATABASE.
+        while context.settings().database == settings.database {
+            for name in subscriptions::make_synchronous(&session).await? {
+                tracing::warn!(
+                    "the subscription {name} now has synchronous_commit = on, so that a failover loses none of its rows. It applies small transactions \
+                     more slowly; ALTER SUBSCRIPTION … SET (synchronous_commit = local) declines"
+                );
+            }
+            tokio::time::sleep_until(clock::beat(INTERVAL)).await;
         }
-        tokio::time::sleep_until(clock::beat(INTERVAL)).await;
     }
 }

@@ -3,6 +3,7 @@
 mod left_out_note;
 mod own_file;
 pub(crate) mod selection;
+mod unfinished_stanza;
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -185,13 +186,25 @@ pub(crate) async fn change_stanza(
     change: StanzaChange,
     repositories: BTreeSet<u32>,
 ) -> Result<(), ProgramError> {
-    let mut command = selection::only(address, repositories, &priority::background()).await?;
-    connect(&mut command, settings);
-    command.arg(match change {
-        StanzaChange::Create => "stanza-create",
-        StanzaChange::Upgrade => "stanza-upgrade",
-    });
-    run(command, Some(WRITE_COMMAND_TIMEOUT)).await.map(drop)
+    let attempt = async || {
+        let niceness = priority::background();
+        let mut command = selection::only(address, repositories.clone(), &niceness).await?;
+        connect(&mut command, settings);
+        command.arg(match change {
+            StanzaChange::Create => "stanza-create",
+            StanzaChange::Upgrade => "stanza-upgrade",
+        });
+        run(command, Some(WRITE_COMMAND_TIMEOUT)).await.map(drop)
+    };
+    match attempt().await {
+        Err(ProgramError::Failed(why)) if why.contains(unfinished_stanza::COMPLAINT) => {
+            for repository in &repositories {
+                unfinished_stanza::remove(address, *repository).await?;
+            }
+            attempt().await
+        }
+        other => other,
+    }
 }
 
 /// Stores one WAL file in the repositories that the archiver uses, whatever the gate's action is. Unlike PostgreSQL, this returns the reason for a failure.

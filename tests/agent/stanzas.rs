@@ -377,3 +377,23 @@ fn no_wal_reaches_a_share_that_is_mounted_over_a_copys_own_stanza() {
     let is_segment = |it: &std::path::PathBuf| it.to_string_lossy().contains(&segment);
     assert_eq!(files(share.path()).into_iter().find(is_segment), None);
 }
+
+#[test]
+fn a_stanza_whose_creation_was_interrupted_is_created_again_unless_it_has_wal() {
+    let dir = repository();
+    let mut cluster = Cluster::start_with(1, &[at(dir.path())]);
+    let node = &mut cluster.nodes[0];
+    node.await_backups(&["full"]);
+    assert!(node.stop().success());
+    let archive = dir.path().join("archive/demo");
+    fs::remove_dir_all(dir.path().join("backup/demo")).unwrap();
+    let info = fs::read(archive.join("archive.info")).unwrap();
+    node.start();
+    node.await_log("backup.info is missing");
+    assert_eq!(fs::read(archive.join("archive.info")).unwrap(), info);
+
+    assert!(node.stop().success());
+    fs::remove_dir_all(archive.join("15-1")).unwrap();
+    node.start();
+    node.await_backups(&["full"]);
+}

@@ -1,0 +1,42 @@
+//! Removes what an interrupted `stanza-create` has left. pgBackRest writes `archive.info` before `backup.info`, and refuses a stanza with only one.
+
+use std::collections::BTreeMap;
+
+use serde::Deserialize;
+
+use super::{ProgramError, WRITE_COMMAND_TIMEOUT, command, list, run};
+use crate::inventory::InfoError;
+use crate::options::Address;
+
+/// pgBackRest's message about such a stanza.
+pub(super) const COMPLAINT: &str = "archive.info exists but backup.info is missing";
+
+#[derive(Deserialize)]
+struct Entry {
+    #[serde(rename = "type")]
+    kind: String,
+}
+
+/// Does nothing if the stanza has any other file, because then it has lost its `backup.info` and may hold the only copy of something.
+pub(super) async fn remove(address: &Address, repository: u32) -> Result<(), ProgramError> {
+    let mut files = Vec::new();
+    for part in ["archive", "backup"] {
+        let folder = format!("{part}/{}", address.stanza());
+        let listed = list(address, repository, &folder, &["--recurse"]).await?;
+        let entries: BTreeMap<String, Entry> =
+            serde_json::from_str(&listed).map_err(|it| InfoError::Unreadable(it.to_string()))?;
+        for (name, _) in entries.iter().filter(|it| it.1.kind != "path") {
+            if !name.starts_with("archive.info") && name != "backup.info.pgbackrest.tmp" {
+                return Ok(());
+            }
+            files.push(format!("{folder}/{name}"));
+        }
+    }
+    // `archive.info` goes last, so that the next attempt gets the same complaint if this one is interrupted.
+    for file in files.iter().rev() {
+        let mut command = command(address);
+        command.args([&format!("--repo={repository}"), "repo-rm", file]);
+        run(command, Some(WRITE_COMMAND_TIMEOUT)).await?;
+    }
+    Ok(())
+}

@@ -1,4 +1,4 @@
-//! Access control (spec/rest-api.md §3). It checks the allowlist, the client certificate and the basic credentials, in that order.
+//! The protection that the user has configured (spec/rest-api.md §3). It checks the allowlist, the client certificate and the basic credentials, in that order.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -6,57 +6,14 @@ use std::net::IpAddr;
 use axum::http::HeaderMap;
 use axum::http::header::{AUTHORIZATION, HOST, ORIGIN};
 use axum::http::uri::Authority;
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
 
 use crate::cluster::Cluster;
-use crate::config::OtherHosts;
+pub use crate::support::network::Network;
 use crate::types::Moment;
 use crate::view::node::NodeView;
 
 use super::{Settings, VerifyClient};
-
-/// A CIDR network.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Network {
-    address: IpAddr,
-    prefix: u8,
-}
-
-impl Network {
-    /// Parses a network such as `10.0.0.0/8`. Host bits are tolerated, and a plain address is a network of one host.
-    pub fn parse(text: &str) -> Option<Network> {
-        let (address, prefix) = match text.split_once('/') {
-            Some((address, prefix)) => (address, Some(prefix)),
-            None => (text, None),
-        };
-        let address: IpAddr = address.trim().trim_matches(['[', ']']).parse().ok()?;
-        let bits: u8 = if address.is_ipv4() { 32 } else { 128 };
-        let prefix = prefix
-            .map_or(Some(bits), |prefix| prefix.trim().parse().ok())
-            .filter(|prefix| *prefix <= bits)?;
-        // IPv4 peers are compared as IPv4, so a network written with IPv4-mapped addresses is converted to match them (D2).
-        Some(match address.to_canonical() {
-            IpAddr::V4(mapped) if bits == 128 && prefix >= 96 => Network {
-                address: mapped.into(),
-                prefix: prefix - 96,
-            },
-            _ => Network { address, prefix },
-        })
-    }
-
-    pub fn contains(&self, peer: IpAddr) -> bool {
-        let common = |a: u128, b: u128, width: u8| {
-            let drop = u32::from(width - self.prefix);
-            a.checked_shr(drop).unwrap_or(0) == b.checked_shr(drop).unwrap_or(0)
-        };
-        match (self.address, peer) {
-            (IpAddr::V4(a), IpAddr::V4(b)) => {
-                common(u128::from(a.to_bits()), u128::from(b.to_bits()), 32)
-            }
-            (IpAddr::V6(a), IpAddr::V6(b)) => common(a.to_bits(), b.to_bits(), 128),
-            _ => false,
-        }
-    }
-}
 
 /// Resolves the allowlist once per configuration; bad items are logged and left out.
 pub(crate) async fn resolve_allowlist(items: &[String]) -> Vec<Network> {
@@ -97,13 +54,18 @@ async fn resolve(host: &str) -> Vec<Network> {
 #[derive(Debug, PartialEq, Eq)]
 pub struct Refused(pub u16, pub(crate) &'static str);
 
+/// The refusal of a member without configured protection.
+pub(crate) const STRANGER: Refused = Refused(
+    401,
+    "This needs the name and password of PostgreSQL's superuser (curl -u postgres), or the patronictl of this release. \
+     To admit other callers, list their addresses in PATRONI_RESTAPI_ALLOWLIST, or set PATRONI_RESTAPI_USERNAME and PATRONI_RESTAPI_PASSWORD",
+);
+
 /// What is known about the caller.
 #[derive(Debug, Clone, Copy)]
 pub struct Caller {
     pub address: IpAddr,
     pub(crate) has_certificate: bool,
-    /// The connection comes from this host: from a loopback address, or from the address at which it arrived.
-    pub(crate) is_local: bool,
     /// The connection is plain although the port has TLS.
     pub(crate) avoids_tls: bool,
 }
@@ -117,7 +79,8 @@ pub struct Rules {
     certificate_wanted: bool,
     /// The whole header value that must be sent.
     expected: Option<String>,
-    other_hosts: OtherHosts,
+    /// The same for the superuser, who counts only if nothing else is configured.
+    superuser: Option<String>,
     /// The host names that the settings give to this node.
     names: Vec<String>,
 }
@@ -138,13 +101,25 @@ impl Rules {
             include_members: settings.allowlist_include_members,
             certificate_wanted: verify != VerifyClient::None,
             expected,
-            other_hosts: settings.other_hosts.clone(),
+            superuser: settings.superuser.as_ref().map(|it| it.header()),
             names: [Some(&settings.listen), settings.connect_address.as_ref()]
                 .into_iter()
                 .flatten()
                 .filter_map(|address| host(address))
                 .collect(),
         }
+    }
+
+    /// Whether the user has configured any protection, which then replaces that of `callers`.
+    pub(crate) fn is_configured(&self) -> bool {
+        self.asks_password()
+            || self.certificate_wanted
+            || self.allowlist_given
+            || self.include_members
+    }
+
+    pub(crate) fn is_superuser(&self, headers: &HeaderMap) -> bool {
+        carries(headers, self.superuser.as_deref())
     }
 
     /// Guarded calls need a user and a password.
@@ -230,14 +205,8 @@ impl Rules {
         if self.certificate_wanted && !caller.has_certificate {
             return Err(Refused(403, "client certificate required"));
         }
-        let is_authenticated = match &self.other_hosts {
-            OtherHosts::Superuser(superuser) if !caller.is_local => {
-                carries(headers, superuser.as_ref().map(|it| it.header()).as_deref())
-            }
-            OtherHosts::Superuser(_) | OtherHosts::LikeThisHost => {
-                self.expected.is_none() || carries(headers, self.expected.as_deref())
-            }
-        };
+        let is_authenticated =
+            self.expected.is_none() || carries(headers, self.expected.as_deref());
         match headers.get(AUTHORIZATION) {
             _ if is_authenticated => Ok(()),
             None => Err(Refused(401, "no auth header received")),
@@ -286,17 +255,22 @@ impl AllowedMembers {
                 .map(String::as_str)
                 .collect(),
         };
-        for host in urls.into_iter().filter_map(crate::peers::host_of) {
-            let networks = match Network::parse(&host) {
-                Some(network) => vec![network],
-                None => resolve(&host).await,
-            };
-            if networks.iter().any(|network| network.contains(peer)) {
-                return true;
-            }
-        }
-        false
+        is_host_of_any(urls, peer).await
     }
+}
+
+/// Whether `peer` is an address of the host in one of these URLs. The names are resolved together, because that of a stopped member may take long.
+pub(crate) async fn is_host_of_any(urls: Vec<&str>, peer: IpAddr) -> bool {
+    let hosts = urls.into_iter().filter_map(crate::peers::host_of);
+    let mut matches: FuturesUnordered<_> = hosts
+        .map(|host| async move { resolve(&host).await.iter().any(|it| it.contains(peer)) })
+        .collect();
+    while let Some(is_match) = matches.next().await {
+        if is_match {
+            return true;
+        }
+    }
+    false
 }
 
 /// The host in `host:port`, in lower case.
@@ -307,7 +281,7 @@ fn host(authority: &str) -> Option<String> {
 }
 
 /// Compares in constant time: a wrong first byte takes as long as a wrong last one.
-fn equal_in_constant_time(a: &[u8], b: &[u8]) -> bool {
+pub(crate) fn equal_in_constant_time(a: &[u8], b: &[u8]) -> bool {
     if a.len() != b.len() {
         return false;
     }
@@ -347,7 +321,6 @@ mod tests {
         let caller = Caller {
             address: peer.parse().unwrap(),
             has_certificate: false,
-            is_local: false,
             avoids_tls: false,
         };
         rules
@@ -403,7 +376,6 @@ mod tests {
             let caller = Caller {
                 address: peer.parse().unwrap(),
                 has_certificate: false,
-                is_local: false,
                 avoids_tls: false,
             };
             let headers = HeaderMap::new();

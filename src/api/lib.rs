@@ -2,7 +2,7 @@
 //! about the cluster. Health checks touch no store, no PostgreSQL, and no lock that is held across an await.
 //!
 //! A request passes through `listener` (accept and TLS, with the deadlines and the limit of `connections`), then [`Api::answer`] (health checks
-//! and liveness), then the route table below. There, `access` guards every route that changes something. It ends in `actions`, in `dynamic`, or
+//! and liveness), then the table in `routes`. There, `access` and `callers` guard every route that changes something. It ends in `actions`, in `dynamic`, or
 //! with an answer from the snapshot.
 
 #![expect(
@@ -24,6 +24,7 @@ use howdah_view as view;
 pub mod access;
 mod actions;
 mod backups;
+mod callers;
 mod ciphers;
 mod connections;
 mod dashboard;
@@ -45,6 +46,7 @@ mod pending;
 mod prewarm;
 mod production;
 mod replication;
+pub mod routes;
 mod routing;
 mod settings;
 pub mod status;
@@ -67,8 +69,7 @@ use axum::http::header::{
 };
 use axum::http::request::Parts;
 use axum::http::{HeaderName, HeaderValue, Method, Response, StatusCode, Uri};
-use axum::middleware::{self, Next};
-use axum::routing::{MethodRouter, delete, get, patch, post};
+use axum::middleware::Next;
 use http_body_util::{BodyExt, Limited};
 use hyper::body::{Bytes, Incoming};
 use serde_json::{Map, Value};
@@ -169,8 +170,9 @@ pub async fn bind(
         router_report: Mutex::new(None),
         router_counters: Mutex::new(None),
         router: OnceLock::new(),
+        callers: watch::Sender::new(None),
     });
-    let _ = api.router.set(routes(&api));
+    let _ = api.router.set(routes::router(&api)?);
     Ok(Bound {
         api,
         listener,
@@ -203,8 +205,10 @@ impl Bound {
             }
             std::future::pending::<()>().await;
         };
+        let data_dir = self.settings.borrow().data_dir.clone();
         tokio::select! {
-            () = self.listener.run(self.api, self.settings) => {}
+            () = self.listener.run(self.api.clone(), self.settings) => {}
+            () = self.api.follow_callers(data_dir) => {}
             () = applying => {}
         }
     }
@@ -299,6 +303,7 @@ pub struct Api {
     /// The counters that this node's router last reported, and when.
     router_counters: Mutex<Option<(Moment, RouterCounters)>>,
     router: OnceLock<Router>,
+    callers: callers::SharedCallers,
 }
 
 /// The caller and the connection of a request. It is passed to handlers as an extension.
@@ -306,79 +311,6 @@ pub struct Api {
 struct Context {
     caller: Caller,
     mark: Arc<ConnectionState>,
-}
-
-type Handler = fn() -> MethodRouter<Arc<Api>>;
-
-/// The routes that only read. A GET of anything else is a health check, and so is every HEAD and OPTIONS.
-const GET_ROUTES: &[(&str, Handler)] = &[
-    ("patroni", || get(patroni)),
-    ("cluster", || get(cluster)),
-    ("history", || get(history)),
-    ("metrics", || get(metrics_page)),
-    ("config", || get(dynamic::get)),
-    ("failsafe", || get(failsafe_topology)),
-    ("explain", || get(explain::explain)),
-    ("backups", || get(backups::get)),
-    ("upgrade", || get(upgrade::get)),
-    ("ui", || get(dashboard::get)),
-    ("router", || get(routing::get)),
-];
-
-/// The route table. Health checks never arrive here.
-fn routes(api: &Arc<Api>) -> Router {
-    let guarded = Router::new()
-        .route(
-            "/config",
-            patch(dynamic::patch).put(dynamic::put).post(dynamic::check),
-        )
-        .route(
-            "/switchover",
-            post(actions::switchover).delete(actions::delete_switchover),
-        )
-        .route("/failover", post(actions::failover))
-        .route(
-            "/restart",
-            post(actions::restart).delete(actions::delete_restart),
-        )
-        .route("/reload", post(actions::reload))
-        .route("/demote", post(actions::demote))
-        .route("/reinitialize", post(actions::reinitialize))
-        .route(
-            "/failsafe",
-            post(actions::failsafe).delete(actions::delete_failsafe),
-        )
-        .route("/citus", post(actions::citus))
-        .route("/mpp", post(actions::citus))
-        .route("/backup", post(backups::post))
-        .route("/replica_backup", post(backups::post_task))
-        .route("/restore", post(backups::restore))
-        .route("/take_stanza", post(backups::take))
-        .route("/keep_backup", post(backups::keep))
-        .route("/extract", post(extraction::extract))
-        .route("/drops", post(extraction::drops))
-        .route("/upgrade", post(upgrade::post))
-        .route("/move", post(moving::post))
-        .route("/reindex", post(upgrade::reindex))
-        .route("/apply", post(declared::post))
-        .route("/sigterm", post(actions::sigterm))
-        .route("/ui", post(dashboard::post))
-        .route("/replication", delete(replication::delete))
-        .route("/prewarm", post(prewarm::post))
-        .route("/check", post(production::post))
-        .route("/lease", post(members_lease::post))
-        .route("/clients", post(routing::clients))
-        .route("/lifeline", post(lifeline::post))
-        .route("/router", post(routing::post).delete(routing::delete))
-        .route_layer(middleware::from_fn_with_state(api.clone(), guard));
-    GET_ROUTES
-        .iter()
-        .fold(guarded, |routes, (segment, handler)| {
-            routes.route(&format!("/{segment}"), handler())
-        })
-        .fallback(unsupported)
-        .method_not_allowed_fallback(unsupported)
-        .with_state(api.clone())
 }
 
 /// The routes that members call on each other, mainly in an election and in failsafe mode.
@@ -453,13 +385,24 @@ impl Api {
         }
         let rules = &self.live().rules;
         rules.check_page(&request.headers)?;
-        let members = match request.uri.path() {
+        let (path, headers) = (request.uri.path(), &request.headers);
+        if !rules.is_configured() {
+            let address = caller.address.to_canonical();
+            let audience = routes::audience(&request.method, path.trim_start_matches('/'));
+            let audience = audience.unwrap_or(routes::Audience::Operators);
+            // Only loopback is this host, because a port forwarder makes strangers arrive from the host's own address.
+            let is_admitted = address.is_loopback()
+                || rules.is_superuser(headers)
+                || self.is_member(address, headers, path, audience).await;
+            return is_admitted.then_some(()).ok_or(access::STRANGER);
+        }
+        let members = match path {
             "/failsafe" => AllowedMembers::FailsafeTopology,
             _ if rules.includes_members() => AllowedMembers::Members(self.workers().await),
             _ => AllowedMembers::Members(BTreeMap::new()),
         };
         let (view, now) = (self.view(), clock::now());
-        (rules.check(caller, &request.headers, &view, now, &members)).await
+        rules.check(caller, headers, &view, now, &members).await
     }
 
     pub async fn answer(
@@ -521,8 +464,7 @@ impl Api {
                 probed
             };
         }
-        let has_handler = GET_ROUTES.iter().any(|(route, _)| *route == segment);
-        if safe && !(request.method() == Method::GET && has_handler) {
+        if safe && routes::audience(request.method(), segment).is_none() {
             let view = self.view();
             let healthy =
                 health::is_healthy(&view, now, path, &Query::parse(request.uri().query()));
@@ -565,7 +507,8 @@ impl Api {
                 "Too many requests are waiting for this node or its store; try again later",
             )
         };
-        let is_known = self.live().rules.knows(caller, request.headers());
+        let is_known = self.live().rules.knows(caller, request.headers())
+            || self.has_api_key(request.headers());
         let Some(ticket) = tickets.wait(is_known) else {
             return crowded();
         };

@@ -145,15 +145,12 @@ impl Listener {
                 return;
             }
         };
-        let own = stream.local_addr().map(|own| own.ip().to_canonical());
-        let from = peer.to_canonical();
         let (api, caller) = (
             api.clone(),
             Caller {
                 address: peer,
                 has_certificate: false,
                 avoids_tls,
-                is_local: from.is_loopback() || own.is_ok_and(|own| own == from),
             },
         );
         let watch = |stream: &TcpStream, mark: &Arc<ConnectionState>| {

@@ -23,6 +23,9 @@ pub(super) async fn post(State(api): State<Arc<Api>>, RawQuery(query): RawQuery)
         reply,
     })
     .await?;
+    let store = api.store.get().and_then(|it| it.open_to_strangers());
+    let open = Vec::from_iter(api.open_routes().into_iter().chain(store));
+    facts.open_ports = (!open.is_empty()).then(|| open.join("; "));
     facts.are_commits_blocked = api.view().commits_wait;
     facts.full_disk = api.view().volumes.full().await;
     let reported = api.fresh_router_counters().and_then(|it| it.pooler);
@@ -30,6 +33,10 @@ pub(super) async fn post(State(api): State<Arc<Api>>, RawQuery(query): RawQuery)
     facts
         .advice
         .extend(refused.map(|name| refused_parameter_advice(name)));
+    facts.lost_pooler_rules = reported
+        .iter()
+        .flat_map(|it| it.lost_rules.clone())
+        .collect();
     facts.ports.blocks_clients = reported.as_ref().is_some_and(|it| it.blocks_clients);
     // The trial login has waited like the other clients, which has a finding of its own.
     let is_blocked = facts.ports.blocks_clients;

@@ -22,7 +22,10 @@ pub struct Settings {
     pub connect_address: Option<String>,
     /// User and password that guarded calls need.
     pub authentication: Option<BasicAuth>,
-    pub other_hosts: config::OtherHosts,
+    /// See [`config::RestApi::superuser`].
+    pub superuser: Option<BasicAuth>,
+    /// Where the key of the API is kept.
+    pub data_dir: Option<std::path::PathBuf>,
     /// Present exactly when `certfile` is non-empty.
     pub tls: Option<TlsSettings>,
     /// Networks, addresses and host names that guarded calls may come from; empty = all.
@@ -56,7 +59,8 @@ impl Default for Settings {
             may_listen_elsewhere: false,
             connect_address: None,
             authentication: None,
-            other_hosts: config::OtherHosts::default(),
+            superuser: None,
+            data_dir: None,
             tls: None,
             allowlist: Vec::new(),
             allowlist_include_members: false,
@@ -107,7 +111,8 @@ impl Settings {
             may_listen_elsewhere: config.bootstrap.is_alone,
             connect_address: Some(rest.connect_address.to_string()),
             authentication: rest.authentication.clone(),
-            other_hosts: rest.other_hosts.clone(),
+            superuser: rest.superuser.clone(),
+            data_dir: Some(config.postgresql.data_dir.clone()),
             tls,
             allowlist: rest.allowlist.clone(),
             allowlist_include_members: rest.allowlist_include_members,

@@ -1,10 +1,15 @@
-//! Finds a member's pg_hba.conf, for the router and the pooler beside it.
+//! Reads a member's pg_hba.conf, for the router and the pooler beside it.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::os::unix::fs::MetadataExt as _;
 
+use howdah_member::routing::is_loopback_name;
+
+use crate::config::hba::{self, HostRule};
+use crate::config::production::CERTIFICATE_MAP;
 use crate::config::{Config, server_files, value};
+use crate::support::network::Network;
 
 /// What the server's files say.
 pub(super) struct Files {
@@ -69,4 +74,106 @@ pub(super) fn hosts(address: &str, mask: Option<IpAddr>) -> Hosts {
         _ if host.parse::<IpAddr>().is_ok_and(|it| it.is_loopback()) => Hosts::ThisOne,
         _ => Hosts::Some,
     }
+}
+
+pub(super) fn is_on_loopback(config: &Config) -> bool {
+    (config.postgresql.listen.addresses.iter()).all(|it| is_loopback_name(it))
+}
+
+/// A line of pg_hba.conf that can apply to a client of the router or the pooler.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Rule {
+    /// The line's number, counted from 1.
+    pub(super) line: usize,
+    /// Whether it matches connections without TLS, and with it.
+    pub(super) plain: bool,
+    pub(super) tls: bool,
+    /// The lists as they are written.
+    pub(super) databases: String,
+    pub(super) users: String,
+    /// Whether it matches every database and user.
+    pub(super) everybody: bool,
+    pub(super) from: Hosts,
+    /// The addresses, or `None` if only the server can tell, as for a host name.
+    pub(super) networks: Option<Vec<Network>>,
+    pub(super) rejects: bool,
+    pub(super) trusts: bool,
+    /// Whether it asks for a client's certificate.
+    pub(super) wants_certificate: bool,
+    /// The line includes a file, which may have any rule.
+    pub(super) includes: bool,
+}
+
+impl Rule {
+    pub(super) fn is_for_clients(&self) -> bool {
+        self.databases != "replication" && !self.includes
+    }
+
+    /// Whether the rule matches this address, if that can be told.
+    pub(super) fn covers(&self, address: IpAddr) -> Option<bool> {
+        Some(
+            self.networks
+                .as_ref()?
+                .iter()
+                .any(|it| it.contains(address)),
+        )
+    }
+}
+
+/// `own` are this host's addresses.
+pub(super) fn parse(text: &str, own: &[IpAddr]) -> Vec<Rule> {
+    let lines = hba::lines(text);
+    (lines.iter())
+        .filter_map(|(number, fields)| rule(*number, fields, own))
+        .collect()
+}
+
+fn rule(line: usize, fields: &[String], own: &[IpAddr]) -> Option<Rule> {
+    let includes = fields.first()?.starts_with("include");
+    let unknown = ["host", "all", "all", "unknown", "unknown"].map(str::to_owned);
+    let it = HostRule::of(if includes { &unknown } else { fields })?;
+    let (plain, tls) = match it.kind {
+        "host" | "hostnogssenc" => (true, true),
+        "hostssl" => (false, true),
+        "hostnossl" => (true, false),
+        _ => return None,
+    };
+    // The members' own rule holds, because the pooler's certificate opens no role that a client could use.
+    if it.options.contains(&format!("map={CERTIFICATE_MAP}")) {
+        return None;
+    }
+    Some(Rule {
+        line,
+        plain,
+        tls,
+        databases: it.databases.to_owned(),
+        users: it.users.to_owned(),
+        everybody: it.databases == "all" && it.users == "all",
+        from: hosts(it.address, it.mask),
+        networks: networks(it.address, it.mask, own),
+        rejects: it.method == "reject",
+        trusts: it.method == "trust",
+        wants_certificate: it.method == "cert"
+            || it.options.iter().any(|it| it.starts_with("clientcert=")),
+        includes,
+    })
+}
+
+fn networks(address: &str, mask: Option<IpAddr>, own: &[IpAddr]) -> Option<Vec<Network>> {
+    let loopback = ["127.0.0.1", "::1"].map(str::to_owned).into_iter();
+    let texts: Vec<String> = match (address, mask) {
+        ("all", _) => vec!["0.0.0.0/0".to_owned(), "::/0".to_owned()],
+        ("localhost", _) => loopback.collect(),
+        ("samehost", _) => loopback.chain(own.iter().map(IpAddr::to_string)).collect(),
+        (_, None) => vec![address.replace('"', "")],
+        (_, Some(mask)) => {
+            let bits = match mask {
+                IpAddr::V4(it) => u128::from(it.to_bits()) << 96,
+                IpAddr::V6(it) => it.to_bits(),
+            };
+            let prefix = Some(bits.leading_ones()).filter(|it| *it == bits.count_ones())?;
+            vec![format!("{address}/{prefix}")]
+        }
+    };
+    texts.iter().map(|it| Network::parse(it)).collect()
 }

@@ -8,6 +8,7 @@
 //! stopping is withheld from a new client while another server may become available. A client that loses its server is sent the reason.
 
 mod cancel;
+mod client_rules;
 pub mod clients;
 pub mod counters;
 mod follow;
@@ -166,6 +167,19 @@ fn api_url(member: &str) -> String {
     }
 }
 
+/// An embedded store without a password admits no router, but its nodes are usually the members.
+fn spare_seeds(config: &Config) -> BTreeSet<String> {
+    let nodes = match &config.dcs {
+        config::DcsSection::Raft(raft) if raft.password.is_none() => &raft.partner_addrs[..],
+        _ => &[],
+    };
+    let nodes = nodes.iter().filter_map(|it| it.parse::<HostPort>().ok());
+    let port = config.restapi.listen.port;
+    nodes
+        .map(|it| config.api_url_at(&HostPort { port, ..it }.or_port(8008)))
+        .collect()
+}
+
 /// Runs the router. `agent` is the URL of the REST API that publishes its counters. `loaded` is the configuration for the pooler.
 fn run(
     config: &Config,
@@ -258,6 +272,8 @@ fn run(
         scope: config.scope.clone(),
         seeds,
         store,
+        spare_seeds: spare_seeds(config),
+        data_dir: agent.as_ref().map(|_| config.postgresql.data_dir.clone()),
         agent: agent.clone(),
         client: client.clone(),
         rules: Rules {
@@ -280,6 +296,7 @@ fn run(
             tokio::spawn(issued::keep(production, generation));
         }
         if agent.is_some() {
+            tokio::spawn(figures.client_rules.clone().watch(Arc::new(config.clone())));
             tokio::spawn(figures.loopback.clone().watch(Arc::new(config.clone())));
             let (clients, api) = (figures.clients.clone(), config.restapi.listen.or_port(8008));
             tokio::spawn(async move {

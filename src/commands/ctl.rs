@@ -321,6 +321,8 @@ pub(super) struct Target {
     store: Store,
     /// The REST client's settings, for [`Target::peers`].
     rest: ClientSettings,
+    /// The keys of the REST API as of the last [`Target::load`].
+    api_keys: std::sync::Mutex<Vec<crate::cluster::ApiKey>>,
 }
 
 /// A snapshot of a [`Target`]: one cluster, or the coordinator and its workers if all groups are selected.
@@ -361,6 +363,7 @@ impl Target {
     /// store may not be allowed to read.
     fn peers(&self, system_ids: Vec<SystemId>) -> Result<Members, Failure> {
         let client = Client::new(&self.rest).map_err(|error| Failure::Error(error.to_string()))?;
+        let client = client.with_api_keys(crate::mutex::lock(&self.api_keys).clone());
         Ok(Members::new(client, &self.name, system_ids))
     }
 
@@ -372,6 +375,8 @@ impl Target {
         } else {
             self.store.load(Freshness::Latest).await?
         };
+        let groups = std::iter::once(&cluster).chain(workers.values());
+        *crate::mutex::lock(&self.api_keys) = groups.filter_map(|it| it.api_key.clone()).collect();
         if cluster.config.is_none()
             && let Ok(peers) = self.peers(cluster.system_ids())
             && let Some(data) = dynamic::in_force(&peers, &cluster).await
@@ -459,6 +464,7 @@ impl Session<'_> {
             part,
             store,
             rest,
+            api_keys: Default::default(),
         })
     }
 }

@@ -11,7 +11,7 @@ use serde_json::{Map, Value};
 
 use crate::config::dynamic::CONTROLLED_PARAMETERS;
 use crate::config::variables::PARAMETER_PREFIX;
-use crate::config::{Fault, ONLY_ARGUMENTS, SERVER_OPTIONS, TEST_CLUSTER_MEMBERS, env};
+use crate::config::{Fault, SERVER_OPTIONS, TEST_CLUSTER_MEMBERS, env};
 
 /// What to run.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -75,10 +75,7 @@ pub fn read(words: &[OsString], variables: &BTreeMap<String, String>) -> Result<
             server.chain(options.iter().cloned()).collect(),
         ));
     }
-    let mut added = server_variables(&given, variables)?;
-    if !wants_cluster && !added.is_empty() && !env::has_settings(variables) {
-        added.push((ONLY_ARGUMENTS.to_owned(), "yes".to_owned()));
-    }
+    let added = server_variables(&given, variables)?;
     Ok(match wants_cluster {
         true => Entry::TestCluster(added),
         false => Entry::Member(added),
@@ -238,7 +235,6 @@ mod tests {
                 "HOWDAH_SERVER_OPTIONS=max_connections",
                 r#"LOCAL_PARAMETERS={"fsync":"off","work_mem":"8MB"}"#,
                 "PARAMETERS_MAX_CONNECTIONS=200",
-                "HOWDAH_ONLY_ARGUMENTS=yes"
             ]
         );
         assert_eq!(

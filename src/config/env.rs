@@ -521,8 +521,7 @@ fn is_setting(name: &str, text: &str) -> bool {
     name.starts_with("PATRONI_") && !text.is_empty() && !is_service_link(name, text)
 }
 
-/// Whether any of these variables is a `PATRONI_*` setting. Those for the contents do not count: a member without settings keeps its ports closed,
-/// and asking for an extension, a role or a database must not open them.
+/// Whether any of these variables is a `PATRONI_*` setting that says where a cluster is or how it runs. Those for its contents do not count.
 pub fn has_settings(variables: &BTreeMap<String, String>) -> bool {
     const CONTENTS: [&str; 5] = [
         "PATRONI_DATABASES_FILE",

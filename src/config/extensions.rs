@@ -86,20 +86,6 @@ mod tests {
     use crate::{Config, FakeEnvironment};
 
     #[test]
-    fn asking_for_an_extension_opens_no_port() {
-        let open = |name, value| {
-            let environment =
-                FakeEnvironment::new(&[("POSTGRES_PASSWORD", "secret"), (name, value)]);
-            Config::load(None, &environment)
-                .unwrap()
-                .config
-                .open_ports()
-        };
-        assert_eq!(open("PATRONI_EXTENSIONS", "pg_cron"), None);
-        assert!(open("PATRONI_SCOPE", "demo").is_some());
-    }
-
-    #[test]
     fn a_mistyped_extension_is_a_fault() {
         let load = |names| {
             let variables = [("PATRONI_NAME", "n"), ("PATRONI_EXTENSIONS", names)];

@@ -53,7 +53,6 @@ pub mod words;
 pub mod yaml;
 
 use std::fmt;
-use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use serde_json::{Map, Value};
@@ -68,8 +67,8 @@ pub use pooler::Pooler;
 pub use production::Production;
 pub use sections::{
     Application, Authentication, BasicAuth, Bootstrap, Callbacks, Citus, Credentials, Ctl, Guard,
-    LocalPostgres, Log, LogFormat, LogLevel, OtherHosts, RestApi, Router, ServerTokens,
-    VerifyClient, Watchdog, WatchdogMode,
+    LocalPostgres, Log, LogFormat, LogLevel, RestApi, Router, ServerTokens, VerifyClient, Watchdog,
+    WatchdogMode,
 };
 pub use stores::{Consul, DcsSection, Etcd, Exhibitor, Kubernetes, Raft, TlsFiles, Zookeeper};
 
@@ -89,10 +88,6 @@ pub const IN_CONTAINER: &str = "HOWDAH_CONTAINER";
 /// An internal variable from the image's entry point to the member. It lists, separated by commas, the cluster-wide PostgreSQL settings that were
 /// given as arguments after the image's name.
 pub const SERVER_OPTIONS: &str = "HOWDAH_SERVER_OPTIONS";
-
-/// An internal variable from the image's entry point to the member. It says that every `PATRONI_*` variable stands for an argument after the
-/// image's name, and that the user has set none.
-pub const ONLY_ARGUMENTS: &str = "HOWDAH_ONLY_ARGUMENTS";
 
 /// Makes the image start a test cluster with that many members, where a CI service cannot be given a command.
 pub const TEST_CLUSTER_MEMBERS: &str = "HOWDAH_CLUSTER_MEMBERS";
@@ -302,8 +297,6 @@ pub struct Host {
     listen: Option<Listen>,
     /// See [`SERVER_OPTIONS`].
     server_options: Vec<String>,
-    /// Whether the user has given neither a file nor a `PATRONI_*` variable, and so may never have heard of the REST API and the store.
-    is_unconfigured: bool,
 }
 
 impl Loaded {
@@ -468,8 +461,6 @@ impl Config {
             memory: tuning::memory(environment),
             loses_data: false,
             listen: None,
-            is_unconfigured: path.is_none()
-                && (named(ONLY_ARGUMENTS).is_some() || !env::has_settings(&all)),
             server_options: named(SERVER_OPTIONS)
                 .map(|names| names.split(',').map(str::to_owned).collect())
                 .unwrap_or_default(),
@@ -552,39 +543,6 @@ impl Config {
     #[must_use]
     pub fn may_have_other_members(&self) -> bool {
         !matches!(&self.dcs, DcsSection::Raft(raft) if raft.partner_addrs.is_empty())
-    }
-
-    /// A warning about the ports through which other hosts can change the cluster without a credential, if there are any.
-    #[must_use]
-    pub fn open_ports(&self) -> Option<String> {
-        let api = &self.restapi;
-        let is_guarded = api.authentication.is_some()
-            || api.other_hosts != OtherHosts::LikeThisHost
-            || api.verify_client != VerifyClient::None
-            || api.allowlist_include_members
-            || !api.allowlist.is_empty();
-        let is_local = |address: &HostPort| {
-            let host = address.host.as_str();
-            host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
-        };
-        let mut open = Vec::new();
-        if !is_guarded && !is_local(&api.listen) {
-            let listen = api.listen.or_port(8008);
-            open.push(format!(
-                "the REST API at {listen} (no restapi.authentication is set)"
-            ));
-        }
-        if let DcsSection::Raft(raft) = &self.dcs
-            && raft.self_addr.is_some()
-            && raft.password.is_none()
-            && !raft.is_private
-            && !raft.bind_addr.parse().is_ok_and(|bind| is_local(&bind))
-        {
-            let bind = &raft.bind_addr;
-            open.push(format!("the store at {bind} (no raft.password is set)"));
-        }
-        let open = open.join(" or ");
-        (!open.is_empty()).then(|| format!("every host that reaches {open} can change the cluster"))
     }
 }
 

@@ -513,7 +513,7 @@ mod tests {
             config.conn_url(),
             "postgres://db2.example.com:5432/postgres"
         );
-        assert_eq!(config.open_ports(), None);
+        assert_ne!(config.restapi.verify_client, crate::VerifyClient::None);
         let DcsSection::Raft(raft) = &config.dcs else {
             panic!("{:?}", config.dcs)
         };
@@ -579,7 +579,6 @@ mod tests {
                 (&closed.restapi, &closed.dcs),
                 "{empty}"
             );
-            assert_eq!(config.open_ports(), None, "{empty}");
         }
     }
 

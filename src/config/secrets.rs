@@ -15,7 +15,7 @@ use rand::distr::Alphanumeric;
 use serde_json::{Map, Value};
 
 use super::superusers::Superusers;
-use super::{BasicAuth, Config, Environment, OtherHosts, Secret, parent_of};
+use super::{BasicAuth, Config, Environment, Secret, parent_of};
 
 /// Name of the file beside the data directory.
 pub const FILE_NAME: &str = "howdah-secrets.json";
@@ -114,17 +114,15 @@ pub fn complete(
     superusers: Option<&Superusers>,
 ) -> Result<Origin, SecretsError> {
     let origin = complete_passwords(config, superusers)?;
-    if let OtherHosts::Superuser(credentials) = &mut config.restapi.other_hosts {
-        let superuser = config.postgresql.authentication.superuser.clone();
-        let configured = superuser.username.zip(superuser.password);
-        // A password that was changed in the database may have leaked, and must not keep working here.
-        let is_current = |(name, password): &(String, Secret)| {
-            superusers.and_then(|it| it.is_password(name, password.expose())) != Some(false)
-        };
-        *credentials = configured
-            .filter(is_current)
-            .map(|(username, password)| BasicAuth { username, password });
-    }
+    let superuser = config.postgresql.authentication.superuser.clone();
+    // A password that was changed in the database may have leaked, and must not keep working here.
+    let is_current = |(name, password): &(String, Secret)| {
+        superusers.and_then(|it| it.is_password(name, password.expose())) != Some(false)
+    };
+    config.restapi.superuser = (superuser.username.zip(superuser.password))
+        .filter(|(_, password)| !password.expose().is_empty())
+        .filter(is_current)
+        .map(|(username, password)| BasicAuth { username, password });
     Ok(origin)
 }
 

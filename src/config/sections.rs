@@ -25,7 +25,7 @@ pub use bootstrap::{Application, Bootstrap};
 use bootstrap::{bootstrap, check_single_bootstrap_method};
 use log::log;
 pub use log::{Log, LogFormat, LogLevel};
-pub use rest_api::{BasicAuth, OtherHosts, RestApi, ServerTokens, VerifyClient};
+pub use rest_api::{BasicAuth, RestApi, ServerTokens, VerifyClient};
 use rest_api::{STATUS_PORT, basic_auth, rest_api};
 
 /// Whether init stops PostgreSQL when the agent misses its deadline.
@@ -397,13 +397,6 @@ pub fn config(reader: &mut Reader<'_>, source: &Source) -> Option<Config> {
         production: source.production.clone(),
         local: Raw(local),
     };
-    // Such a member stands in for the image `postgres`, which has no port that works without a password.
-    if source.host.is_unconfigured
-        && let super::DcsSection::Raft(raft) = &mut config.dcs
-    {
-        raft.is_private = true;
-        config.restapi.other_hosts = OtherHosts::Superuser(None);
-    }
     config.bootstrap.is_alone &= !config.may_have_other_members();
     if !config.bootstrap.is_alone {
         config.bootstrap.server_options.clear();

@@ -217,8 +217,10 @@ pub struct Raft {
     pub password: Option<Secret>,
     /// A second password, which is accepted too, and tried if the first is refused.
     pub other_password: Option<Secret>,
-    /// The node is not on the network, and `bind_addr` does not apply. Only processes that can read its directory reach it.
+    /// No address is configured for the store, so the node is not on the network and `bind_addr` does not apply. Only processes that can read its directory reach it.
     pub is_private: bool,
+    /// No peer without the password is admitted, not even while the nodes get their first one.
+    pub needs_password: bool,
     /// Shortest election timeout.
     pub min_timeout: Duration,
     /// Longest election timeout.
@@ -627,6 +629,9 @@ fn kubernetes(reader: &mut Reader<'_>) -> Option<Kubernetes> {
 const RAFT_PORT: u16 = 2222;
 
 fn raft(reader: &mut Reader<'_>, source: &Source, parent_dir: Option<PathBuf>) -> Option<Raft> {
+    let is_private = !["raft.self_addr", "raft.bind_addr"]
+        .iter()
+        .any(|key| reader.is_given(key));
     let [mut partner_addrs, permanent_addrs] =
         ["raft.partner_addrs", "raft.permanent_addrs"].map(|key| {
             let texts = reader.texts(key).unwrap_or_default();
@@ -668,6 +673,7 @@ fn raft(reader: &mut Reader<'_>, source: &Source, parent_dir: Option<PathBuf>) -
             format!("has {unknown}, which is not among the store's nodes"),
         );
     }
+    let is_private = is_private && partner_addrs.is_empty();
     // All members may be given the same list, so drop this node's own address from it.
     partner_addrs.retain(|partner| Some(partner) != self_addr.as_ref());
     let mut seconds = |name: &str, preset: f64| {
@@ -682,7 +688,8 @@ fn raft(reader: &mut Reader<'_>, source: &Source, parent_dir: Option<PathBuf>) -
         data_dir: PathBuf::new(),
         password: None,
         other_password: None,
-        is_private: false,
+        is_private,
+        needs_password: source.production.is_some(),
         min_timeout: seconds("min_timeout", 0.4),
         max_timeout: seconds("max_timeout", 1.4),
         connection_timeout: seconds("connection_timeout", 3.5),

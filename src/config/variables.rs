@@ -315,7 +315,7 @@ fn build() -> Vec<Variable> {
     .default("none")
     .about("Which requests need a client certificate: none, unsafe ones, all.");
     rows.add("restapi.allowlist", List).about(
-        "Hosts and networks that may send unsafe (state-changing) requests. If unset, all may.",
+        "Hosts and networks that may send unsafe (state-changing) requests. It takes the place of the default protection, so 0.0.0.0/0 opens the API to every IPv4 host.",
     );
     rows.add("restapi.allowlist_include_members", Boolean)
         .default("false")

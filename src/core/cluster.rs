@@ -3,6 +3,7 @@
 //! Only the submodule `wire` knows how each part is formatted in the store, following spec/dcs.md §2.
 //! A part that cannot be parsed has its empty value, and is never an error (spec/dcs.md §1.3).
 
+mod api_key;
 mod fork;
 pub mod lag;
 pub mod stanza;
@@ -11,6 +12,7 @@ pub mod wire;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+pub use self::api_key::ApiKey;
 pub use self::fork::{Effect, Fork, ForkKind, Intent};
 use crate::types::{
     Lsn, MemberName, PgState, ReplicationState, Revision, Role, Segment, SystemId, Timeline,
@@ -52,6 +54,10 @@ pub struct Cluster {
     /// The revision of `tenure`, even when it is unreadable.
     pub tenure_revision: Option<Revision>,
     pub primaries: Primaries,
+    /// The key of the REST API, or `None` if it is absent or unreadable.
+    pub api_key: Option<ApiKey>,
+    /// The revision of `api_key`, even when it is unreadable.
+    pub api_key_revision: Option<Revision>,
     /// The documents that could not be parsed and so have their empty value. This list is only for the log, and no decision depends on it.
     pub unreadable: Vec<Unreadable>,
 }
@@ -266,6 +272,8 @@ pub struct Member {
     pub disconnected: BTreeSet<MemberName>,
     /// Identifies the process that wrote this document (not in Patroni). Two processes with one name would take the leader key from each other.
     pub instance: Option<String>,
+    /// The member sends the [`ApiKey`] with its calls. Patroni and Howdah 0.3.0 do not.
+    pub sends_api_key: bool,
     /// Whether the member has stopped receiving the leader's WAL. With [`WalLink::Stopped`] it asks the leader to readmit it.
     pub wal_link: WalLink,
     /// The member's replication slot, if its name is not the one derived from the member's name (not in Patroni).

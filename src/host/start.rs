@@ -235,9 +235,6 @@ async fn take_volume(
     tracing::info!("{origin}");
     api.settings
         .send_replace(Arc::new(api::Settings::from_config(config)));
-    if let Some(warning) = config.open_ports() {
-        tracing::warn!("{warning}");
-    }
     Ok(lock)
 }
 

@@ -101,6 +101,8 @@ pub enum Document {
     Tenure,
     /// The timeline numbers that are used up, and the primaries that run without a lease.
     Primaries,
+    /// The key of the REST API.
+    ApiKey,
     /// Legacy position for members older than 2.1.0 (`optime/leader`).
     LegacyOptime,
 }
@@ -119,6 +121,7 @@ impl Document {
             Document::Failsafe => "failsafe",
             Document::Tenure => "tenure",
             Document::Primaries => "primaries",
+            Document::ApiKey => "api_key",
             Document::LegacyOptime => "optime/leader",
         }
     }

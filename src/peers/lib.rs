@@ -11,6 +11,7 @@ pub mod end_to_end;
 pub mod events;
 mod identity;
 mod kept;
+pub mod key_file;
 pub mod lifeline;
 pub mod persistent;
 pub mod roll_call;
@@ -21,7 +22,7 @@ use std::time::Duration;
 
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Bytes;
-use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HOST, HeaderValue, USER_AGENT};
+use hyper::header::{CONTENT_TYPE, HOST, HeaderValue, USER_AGENT};
 use hyper::{HeaderMap, Method, Request};
 use hyper_util::rt::TokioIo;
 use rustix::net::sockopt;
@@ -32,7 +33,7 @@ use tokio::sync::mpsc;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-use crate::cluster::wire;
+use crate::cluster::{ApiKey, wire};
 use crate::config::{BasicAuth, Config, Secret};
 use crate::ha::observation::{Peer, PeerAnswer, Received};
 use crate::support::dial::{self, Unresolved};
@@ -154,6 +155,8 @@ pub enum Verify {
 #[derive(Clone)]
 pub struct Client {
     client_credentials: Arc<RwLock<ClientCredentials>>,
+    /// The keys of the clusters that this client calls. Each Citus group has its own.
+    api_keys: Arc<RwLock<Vec<ApiKey>>>,
     /// If set, the client talks only to this member.
     only: Option<Arc<ExpectedIdentity>>,
     kept: Arc<KeptConnections>,
@@ -223,6 +226,7 @@ impl Client {
     pub fn new(settings: &ClientSettings) -> Result<Client, TlsError> {
         Ok(Client {
             client_credentials: Arc::new(RwLock::new(ClientCredentials::new(settings)?)),
+            api_keys: Arc::default(),
             only: None,
             kept: Arc::default(),
             keeps_connections: false,
@@ -245,6 +249,30 @@ impl Client {
             keeps_connections: true,
             ..self.clone()
         }
+    }
+
+    /// Returns a client that sends these keys instead of this one's.
+    #[must_use]
+    pub fn with_api_keys(&self, keys: impl IntoIterator<Item = ApiKey>) -> Client {
+        Client {
+            api_keys: Arc::new(RwLock::new(Vec::from_iter(keys))),
+            ..self.clone()
+        }
+    }
+
+    /// Makes this client and its clones send this key.
+    pub fn use_api_key(&self, key: ApiKey) {
+        *(self.api_keys.write()).unwrap_or_else(PoisonError::into_inner) = vec![key];
+    }
+
+    /// The headers with which this client says who it is. Keys go only where they count, because a stranger may have a member's former address.
+    fn identification(&self, is_guarded: bool) -> Vec<(&'static str, String)> {
+        let keys = self.api_keys.read().unwrap_or_else(PoisonError::into_inner);
+        let keys = keys.iter().filter(|_| is_guarded);
+        let password = self.client_credentials().authorization;
+        (password.into_iter().map(|it| ("Authorization", it)))
+            .chain(keys.map(|it| (API_KEY_HEADER, it.expose().to_owned())))
+            .collect()
     }
 
     /// Whether anything answers at this address within `timeout`.
@@ -336,11 +364,14 @@ impl Client {
         body: Option<&str>,
         timeout: Duration,
     ) -> Result<Answer, CallError> {
+        let endpoint = endpoint.trim_start_matches('/');
+        let is_guarded =
+            !method.is_safe() || endpoint == "config" || endpoint.ends_with("?details=on");
         let mut request = Request::builder()
             .method(method)
-            .uri(format!("/{}", endpoint.trim_start_matches('/')));
-        if let Some(authorization) = self.client_credentials().authorization {
-            request = request.header(AUTHORIZATION, authorization);
+            .uri(format!("/{endpoint}"));
+        for (name, value) in self.identification(is_guarded) {
+            request = request.header(name, value);
         }
         if body.is_some() {
             request = request.header(CONTENT_TYPE, "application/json");
@@ -602,6 +633,9 @@ pub fn release_text(release: &FailsafeRelease) -> String {
     serde_json::json!({ "name": release.name.as_str(), "leadership": release.leadership })
         .to_string()
 }
+
+/// Carries an [`ApiKey`].
+pub const API_KEY_HEADER: &str = "x-howdah-key";
 
 /// Carries `NodeView::instance` in answers of `/patroni`.
 pub const INSTANCE_HEADER: &str = "x-howdah-instance";

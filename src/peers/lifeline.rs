@@ -78,13 +78,13 @@ impl Client {
             let address = |address: std::io::Result<_>| address.map_err(|it| it.to_string());
             let (from, to) = (address(stream.local_addr())?, address(stream.peer_addr())?);
             let clock = super::end_to_end::clock(&stream).map_err(|it| it.to_string())?;
-            let authorization = self.client_credentials().authorization;
-            let authorization =
-                authorization.map_or_else(String::new, |it| format!("Authorization: {it}\r\n"));
+            let identification: String = (self.identification(true).iter())
+                .map(|(name, value)| format!("{name}: {value}\r\n"))
+                .collect();
             // On Kubernetes the session contains a time, whose `+` would arrive as a space.
             let session = crate::percent::encoded(session);
             let request = format!(
-                "POST /lifeline?session={session}&from={from}&to={to}&clock={clock} HTTP/1.1\r\nHost: {}\r\nConnection: upgrade\r\nUpgrade: {PROTOCOL}\r\nContent-Length: 0\r\n{authorization}\r\n",
+                "POST /lifeline?session={session}&from={from}&to={to}&clock={clock} HTTP/1.1\r\nHost: {}\r\nConnection: upgrade\r\nUpgrade: {PROTOCOL}\r\nContent-Length: 0\r\n{identification}\r\n",
                 target.authority
             );
             if !target.tls {

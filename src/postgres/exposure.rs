@@ -28,7 +28,7 @@ pub struct Exposure {
     pub plain: BTreeSet<u32>,
     /// As a superuser, from any address, without a client certificate.
     pub superuser: BTreeSet<u32>,
-    /// By an address rule that does not hold behind a router: it rejects some addresses, or admits this host's and so everybody's.
+    /// By an address rule that does not hold behind a router: it names a host, or covers this host's address and so everybody's.
     pub by_address: BTreeSet<u32>,
     /// By an address rule that covers no client behind this host's router, for whom no other line stands in.
     pub not_behind_router: BTreeSet<u32>,
@@ -96,7 +96,7 @@ impl Rule {
         let covers_this_host = own
             .iter()
             .any(|address| masked(*address) == masked(network));
-        !network.is_loopback() && (self.auth_method == "reject" || covers_this_host)
+        !network.is_loopback() && covers_this_host
     }
 
     /// Whether this line admits clients from some other hosts, whom `rules` would shut out if they came from one of the addresses `own`.
@@ -237,7 +237,7 @@ mod tests {
             "host all all samehost md5",
             "host all all all reject",
         ];
-        assert_eq!(exposure(&lines).by_address, [4, 5, 6].into());
+        assert_eq!(exposure(&lines).by_address, [5, 6].into());
     }
 
     #[test]

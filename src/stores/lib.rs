@@ -59,6 +59,11 @@ pub trait Backend: Dcs {
     /// service registration. The rest of the section takes effect at the next start.
     fn reconfigure(&self, _section: &DcsSection) {}
 
+    /// Says why this member's node of the embedded store admits callers that it does not know, if it does.
+    fn open_to_strangers(&self) -> Option<String> {
+        None
+    }
+
     /// This member's copy of the embedded store, once it has one.
     fn copy(&self) -> Option<crate::member_state::StoreCopy> {
         None

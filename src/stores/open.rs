@@ -14,7 +14,16 @@ pub async fn open(config: &Config, identity: Identity) -> anyhow::Result<Store> 
         DcsSection::Raft(section) => match &section.self_addr {
             Some(address) => {
                 let base = config.base_path();
-                let settings = super::raft::Settings::from_section(section, address, &base);
+                let mut section = section.clone();
+                if section.is_private {
+                    // Nodes that list this one may have joined it, and would lose their majority without it.
+                    let data_dir = section.data_dir.clone();
+                    let voters = tokio::task::spawn_blocking(move || {
+                        super::raft::stored::voter_ids(&data_dir)
+                    });
+                    section.is_private = !voters.await?.is_ok_and(|it| it.len() > 1);
+                }
+                let settings = super::raft::Settings::from_section(&section, address, &base);
                 super::raft::open(settings, &identity).await
             }
             None => {
@@ -64,7 +73,7 @@ pub fn open_client(config: &Config, identity: &Identity) -> anyhow::Result<Store
                 return Ok(super::raft::client(vec![address], Some(password), identity));
             }
             let mut addresses = section.partner_addrs.clone();
-            addresses.splice(0..0, section.self_addr.clone());
+            addresses.splice(0..0, own_node(section));
             let (password, other) = (section.password.clone(), section.other_password.clone());
             Ok(super::raft::client_with_passwords(
                 addresses, password, other, identity,
@@ -85,6 +94,21 @@ pub fn open_client(config: &Config, identity: &Identity) -> anyhow::Result<Store
             )
         }
     }
+}
+
+/// The address at which this host's clients call its node. A node without a password admits them only from loopback, which its published address
+/// does not lead to behind NAT.
+#[cfg(feature = "raft")]
+fn own_node(section: &crate::config::Raft) -> Option<String> {
+    let published = section.self_addr.clone()?;
+    let is_here = section.password.is_none() && section.data_dir.exists();
+    Some(match section.bind_addr.parse::<std::net::SocketAddr>() {
+        Ok(bound) if is_here && bound.ip().is_unspecified() => {
+            format!("localhost:{}", bound.port())
+        }
+        Ok(bound) if is_here => bound.to_string(),
+        _ => published,
+    })
 }
 
 /// Whether this binary was compiled with the store. Its section is read either way.

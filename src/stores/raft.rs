@@ -11,7 +11,9 @@
 mod client;
 mod disk;
 mod election_timeout;
+mod first_password;
 mod fork;
+mod member_records;
 mod messages;
 mod node;
 pub(super) mod partners;
@@ -31,7 +33,6 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use tokio::net::TcpStream;
 use tokio::sync::watch;
 
 use self::client::Client;
@@ -64,6 +65,9 @@ const LISTING_ATTEMPTS: usize = 3;
 /// The pause before a change of the voters that is not done yet is requested again.
 const VOTERS_RETRY_DELAY: Duration = Duration::from_millis(200);
 
+/// How long the health check of a witness waits for a connection.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
+
 /// Translates an address before it is dialled. Tests use it to simulate faulty networks.
 #[doc(hidden)]
 pub type AddressMap = Arc<dyn Fn(&str) -> String + Send + Sync>;
@@ -90,6 +94,8 @@ pub struct Settings {
     pub other_password: Option<Secret>,
     /// The node is not on the network ([`private`]).
     pub is_private: bool,
+    /// No peer without the password is admitted, not even while the nodes get their first one.
+    pub needs_password: bool,
     /// The shortest election timeout.
     pub min_timeout: Duration,
     /// The longest election timeout.
@@ -123,6 +129,7 @@ impl Settings {
             password: None,
             other_password: None,
             is_private: false,
+            needs_password: false,
             min_timeout: DEFAULT_TIMES.0,
             max_timeout: DEFAULT_TIMES.1,
             connection_timeout: Duration::from_millis(3500),
@@ -152,6 +159,7 @@ impl Settings {
                 .clone()
                 .filter(|_| !section.is_private),
             is_private: section.is_private,
+            needs_password: section.needs_password || section.is_private,
             min_timeout: section.min_timeout,
             max_timeout: section.max_timeout,
             connection_timeout: section.connection_timeout,
@@ -264,9 +272,9 @@ pub async fn check_witness(address: (&str, u16), password: Option<&Secret>) -> i
             ..Introduction::default()
         },
         secret: password.cloned(),
-        other_secret: None,
+        ..Credentials::default()
     };
-    let stream = TcpStream::connect(address).await?;
+    let stream = crate::support::dial::dial_as_local(address.0, address.1, CHECK_TIMEOUT).await?;
     let peer = credentials.connect(stream, None).await?.peer;
     if peer.cluster.is_empty() {
         Ok(())
@@ -650,6 +658,13 @@ impl Dcs for RaftStore {
 
 #[async_trait]
 impl super::Backend for RaftStore {
+    fn open_to_strangers(&self) -> Option<String> {
+        match &self.access {
+            Access::Member(running) => running.node.open_to_strangers(),
+            Access::Client(_) => None,
+        }
+    }
+
     fn copy(&self) -> Option<crate::member_state::StoreCopy> {
         match &self.access {
             Access::Member(running) => running.node.copy(),

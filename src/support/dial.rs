@@ -6,11 +6,11 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
-use tokio::net::TcpStream;
+use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::timeout;
 
 use crate::clock;
@@ -21,6 +21,9 @@ static DNS_CACHE: DnsCache = DnsCache(Mutex::new(BTreeMap::new()));
 
 /// How long a lookup may take if the name's addresses are known. A later answer is kept for the next connection.
 const LOOKUP_TIMEOUT: Duration = Duration::from_millis(50);
+
+/// How long a connection within this host may take.
+const LOCAL_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// What a failed lookup means.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -60,6 +63,28 @@ pub async fn connect(
             look_up(host.to_owned(), port),
         )
         .await
+}
+
+/// Like [`dial`], but a server on this host sees the connection come from loopback, whichever of the host's addresses it listens on.
+///
+/// # Errors
+/// See [`dial`].
+pub async fn dial_as_local(host: &str, port: u16, time_limit: Duration) -> io::Result<TcpStream> {
+    let stream = dial(host, port, time_limit).await?;
+    let server = stream.peer_addr()?;
+    if server.ip().is_loopback() || server.ip() != stream.local_addr()?.ip() {
+        return Ok(stream);
+    }
+    let (socket, loopback) = match server {
+        SocketAddr::V4(_) => (TcpSocket::new_v4()?, IpAddr::from(Ipv4Addr::LOCALHOST)),
+        SocketAddr::V6(_) => (TcpSocket::new_v6()?, IpAddr::from(Ipv6Addr::LOCALHOST)),
+    };
+    let again = async {
+        socket.bind(SocketAddr::new(loopback, 0))?;
+        timeout(LOCAL_TIMEOUT, socket.connect(server)).await?
+    };
+    // The kernel routes nothing from loopback to a port that it forwards to a container.
+    Ok(again.await.unwrap_or(stream))
 }
 
 /// Resolves a name, and keeps its addresses for a time when the name server is slow.

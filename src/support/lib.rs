@@ -11,6 +11,7 @@ pub mod durable;
 pub mod json_text;
 pub mod killed;
 pub mod listen;
+pub mod network;
 pub mod obstacle;
 pub mod prewarm;
 pub mod printable;

@@ -51,6 +51,9 @@ pub struct Facts {
     /// The size of `/dev/shm` in bytes.
     pub shared_memory: Option<u64>,
     pub ports: clients::Ports,
+    /// The lines of pg_hba.conf that the pooler cannot follow.
+    #[serde(default)]
+    pub lost_pooler_rules: std::collections::BTreeSet<usize>,
     /// The round trip to each other member, in milliseconds.
     pub round_trips: BTreeMap<String, u64>,
     /// PostgreSQL has yet to get the configuration that this member has read, so a pending restart may not show yet.
@@ -98,12 +101,13 @@ impl Facts {
         };
         Facts {
             build: format!("{} commit {}", build::VERSION, build::commit()),
-            open_ports: config.open_ports(),
+            open_ports: None,
             store_is_open,
             store_is_plain,
             is_synchronous,
             shared_memory,
             ports: clients::Ports::of(config),
+            lost_pooler_rules: Default::default(),
             round_trips: BTreeMap::new(),
             advice: Vec::new(),
             failed_login: None,

@@ -224,7 +224,15 @@ impl Field {
             .position(|node| node.name() == leader);
         let address = self.addresses.lock().unwrap()[member.expect("a member")];
         let body = json!({"leader": leader}).to_string();
-        std::thread::spawn(move || client::http(address, "POST", "/switchover", &body));
+        std::thread::spawn(move || {
+            client::http_as_superuser(
+                testkit::containers::cluster::SUPERUSER,
+                address,
+                "POST",
+                "/switchover",
+                &body,
+            )
+        });
     }
 
     pub(crate) fn rows(&self, node: &Node) -> Result<Rows, String> {

@@ -42,6 +42,7 @@ mod slow_network;
 mod standby_cluster;
 mod start_pages;
 mod store_trouble;
+mod strangers;
 mod switchover;
 mod takeover;
 mod test_cluster;

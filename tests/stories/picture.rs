@@ -88,6 +88,7 @@ fn member(who: &str, role: Role) -> Member {
         resignation: None,
         disconnected: Default::default(),
         instance: None,
+        sends_api_key: false,
         slot: None,
         certificate: None,
         unarchived: None,

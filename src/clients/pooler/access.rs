@@ -1,14 +1,14 @@
 //! What becomes of the rules of pg_hba.conf behind the pooler. PostgreSQL sees only the pooler's address and the pooler's TLS, never a client's.
 //!
-//! If the rules admit other hosts only with TLS, the pooler requires it too. Any other rule about TLS or addresses is named in a warning.
+//! If the rules admit other hosts only with TLS, the pooler requires it too. Any other rule about TLS is named in a warning. Rules that refuse
+//! somebody become PgBouncer's own (`rules`).
 
 use std::path::PathBuf;
 
-use crate::config::hba::{self, HostRule};
-use crate::config::production::CERTIFICATE_MAP;
 use crate::config::{Config, Pooler};
-use crate::hba::{Files, Hosts, hosts};
+use crate::hba::{Files, Hosts, Rule, hosts, is_on_loopback, parse};
 
+use super::rules::Translation;
 use super::server_key::LockedKey;
 
 const MODE: &str = "client_tls_sslmode";
@@ -19,26 +19,12 @@ pub(super) const KEY: &str = "client_tls_key_file";
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Access {
     rules: Vec<Rule>,
+    /// The server listens on loopback alone, so it is meant to be reached through the pooler.
+    is_on_loopback: bool,
     certificate: PathBuf,
     key: PathBuf,
     /// Set if that key has a passphrase.
     locked_key: Option<LockedKey>,
-}
-
-/// A line of pg_hba.conf that can apply to a client of the pooler.
-#[derive(Debug, Clone, PartialEq, Eq)]
-struct Rule {
-    /// The line's number, counted from 1.
-    line: usize,
-    /// Whether it matches connections without TLS, and with it.
-    plain: bool,
-    tls: bool,
-    /// Whether it matches every database and user.
-    everybody: bool,
-    from: Hosts,
-    rejects: bool,
-    /// Whether it asks for a client's certificate.
-    wants_certificate: bool,
 }
 
 impl Access {
@@ -55,7 +41,11 @@ impl Access {
         let command = settings.get("ssl_passphrase_command");
         Some(Access {
             locked_key: command.and_then(|command| LockedKey::find(&key, command, data_dir)),
-            rules: parse(&rules),
+            rules: parse(
+                &rules,
+                &crate::support::listen::own_addresses().unwrap_or_default(),
+            ),
+            is_on_loopback: is_on_loopback(config),
             certificate: path("ssl_cert_file").unwrap_or_else(|| data_dir.join("server.crt")),
             key,
         })
@@ -79,6 +69,19 @@ impl Access {
         self.locked_key.as_ref().filter(|_| is_used && has_tls)
     }
 
+    /// PgBouncer's own rules for these settings.
+    pub(super) fn translate(&self, pooler: &Pooler) -> Translation {
+        let parameter = |name| pooler.parameters.get(name).map(String::as_str);
+        let verifies = parameter(MODE).is_some_and(|it| it.starts_with("verify-"));
+        let rules = self.rules.iter();
+        let rules =
+            rules.filter(|it| !(self.is_on_loopback && it.rejects && it.from == Hosts::All));
+        match parameter("auth_type").unwrap_or("md5") {
+            "hba" => Translation::default(),
+            method => Translation::of(&Vec::from_iter(rules), method, verifies),
+        }
+    }
+
     /// Adds the settings that the rules call for, unless the user has given them. Returns warnings about the rules that still do not hold.
     pub(super) fn apply(&self, pooler: &mut Pooler) -> Vec<String> {
         let is_local = pooler
@@ -88,7 +91,7 @@ impl Access {
         let rules = self
             .rules
             .iter()
-            .filter(|rule| is_local || rule.from != Hosts::ThisOne);
+            .filter(|rule| rule.is_for_clients() && (is_local || rule.from != Hosts::ThisOne));
         let rules: Vec<&Rule> = rules.collect();
         let is_universal = |rule: &Rule| {
             rule.everybody && (rule.from == Hosts::All || rule.from == Hosts::ThisOne)
@@ -113,8 +116,10 @@ impl Access {
             return Vec::new();
         }
         let mode = parameters.get(MODE).map_or("disable", String::as_str);
-        let verifies = mode.starts_with("verify-");
-        let requires_tls = verifies || mode == "require";
+        let requires_tls = mode.starts_with("verify-") || mode == "require";
+        let rejects_others = rules
+            .iter()
+            .any(|rule| rule.rejects && rule.from == Hosts::All);
         let mut warnings = Vec::new();
         let mut warn = |what: &str, remedy: &str, is_lost: &dyn Fn(&Rule) -> bool| {
             let lines = rules.iter().filter(|rule| is_lost(rule));
@@ -130,72 +135,12 @@ impl Access {
             &|rule| !requires_tls && rule.plain != rule.tls && rule.tls != rule.rejects,
         );
         warn(
-            "client certificates",
-            "set client_tls_sslmode: verify-full and client_tls_ca_file in pooler.parameters",
-            &|rule| !verifies && rule.wants_certificate && rule.from == Hosts::All,
-        );
-        warn(
             "client addresses",
-            "PostgreSQL sees the pooler's address, so restrict its port with a firewall, or set auth_type: hba and auth_hba_file in pooler.parameters",
-            &|rule| !is_local && rule.from == Hosts::Some,
+            "PostgreSQL sees the pooler's address, so add a rule that rejects the other addresses",
+            &|rule| !is_local && !rejects_others && rule.from == Hosts::Some && !rule.rejects,
         );
         warnings
     }
-}
-
-fn parse(text: &str) -> Vec<Rule> {
-    hba::lines(text)
-        .iter()
-        .filter_map(|(number, fields)| rule(*number, fields))
-        .collect()
-}
-
-fn rule(line: usize, fields: &[String]) -> Option<Rule> {
-    let (plain, tls) = match fields.first()?.as_str() {
-        "host" | "hostnogssenc" => (true, true),
-        "hostssl" => (false, true),
-        "hostnossl" => (true, false),
-        // An included file may have any rule, so it counts as one that is named in the warnings.
-        "include" | "include_if_exists" | "include_dir" => {
-            let (plain, tls, from) = (false, true, Hosts::Some);
-            return Some(Rule {
-                line,
-                plain,
-                tls,
-                everybody: false,
-                from,
-                rejects: true,
-                wants_certificate: false,
-            });
-        }
-        _ => return None,
-    };
-    let HostRule {
-        databases,
-        users,
-        address,
-        mask,
-        method,
-        options,
-        ..
-    } = HostRule::of(fields)?;
-    if databases == "replication" {
-        return None;
-    }
-    // The members' own rule holds, because the pooler's certificate opens no role that a client could use.
-    if options.contains(&format!("map={CERTIFICATE_MAP}")) {
-        return None;
-    }
-    Some(Rule {
-        line,
-        plain,
-        tls,
-        everybody: databases == "all" && users == "all",
-        from: hosts(address, mask),
-        rejects: method == "reject",
-        wants_certificate: method == "cert"
-            || options.iter().any(|it| it.starts_with("clientcert=")),
-    })
 }
 
 #[cfg(test)]
@@ -205,7 +150,8 @@ mod tests {
     /// The pooler's TLS mode with these rules, and the subject and lines of each warning.
     fn outcome(rules: &str, listen: &str, mode: Option<&str>) -> (Option<String>, Vec<String>) {
         let access = Access {
-            rules: parse(rules),
+            rules: parse(rules, &[]),
+            is_on_loopback: false,
             certificate: "/c".into(),
             key: "/k".into(),
             locked_key: None,
@@ -250,7 +196,7 @@ mod tests {
             Option<&'a str>,
             &'a [&'a str],
         );
-        let cases: [Case<'_>; 12] = [
+        let cases: [Case<'_>; 11] = [
             (
                 "local all all trust\nhost all all all md5",
                 open,
@@ -307,21 +253,14 @@ mod tests {
                 open,
                 None,
                 None,
-                &["client addresses (line 1)"],
+                &[],
             ),
             (
                 "hostssl all all all md5 clientcert=verify-ca",
                 open,
                 None,
                 require,
-                &["client certificates (line 1)"],
-            ),
-            (
-                "include more.conf",
-                open,
-                None,
-                None,
-                &["client addresses (line 1)"],
+                &[],
             ),
         ];
         for (rules, listen, given, mode, warnings) in cases {

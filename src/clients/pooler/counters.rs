@@ -33,6 +33,8 @@ pub struct PoolerCounters {
     pub blocks_clients: bool,
     /// Startup parameters for which clients have been refused.
     pub refused_parameters: BTreeSet<String>,
+    /// The lines of pg_hba.conf that PgBouncer cannot follow.
+    pub lost_rules: BTreeSet<usize>,
 }
 
 impl PoolerCounters {
@@ -117,6 +119,7 @@ impl SharedCounters {
             leaks_sessions: before.leaks_sessions,
             blocks_clients: before.blocks_clients && reported.is_some(),
             refused_parameters: before.refused_parameters,
+            lost_rules: before.lost_rules,
             ..reported.unwrap_or_default()
         });
     }

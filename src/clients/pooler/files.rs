@@ -63,6 +63,9 @@ impl RuntimeDir {
         if let Some(key) = settings.key() {
             place(&self.0.join(settings::KEY_FILE), key.expose())?;
         }
+        if let Some(rules) = &settings.rules().text {
+            place(&self.0.join(settings::RULES_FILE), rules)?;
+        }
         let text = settings.configuration(&self.0, server);
         place(&self.configuration(), &text)
     }

@@ -10,6 +10,7 @@ use crate::postgres::pooler::{AUTH_QUERY, ROLE};
 use crate::support::silent_peers::Keepalive;
 
 use super::access::KEY;
+use super::rules::Translation;
 use super::servers::Listeners;
 use super::share::{LOOKUP_POOL_SIZE, Usage};
 
@@ -91,6 +92,7 @@ pub(super) struct Settings {
     /// The decrypted key, which takes the place of the configured file.
     key: Option<Secret>,
     shares_sessions: bool,
+    rules: Translation,
     /// The hosts of all members' poolers, by their `peer_id`.
     peers: BTreeMap<u32, String>,
     /// When each file that a setting names was last changed. Certificates are renewed in place.
@@ -172,6 +174,7 @@ impl Settings {
             all,
             password,
             key: None,
+            rules: Translation::default(),
             peers: BTreeMap::new(),
             shares_sessions,
         })
@@ -214,6 +217,18 @@ impl Settings {
 
     pub(super) fn with_key(self, key: Option<Secret>) -> Settings {
         Settings { key, ..self }
+    }
+
+    pub(super) fn rules(&self) -> &Translation {
+        &self.rules
+    }
+
+    pub(super) fn with_rules(mut self, rules: Translation) -> Settings {
+        if rules.text.is_some() {
+            self.all.insert("auth_type".to_owned(), "hba".to_owned());
+            self.all.remove("auth_hba_file");
+        }
+        Settings { rules, ..self }
     }
 
     /// The address on which PgBouncer listens for clients.
@@ -272,6 +287,9 @@ impl Settings {
                 false => format!("{name} = {value}\n"),
             });
         }
+        if self.rules.text.is_some() {
+            text.push_str(&format!("auth_hba_file = {home}/{RULES_FILE}\n"));
+        }
         if !self.peers.is_empty() {
             text.push_str("\n[peers]\n");
         }
@@ -293,6 +311,8 @@ impl Settings {
 
 /// The name of the `auth_file`.
 pub(super) const AUTH_FILE: &str = "users.txt";
+/// The name of the `auth_hba_file`.
+pub(super) const RULES_FILE: &str = "hba.conf";
 /// The name of the file with the decrypted key.
 pub(super) const KEY_FILE: &str = "server.key";
 

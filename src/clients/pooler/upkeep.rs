@@ -154,6 +154,7 @@ impl Upkeep {
         self.surroundings.counters.note(|counters| {
             counters.clients_limit = pooler.max_connections.into();
             counters.leaks_sessions = settings.leaks_sessions();
+            counters.lost_rules.clone_from(&settings.rules().lost);
             counters.blocks_clients = is_blocking;
         });
         let now = clock::now();
@@ -419,10 +420,14 @@ fn build(
     circumstances: &Circumstances,
 ) -> anyhow::Result<Built> {
     let mut pooler = config.pooler.clone();
-    let warnings = access.map(|access| access.apply(&mut pooler));
+    let mut warnings = access.map_or_else(Vec::new, |access| access.apply(&mut pooler));
+    let rules = access.map(|it| it.translate(&pooler)).unwrap_or_default();
+    warnings.extend(rules.warning());
     let (database, wait) = (config.local_database(), config.router.wait);
     let settings = Settings::new(&pooler, &database, wait, password, circumstances);
-    let mut settings = settings.context("pooler.listen is not set")?;
+    let mut settings = settings
+        .context("pooler.listen is not set")?
+        .with_rules(rules);
     if let Some(production) = &config.production
         && let Some(own) = &production.own_host
     {
@@ -433,7 +438,7 @@ fn build(
         locked_key: access
             .and_then(|access| access.locked_key(&pooler))
             .cloned(),
-        warnings: warnings.unwrap_or_default(),
+        warnings,
     })
 }
 

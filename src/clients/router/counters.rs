@@ -83,6 +83,7 @@ pub(super) struct LiveCounters {
     pub(super) pooler: SharedCounters,
     pub(super) pooled: Arc<Servers>,
     pub(super) loopback: super::loopback::Loopback,
+    pub(super) client_rules: super::client_rules::ClientRules,
     pub(super) clients: Clients,
 }
 

@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use hyper::Method;
@@ -12,6 +13,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::AbortHandle;
 
 use crate::clock;
+use crate::peers::key_file::KnownCallers;
 use crate::peers::{Client, ReportedIdentity};
 use crate::pooler::Primary;
 use crate::stores::{Freshness, Store};
@@ -26,6 +28,8 @@ use super::status::RoutingSummary;
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// The store is read again after this time even without a notification, because a hung watch looks the same as a quiet one.
 const STORE_REFRESH_INTERVAL: Duration = Duration::from_secs(10);
+/// How often to look for the key of the REST API until the agent has one.
+const KEY_WAIT_INTERVAL: Duration = Duration::from_secs(1);
 /// How often to ask which member answers at an address that streams no reports.
 const IDENTITY_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// The timeout for a member to end idle sessions. The sessions that remain are named again in a later round.
@@ -56,6 +60,10 @@ pub(super) struct Follower {
     pub(super) seeds: BTreeSet<String>,
     /// The store, through which the members are found if there are no seeds.
     pub(super) store: Option<Store>,
+    /// The REST URLs to follow instead if the store refuses this router.
+    pub(super) spare_seeds: BTreeSet<String>,
+    /// The data directory of the member beside this router, which has the key of the REST API.
+    pub(super) data_dir: Option<PathBuf>,
     /// The REST URL of the agent beside this router.
     pub(super) agent: Option<String>,
     pub(super) client: Client,
@@ -74,6 +82,19 @@ impl Follower {
     /// Follows the members for ever, and serves the requests of the forwarding thread.
     pub(super) async fn run(mut self, mut requests: mpsc::UnboundedReceiver<ForwarderRequest>) {
         let (sender, mut updates) = mpsc::unbounded_channel();
+        if let Some(data_dir) = self.data_dir.take() {
+            tokio::spawn(follow_key_file(data_dir, self.client.clone()));
+        }
+        if let Some(store) = &self.store
+            && !self.spare_seeds.is_empty()
+            && is_refused_by(store).await
+        {
+            let urls = Vec::from_iter(self.spare_seeds.iter().map(String::as_str)).join(", ");
+            tracing::warn!(
+                "the store refuses this router, which follows the REST API at {urls} instead; name the members in PATRONI_ROUTER_MEMBERS"
+            );
+            (self.store, self.seeds) = (None, std::mem::take(&mut self.spare_seeds));
+        }
         let authority =
             (self.store.is_some().then(|| STORE_KEY.to_owned())).or_else(|| self.agent.clone());
         let mut routing = RoutingState::new(&self.scope, authority, &self.seeds);
@@ -86,7 +107,7 @@ impl Follower {
         };
         let (mut last_sent, mut partition) = (Routes::default(), Partition::default());
         if let Some(store) = self.store.take() {
-            tokio::spawn(watch(store, sender.clone()));
+            tokio::spawn(watch(store, self.client.clone(), sender.clone()));
         }
         loop {
             let wanted = routing.urls_to_follow(&self.seeds);
@@ -188,6 +209,39 @@ fn take(event: FollowerEvent, routing: &mut RoutingState, names: &mut DnsCache) 
     }
 }
 
+/// Waits until the store has answered or refused.
+async fn is_refused_by(store: &Store) -> bool {
+    let refused = async {
+        while !store.is_refused() {
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+    };
+    let answered = async {
+        while let Err(error) = store.load(Freshness::Latest).await {
+            tracing::warn!("the store does not answer: {error}");
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+    };
+    tokio::select! {
+        () = refused => true,
+        () = answered => false,
+    }
+}
+
+/// Gives the client the key that the agent keeps. Never returns.
+async fn follow_key_file(data_dir: PathBuf, client: Client) {
+    loop {
+        let data_dir = data_dir.clone();
+        let reading = tokio::task::spawn_blocking(move || KnownCallers::read(&data_dir).key);
+        let mut pause = KEY_WAIT_INTERVAL;
+        if let Ok(Some(key)) = reading.await {
+            client.use_api_key(key);
+            pause = STORE_REFRESH_INTERVAL;
+        }
+        tokio::time::sleep_until(clock::beat(pause)).await;
+    }
+}
+
 /// Asks a member to end those of `sessions` that are idle. A member that runs Patroni, or does not know this router, leaves them open.
 async fn end_idle(member: Client, url: String, sessions: Vec<SocketAddr>) {
     let body = report::readers_text(&sessions);
@@ -261,7 +315,7 @@ fn log_change(before: &Routes, after: &Routes) {
 }
 
 /// Reads the store whenever it reports a change.
-async fn watch(store: Store, updates: mpsc::UnboundedSender<FollowerEvent>) {
+async fn watch(store: Store, client: Client, updates: mpsc::UnboundedSender<FollowerEvent>) {
     let mut changes = store.changes();
     let mut last_problem = None;
     let mut freshness = Freshness::Latest;
@@ -270,6 +324,9 @@ async fn watch(store: Store, updates: mpsc::UnboundedSender<FollowerEvent>) {
         let seen = match store.load(freshness).await {
             Ok(cluster) => {
                 last_problem = None;
+                if let Some(key) = &cluster.api_key {
+                    client.use_api_key(key.clone());
+                }
                 Some(report::snapshot(&cluster))
             }
             Err(error) => {

@@ -209,6 +209,8 @@ pub(super) struct Forwarder {
     is_stopping: bool,
     /// Until when the pooler's logins go to the primary that is about to stop.
     pooler_logs_in_until: Option<Moment>,
+    /// When a client that pg_hba.conf rejects was last logged.
+    rejection_logged: Option<Moment>,
     holding: Holding,
     buffer: Vec<u8>,
 }
@@ -254,6 +256,7 @@ impl Forwarder {
             speaks_tls: None,
             is_stopping: false,
             pooler_logs_in_until: None,
+            rejection_logged: None,
             holding: Holding::default(),
             buffer: vec![0; BUFFER_SIZE],
         };

@@ -8,11 +8,10 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-use super::routing::is_loopback_name;
 use crate::clock;
 use crate::config::Config;
 use crate::config::hba::{self, HostRule};
-use crate::hba::{Files, Hosts, hosts};
+use crate::hba::{Files, Hosts, hosts, is_on_loopback};
 use crate::mutex::lock;
 use crate::postgres::Settings;
 use crate::postgres::sql::Target;
@@ -93,10 +92,6 @@ async fn confirm(settings: &Settings, changed_at: i64) -> anyhow::Result<()> {
         .await?;
     }
     Ok(())
-}
-
-fn is_on_loopback(config: &Config) -> bool {
-    (config.postgresql.listen.addresses.iter()).all(|it| is_loopback_name(it))
 }
 
 /// Returns the server's files, and whether it is known to have reloaded these rules.

@@ -57,6 +57,8 @@ pub(super) enum Refusal {
     NoServer,
     /// `too_many_connections`.
     TooMany,
+    /// `invalid_authorization_specification`.
+    Rejected,
     /// `admin_shutdown`.
     Deposed,
     /// `connection_failure`.
@@ -69,6 +71,7 @@ impl Refusal {
         let code = match self {
             Refusal::NoServer => "57P03",
             Refusal::TooMany => "53300",
+            Refusal::Rejected => "28000",
             Refusal::Deposed => "57P01",
             Refusal::Lost => "08006",
         };

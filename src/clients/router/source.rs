@@ -14,6 +14,8 @@ pub(super) enum Origin {
     ThisHost,
     /// Another machine, which has reached the router at this address.
     Remote(IpAddr),
+    /// The same, and a rule would trust it if it arrived from that address.
+    Untrusted(IpAddr),
     /// Whoever reaches the pooler.
     Pooler,
 }
@@ -21,12 +23,18 @@ pub(super) enum Origin {
 /// The address to bind before connecting to `server`, or `None` if the kernel's choice will do.
 pub(super) fn source(origin: Origin, server: SocketAddr) -> io::Result<Option<IpAddr>> {
     let host = server.ip().to_canonical();
+    if matches!(origin, Origin::Untrusted(_))
+        && server.is_ipv4()
+        && (host.is_loopback() || own_addresses()?.contains(&host))
+    {
+        return Ok(Some(super::client_rules::UNTRUSTED_SOURCE));
+    }
     if origin == Origin::ThisHost || !(host.is_loopback() || host.is_unspecified()) {
         return Ok(None);
     }
     let fits = |address: &IpAddr| address.is_ipv4() == server.is_ipv4() && !address.is_loopback();
     let reached = match origin {
-        Origin::Remote(reached) => Some(reached).filter(fits),
+        Origin::Remote(reached) | Origin::Untrusted(reached) => Some(reached).filter(fits),
         Origin::ThisHost | Origin::Pooler => None,
     };
     if reached.is_some() {

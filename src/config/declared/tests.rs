@@ -30,7 +30,6 @@ fn block_and_flow_forms_mean_the_same_and_open_no_port() {
     }
     let config = load(&[("PATRONI_ROLES", "a: {}"), ("PATRONI_DATABASES", "a:")]);
     assert_eq!(config.bootstrap.declared.databases.entries.len(), 1);
-    assert_eq!(config.open_ports(), None);
 }
 
 #[test]
@@ -109,7 +108,6 @@ fn a_list_that_cannot_be_read_omits_nothing() {
         ("PATRONI_DATABASES_FILE", "/absent"),
     ]);
     assert_eq!(absent.bootstrap.declared.faults.len(), 2);
-    assert_eq!(absent.open_ports(), None);
 }
 
 #[test]

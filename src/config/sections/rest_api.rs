@@ -30,16 +30,6 @@ impl BasicAuth {
     }
 }
 
-/// What a changing request from another host needs, beyond what one from this host needs.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub enum OtherHosts {
-    /// Nothing.
-    #[default]
-    LikeThisHost,
-    /// The name and password of the superuser. No request passes while those are unknown.
-    Superuser(Option<BasicAuth>),
-}
-
 /// Which requests need a client certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum VerifyClient {
@@ -67,7 +57,8 @@ pub struct RestApi {
     pub connect_address: HostPort,
     /// The credentials that unsafe (state-changing) requests must carry.
     pub authentication: Option<BasicAuth>,
-    pub other_hosts: OtherHosts,
+    /// The superuser's name and password, once they are known. They admit a caller from another host if no protection is configured.
+    pub superuser: Option<BasicAuth>,
     /// The server certificate, which turns HTTPS on.
     pub certfile: Option<PathBuf>,
     /// Server key.
@@ -81,7 +72,7 @@ pub struct RestApi {
     /// Whether requests that change nothing are also answered without TLS.
     pub allow_plain: bool,
     pub verify_client: VerifyClient,
-    /// The hosts and networks that may send unsafe requests. If empty, all may.
+    /// The hosts and networks that may send unsafe requests. If empty, the address does not matter.
     pub allowlist: Vec<String>,
     /// Members of the cluster count as being on the allowlist.
     pub allowlist_include_members: bool,
@@ -210,7 +201,7 @@ pub(super) fn rest_api(reader: &mut Reader<'_>, host: &super::super::Host) -> Op
         server_tokens: reader
             .word("restapi.server_tokens", &tokens)
             .unwrap_or(ServerTokens::Original),
-        other_hosts: OtherHosts::LikeThisHost,
+        superuser: None,
         primary_when_writable: reader
             .word(
                 "restapi.primary_when",

@@ -11,7 +11,7 @@ pub(super) fn add(rows: &mut Rows) {
         .computed("`self_addr` if you set it, else 0.0.0.0 on this node's port (normally 2222)")
         .about("Address to listen on.");
     rows.add("raft.partner_addrs", List)
-        .about("Addresses of the other nodes; without them this node is the only one.");
+        .about("Addresses of the other nodes; without them this node is the only one, and is on the network only if you give it an address.");
     rows.add("raft.permanent_addrs", List)
         .computed("all nodes")
         .about("The nodes that keep their votes while they are stopped. Any other hands its vote back when it stops, so that a cluster can shrink to these in one step.");
@@ -19,7 +19,7 @@ pub(super) fn add(rows: &mut Rows) {
         .computed("`raft` beside the data directory")
         .about("Directory of the embedded store.");
     rows.add("raft.password", Text)
-        .about("Shared password of the members.");
+        .about("Shared password of the store's nodes and clients. Without one, only the nodes are admitted.");
     rows.add("raft.other_password", Text)
         .about("A second password, which is accepted too, and tried if the first is refused. Use it to [rotate the password](operations.md#rotate-passwords).");
     rows.add("raft.min_timeout", Real)

@@ -23,8 +23,8 @@ pub use self::primaries::{parse_primaries, primaries_text};
 pub use self::schedule::{ScheduleError, parse_schedule, schedule_text};
 pub use self::tenure::{grant_value, parse_grant, parse_tenure, tenure_text};
 use super::{
-    Cluster, ConfigDocument, FailoverRequest, History, HistoryEntry, Initialize, Leader, Member,
-    PendingChange, Schedule, Status, SyncState, Tags, Unreadable, WalLink,
+    ApiKey, Cluster, ConfigDocument, FailoverRequest, History, HistoryEntry, Initialize, Leader,
+    Member, PendingChange, Schedule, Status, SyncState, Tags, Unreadable, WalLink,
 };
 use crate::percent;
 use crate::types::{
@@ -118,6 +118,12 @@ pub fn assemble<'a>(entries: impl IntoIterator<Item = Entry<'a>>) -> Cluster {
             "primaries" => {
                 cluster.primaries = parse_primaries(entry.value, entry.revision);
                 object(entry.value).is_some()
+            }
+            "api_key" => {
+                cluster.api_key_revision = Some(entry.revision);
+                cluster.api_key = ApiKey::parse(entry.value);
+                // The members replace a bad one by themselves, and its text must stay out of the log.
+                true
             }
             "tenure" => {
                 cluster.tenure_revision = Some(entry.revision);
@@ -316,6 +322,7 @@ impl Member {
             resignation: None,
             disconnected: Default::default(),
             instance: None,
+            sends_api_key: false,
             wal_link: WalLink::Unknown,
             slot: None,
             certificate: None,
@@ -402,6 +409,7 @@ pub fn parse_member(name: MemberName, session: Option<&str>, text: &str) -> Memb
         .filter_map(|name| MemberName::new(name.as_str()?).ok())
         .collect();
     member.instance = owned("instance");
+    member.sends_api_key = data.get("sends_api_key").is_some_and(truthy);
     member.wal_link = parse_wal_link(data.get("cut"));
     member.slot = owned("slot");
     member.certificate = owned("certificate");
@@ -492,6 +500,10 @@ pub fn member_text(member: &Member) -> String {
         (disconnected.len() > 0).then(|| disconnected.collect()),
     );
     put("instance", member.instance.as_deref().map(Value::from));
+    put(
+        "sends_api_key",
+        member.sends_api_key.then_some(Value::Bool(true)),
+    );
     put("cut", wal_link_value(member.wal_link));
     put("slot", member.slot.as_deref().map(Value::from));
     put(

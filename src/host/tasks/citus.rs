@@ -239,7 +239,8 @@ impl CoordinatorNotifier {
             .and_then(|group| Some((group, group.leader_member()?)))
             .and_then(|(group, leader)| Some((group, leader, leader.api_url.as_deref()?)))
             .ok_or("the coordinator's group has no leader")?;
-        let members = Members::new(self.client.clone(), &self.scope, group.system_ids());
+        let client = self.client.with_api_keys(group.api_key.clone());
+        let members = Members::new(client, &self.scope, group.system_ids());
         let body = serde_json::json!({
             "type": phase.name(),
             "group": self.group,

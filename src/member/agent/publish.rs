@@ -160,6 +160,7 @@ impl Agent {
             resignation: self.memory.resignation().map(str::to_owned),
             disconnected: server.disconnected(self, obs),
             instance: Some(self.duplicates.me().to_owned()),
+            sends_api_key: true,
             wal_link: self.memory.published_wal_link(),
             site: obs.settings.site.clone(),
             ..known

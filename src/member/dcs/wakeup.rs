@@ -38,6 +38,7 @@ pub fn should_wake(
         | "history"
         | "failsafe"
         | "tenure"
+        | "api_key"
         | "primaries" => old != new,
         _ => false,
     }

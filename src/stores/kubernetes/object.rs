@@ -222,7 +222,8 @@ pub(super) fn part_of(document: Document) -> Option<Part> {
         Document::Initialize | Document::Config | Document::History | Document::Primaries => {
             Some(Part::Config)
         }
-        Document::Failover => Some(Part::Failover),
+        // Any member may write the key at any time, and no lease or claim depends on the version of this object.
+        Document::Failover | Document::ApiKey => Some(Part::Failover),
         // A cluster uses only one of these two documents at a time, so they can share an object and its version.
         Document::Sync | Document::Tenure => Some(Part::Sync),
         // The WAL position has always been an annotation of the leader object.
@@ -249,6 +250,7 @@ fn names(document: Document) -> &'static [&'static str] {
         Document::Failsafe => &["failsafe"],
         Document::Tenure => &["tenure"],
         Document::Primaries => &["primaries"],
+        Document::ApiKey => &["api_key"],
         Document::LegacyOptime => &[],
     }
 }
@@ -275,6 +277,7 @@ pub(super) fn split(document: Document, value: &str) -> Result<Annotations, Stri
         | Document::Config
         | Document::History
         | Document::Tenure
+        | Document::ApiKey
         | Document::Primaries => {
             let name = names(document)[0];
             Ok(Annotations::from([(name, Some(value.to_owned()))]))
@@ -443,6 +446,9 @@ impl Names {
                     }
                 }
             } else if is(Part::Failover) {
+                if let Some(text) = object.annotation("api_key") {
+                    add(Document::ApiKey, text.to_owned(), object);
+                }
                 add(
                     Document::Failover,
                     joined(object, Document::Failover),

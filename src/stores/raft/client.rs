@@ -26,6 +26,9 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// A node answers a watch after this time even if nothing has changed. It is shorter than the silence after which a connection counts as dead.
 pub(crate) const WATCH_TIMEOUT: Duration = Duration::from_millis(1500);
 
+/// What a client sends in the place of a node's address.
+pub(super) const CLIENT: &str = "client";
+
 /// A client of the nodes at some addresses.
 pub(crate) struct Client {
     reach: Arc<NodePool>,
@@ -66,12 +69,17 @@ impl Client {
         let credentials = Credentials {
             introduction: Introduction {
                 cluster,
-                address: "client".to_owned(),
+                address: CLIENT.to_owned(),
                 ..Introduction::default()
             },
             secret: password,
             other_secret: other_password,
+            may_omit_secret: false,
         };
+        Client::with(addresses, credentials)
+    }
+
+    pub(crate) fn with(addresses: Vec<String>, credentials: Credentials) -> Client {
         let reach = NodePool {
             peers: addresses.iter().map(|_| OnceLock::new()).collect(),
             addresses,
@@ -176,6 +184,7 @@ impl NodePool {
                 dialled: address.clone(),
                 wanted: None,
                 credentials: Arc::clone(&self.credentials),
+                greeted: Arc::new(|_| {}),
                 timeout: CONNECT_TIMEOUT,
                 clock: crate::clock::now,
                 troubles: Arc::clone(&self.troubles),

@@ -51,7 +51,7 @@ const MAX_READ_BYTES: usize = 1 << 20;
 /// Once the log file has grown by this many bytes, it is rewritten with only the records that are still needed.
 const REWRITE_AFTER_BYTES: usize = 4 << 20;
 /// The node's directory below `raft.data_dir`.
-const DIRECTORY_NAME: &str = "howdah.raft";
+pub(super) const DIRECTORY_NAME: &str = "howdah.raft";
 const MAGIC: &[u8; 4] = b"HWR1";
 const HEADER_BYTES: usize = 16;
 

@@ -22,6 +22,12 @@ fn prefix_of(key: &str) -> Option<&str> {
     (prefix.ends_with('/') && !prefix.ends_with("/members/")).then_some(prefix)
 }
 
+/// Whether [`ancestry`] reads this key. None of these holds a secret.
+pub(super) fn tells_ancestry(key: &str) -> bool {
+    key.starts_with(REPLACED_PREFIX)
+        || (prefix_of(key).is_some() && key.ends_with(Document::Primaries.key()))
+}
+
 /// Describes what a store with these records replaces or is a copy of. The other fields have their defaults.
 pub(super) fn ancestry(records: &BTreeMap<String, Record>) -> StoreCopy {
     let mut copy = StoreCopy::default();

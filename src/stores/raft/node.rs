@@ -6,8 +6,10 @@
 mod alone;
 mod answers;
 mod broken_link;
+mod callers;
 mod departure;
 mod formation;
+mod listening;
 mod network;
 mod reachability;
 mod removed;
@@ -15,9 +17,7 @@ mod succession;
 mod timers;
 mod voters;
 
-use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
-use std::io;
-use std::net::SocketAddr;
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -26,19 +26,21 @@ use anyhow::Context as _;
 use openraft::error::{CheckIsLeaderError, ClientWriteError, RaftError};
 use openraft::metrics::RaftServerMetrics;
 use openraft::{BasicNode, LogId, Raft, ServerState, SnapshotPolicy};
-use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{Notify, Semaphore, mpsc, watch};
+use tokio::net::TcpListener;
+use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
+use self::callers::Callers;
 use self::network::Network;
-use super::Settings;
 use super::disk::{Directory, LogStore, Machine, NodeFile, NodeId, Shared, TypeConfig};
 use super::election_timeout::ElectionTimeout;
-use super::messages::{Numbered, Reply, Request};
+use super::member_records::Admitted;
+use super::messages::{Reply, Request};
 use super::peer::{Peer, PeerSettings, ProblemLog};
 use super::state::{Action, Command, Expirations, Outcome, RequestId};
-use super::transport::{Connection, Credentials, Introduction};
+use super::transport::{Credentials, Introduction};
+use super::{Settings, first_password};
 use crate::member_state::StoreCopy;
 use crate::mutex::lock;
 use crate::support::obstacle;
@@ -54,20 +56,13 @@ const DISK_RETRY_DELAY: Duration = Duration::from_secs(5);
 const SNAPSHOT_EVERY: u64 = 500;
 /// Entries kept behind the snapshot for followers that lag a little.
 const KEEP_ENTRIES: u64 = 100;
-/// The limit on connections in the handshake. One more replaces the oldest.
-const MAX_HANDSHAKES: usize = 32;
-/// The limit on connections that have completed the handshake.
-const MAX_CONNECTIONS: usize = 128;
-/// The limit on concurrent requests per connection.
-const MAX_REQUESTS_PER_CONNECTION: usize = 64;
-/// An incoming connection is closed after this long without a request.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The parts of a node that other tasks may hold without keeping the node alive.
 struct NodeInfo {
     settings: Settings,
     id: Mutex<Option<NodeId>>,
     shared: Arc<Shared>,
+    callers: Callers,
 }
 
 impl NodeInfo {
@@ -82,10 +77,12 @@ impl NodeInfo {
                 history: Some((history.applied, history.marks)),
                 node: *lock(&self.id),
                 address: self.settings.self_addr.clone(),
+                token: Some(self.callers.token.clone()),
                 ..Introduction::default()
             },
             secret: self.settings.password.clone(),
             other_secret: self.settings.other_password.clone(),
+            may_omit_secret: *self.callers.awaits_password.borrow(),
         }
     }
 }
@@ -165,14 +162,18 @@ impl Drop for Running {
 /// Fails if the directory is unusable or in use, or if the address cannot be bound.
 pub(crate) async fn start(settings: Settings, clock: fn() -> Moment) -> anyhow::Result<Running> {
     let (data_dir, address) = (settings.data_dir.clone(), settings.self_addr.clone());
-    let (directory, file) = tokio::task::spawn_blocking(move || {
+    let own = settings.clone();
+    let (directory, file, awaits_password) = tokio::task::spawn_blocking(move || {
         let directory = Directory::open(&data_dir).or_else(|error| {
             obstacle::writable(&data_dir)?;
             Err(error)
         })?;
         directory.continue_alone_if_requested(&address)?;
         let file = directory.read_node()?;
-        anyhow::Ok((directory, file))
+        if let Err(error) = first_password::note_start(&own) {
+            tracing::warn!("raft: cannot record whether this node has a password: {error}");
+        }
+        anyhow::Ok((directory, file, first_password::is_pending(&own)))
     })
     .await??;
     let bind = settings.bind_addr.as_deref().unwrap_or(&settings.self_addr);
@@ -186,18 +187,13 @@ pub(crate) async fn start(settings: Settings, clock: fn() -> Moment) -> anyhow::
         None => super::private::withdraw(&settings.data_dir),
     }
     .with_context(|| format!("cannot write in {}", settings.data_dir.display()))?;
-    // A member gives one warning for all of its ports, so only a witness warns here.
-    if settings.password.is_none() && settings.cluster.is_empty() {
-        tracing::warn!(
-            "raft: no raft.password is set: every host that reaches {bind} can change the cluster"
-        );
-    }
     let shared = Shared::new(clock);
     let node = Arc::new(Node {
         who: Arc::new(NodeInfo {
             settings,
             id: Mutex::new(file.as_ref().map(|f| f.id)),
             shared,
+            callers: Callers::new(awaits_password),
         }),
         clock,
         life: watch::Sender::new(None),
@@ -222,6 +218,7 @@ pub(crate) async fn start(settings: Settings, clock: fn() -> Moment) -> anyhow::
     });
     let mut tasks = JoinSet::new();
     tasks.spawn(Arc::clone(&node).listen(listener));
+    tasks.spawn(Arc::clone(&node).await_password());
     tasks.spawn(Arc::clone(&node).live_and_take_requests(Arc::new(directory), file));
     Ok(Running { node, tasks })
 }
@@ -265,7 +262,8 @@ impl Node {
     }
 
     /// Wraps an action into a command with a fresh request id.
-    pub(crate) fn command(&self, action: Action) -> Command {
+    pub(crate) fn command(&self, mut action: Action) -> Command {
+        self.record_member(&mut action, Admitted::Node);
         Command {
             request: RequestId {
                 origin: self.origin,
@@ -275,19 +273,24 @@ impl Node {
         }
     }
 
+    fn dialled(&self, address: &str) -> String {
+        match &self.settings().detour {
+            Some(detour) => detour(address),
+            None => address.to_owned(),
+        }
+    }
+
     fn peer(&self, address: &str, wanted: Option<NodeId>) -> Peer {
         let mut peers = lock(&self.peers);
         let peer = peers
             .entry((address.to_owned(), wanted))
             .or_insert_with(|| {
                 let who = Arc::clone(&self.who);
-                let dialled = match &self.settings().detour {
-                    Some(detour) => detour(address),
-                    None => address.to_owned(),
-                };
+                let (told, about) = (Arc::clone(&self.who), address.to_owned());
                 Peer::spawn(PeerSettings {
                     address: address.to_owned(),
-                    dialled,
+                    dialled: self.dialled(address),
+                    greeted: Arc::new(move |node| told.callers.note_answer(&about, node)),
                     wanted,
                     credentials: Arc::new(move || who.credentials()),
                     timeout: self.settings().connection_timeout,
@@ -775,105 +778,6 @@ impl Node {
             let metrics = metrics.borrow();
             metrics.membership_config.membership().voter_ids().count()
         })
-    }
-
-    /// Accepts connections for ever.
-    async fn listen(self: Arc<Self>, listener: TcpListener) {
-        let mut greeting: VecDeque<(u64, tokio::task::AbortHandle)> = VecDeque::new();
-        let mut connections = JoinSet::new();
-        let (greeted, mut arrivals) = mpsc::channel::<u64>(MAX_HANDSHAKES);
-        let slots = Arc::new(Semaphore::new(MAX_CONNECTIONS));
-        let mut number = 0;
-        loop {
-            tokio::select! {
-                accepted = listener.accept() => match accepted {
-                    Ok((stream, from)) => {
-                        // Silent connections must not lock others out, so drop the oldest one that is still in the handshake.
-                        if greeting.len() >= MAX_HANDSHAKES
-                            && let Some((_, oldest)) = greeting.pop_front()
-                        {
-                            oldest.abort();
-                        }
-                        number += 1;
-                        let work = Arc::clone(&self).receive(stream, from, number, greeted.clone(), Arc::clone(&slots));
-                        greeting.push_back((number, connections.spawn(work)));
-                    }
-                    Err(error) => {
-                        tracing::warn!("raft: cannot accept a connection: {error}");
-                        sleep(RETRY_DELAY).await;
-                    }
-                },
-                Some(done) = arrivals.recv() => greeting.retain(|(number, _)| *number != done),
-                Some(_) = connections.join_next() => {}
-            }
-        }
-    }
-
-    async fn receive(
-        self: Arc<Self>,
-        stream: TcpStream,
-        from: SocketAddr,
-        number: u64,
-        greeted: mpsc::Sender<u64>,
-        slots: Arc<Semaphore>,
-    ) {
-        let credentials = self.who.credentials();
-        let limit = self.settings().connection_timeout;
-        let connection = timeout(limit, credentials.accept(stream)).await;
-        let _ = greeted.send(number).await;
-        let subject = format!("connection from {}", from.ip());
-        match connection {
-            Ok(Ok(connection)) => {
-                let Ok(slot) = slots.try_acquire() else {
-                    let text = "refused: too many connections";
-                    self.troubles.say(&subject, text, (self.clock)());
-                    return;
-                };
-                let peer = connection.peer.clone();
-                if let Err(error) = self.serve(connection).await {
-                    tracing::debug!("raft: {subject} ended: {error}");
-                }
-                drop(slot);
-                self.succeed(&peer).await;
-            }
-            Ok(Err(error)) if error.kind() == io::ErrorKind::PermissionDenied => {
-                let text = format!("refused a wrong peer: {error}");
-                self.troubles.say(&subject, &text, (self.clock)());
-            }
-            Ok(Err(error)) if error.kind() == io::ErrorKind::InvalidData => {
-                let text = format!("refused: {error}");
-                self.troubles.say(&subject, &text, (self.clock)());
-            }
-            Ok(Err(_)) | Err(_) => {}
-        }
-    }
-
-    async fn serve(self: &Arc<Self>, connection: Connection) -> io::Result<()> {
-        let Connection {
-            mut reader,
-            mut writer,
-            peer,
-        } = connection;
-        tracing::debug!("raft: {:?} has connected", peer.address);
-        let mut work = JoinSet::new();
-        loop {
-            tokio::select! {
-                frame = reader.next(), if work.len() < MAX_REQUESTS_PER_CONNECTION => {
-                    let Some(frame) = frame? else { return Ok(()) };
-                    let request: Numbered<Request> = serde_json::from_slice(&frame)?;
-                    let node = Arc::clone(self);
-                    work.spawn(async move {
-                        let body = node.answer(request.body).await;
-                        serde_json::to_vec(&Numbered { number: request.number, body })
-                    });
-                }
-                Some(done) = work.join_next() => {
-                    let reply = done.map_err(io::Error::other)??;
-                    timeout(self.settings().connection_timeout, writer.send(&reply)).await??;
-                }
-                () = sleep(IDLE_TIMEOUT), if work.is_empty() => return Ok(()),
-            }
-        }
     }
 }
 

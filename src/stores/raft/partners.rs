@@ -8,8 +8,11 @@ use futures_util::future::join_all;
 use super::client::Client;
 use super::disk::NodeId;
 use super::transport::{Credentials, Introduction};
-use super::{Settings, fork, peer, stored};
+use super::{Settings, first_password, fork, peer, stored};
 use crate::member_state::StoreCopy;
+
+/// What [`ask`] sends in the place of a node's address. It calls before its own node listens, so behind NAT nothing shows who it is.
+pub(super) const ENQUIRY: &str = "enquiry";
 
 /// A store that takes longer for a read counts as having no majority.
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
@@ -18,11 +21,12 @@ const READ_TIMEOUT: Duration = Duration::from_secs(2);
 async fn ask(settings: &Settings, address: &str) -> io::Result<Option<(NodeId, StoreCopy)>> {
     let credentials = Credentials {
         introduction: Introduction {
-            address: "client".to_owned(),
+            address: ENQUIRY.to_owned(),
             ..Introduction::default()
         },
         secret: settings.password.clone(),
         other_secret: settings.other_password.clone(),
+        may_omit_secret: first_password::is_pending(settings),
     };
     let peer = peer::connect_to(address, None, settings.connection_timeout, &credentials)
         .await?
@@ -30,12 +34,7 @@ async fn ask(settings: &Settings, address: &str) -> io::Result<Option<(NodeId, S
     let Some((id, identity)) = peer.node.zip(peer.formation.clone()) else {
         return Ok(None);
     };
-    let client = Client::new(
-        vec![address.to_owned()],
-        credentials.secret,
-        credentials.other_secret,
-        String::new(),
-    );
+    let client = Client::with(vec![address.to_owned()], credentials);
     let records = client.records("", crate::clock::now() + READ_TIMEOUT).await;
     let copy = StoreCopy {
         identity,

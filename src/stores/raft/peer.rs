@@ -11,7 +11,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::disk::NodeId;
 use super::messages::{Numbered, Reply, Request};
-use super::transport::{Connection, Credentials};
+use super::transport::{Connection, Credentials, Introduction};
 use crate::backoff::Backoff;
 use crate::mutex::lock;
 use crate::support::dial;
@@ -58,6 +58,8 @@ pub(crate) struct PeerSettings {
     pub wanted: Option<NodeId>,
     /// Returns this side's credentials. It is called for each connection attempt.
     pub credentials: Arc<dyn Fn() -> Credentials + Send + Sync>,
+    /// Is told what the other side has said about itself.
+    pub greeted: Arc<dyn Fn(&Introduction) + Send + Sync>,
     /// Limit for connecting, and for silence while requests wait.
     pub timeout: Duration,
     pub clock: fn() -> Moment,
@@ -175,6 +177,7 @@ async fn run(settings: PeerSettings, mut queue: mpsc::Receiver<Call>) {
         match connected {
             Ok(connection) => {
                 backoff.reset();
+                (settings.greeted)(&connection.peer);
                 settings.troubles.over(&settings.address);
                 let error = serve(&settings, connection, call, &mut queue).await;
                 if let Some(error) = error {
@@ -239,7 +242,7 @@ async fn connect_with(
     credentials: &Credentials,
 ) -> io::Result<Connection> {
     let (host, port) = dial::parts(address)?;
-    let stream = dial::dial(host, port, limit).await?;
+    let stream = dial::dial_as_local(host, port, limit).await?;
     tokio::time::timeout(limit, credentials.connect(stream, wanted))
         .await
         .map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?

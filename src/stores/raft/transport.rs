@@ -9,6 +9,11 @@
 //! A callee with two secrets checks the caller's proof against both. A caller whose first secret is refused connects again with the other
 //! ([`Credentials::fallback`]). The messages are the same as with one secret.
 //!
+//! # No secret
+//!
+//! A node without a secret decides by itself whom it admits (`node::callers`). For that it may ask another node whether a caller's token is that
+//! node's ([`dial_back`]).
+//!
 //! Nothing is trusted before the handshake is complete. All sizes and times are limited.
 
 mod frames;
@@ -34,6 +39,8 @@ use crate::member_state::LogHistory;
 const PROTOCOL: &str = "howdah-raft/1";
 /// Why a proof is refused.
 const SECRET_MISMATCH: &str = "its secret (raft.password) is another one";
+/// Why a side without a secret refuses one that has a secret.
+const UNEXPECTED_SECRET: &str = "it has a secret (raft.password) and this side has none";
 /// Why a peer with a secret and without a key agreement is refused.
 const FIRST_PROTOCOL: &str = "the store's first protocol is refused, because it lets an eavesdropper guess raft.password; update the older node to Howdah 0.3.0 first, or stop all members and update them together";
 
@@ -62,6 +69,31 @@ pub(crate) struct Introduction {
     /// The sender's first message of the key agreement. It is sent only with a secret.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub agreement: Option<String>,
+    /// Whether the sender answers [`dial_back`]. A node of 0.3.0 does not.
+    #[serde(default)]
+    pub vouches: bool,
+    /// A random value of the calling node's process. It is sent only without a secret, and never to a caller.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub token: Option<Token>,
+    /// The caller only asks whether this is the callee's token.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub asks_about: Option<Token>,
+}
+
+/// What a node without a secret is recognised by. The default is no node's.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Token(String);
+
+impl Token {
+    pub(crate) fn random() -> Token {
+        Token(crate::config::secrets::password())
+    }
+}
+
+impl std::fmt::Debug for Token {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("***")
+    }
 }
 
 impl Introduction {
@@ -74,9 +106,11 @@ impl Introduction {
 /// The second and fourth message of the handshake.
 #[derive(Debug, Serialize, Deserialize)]
 enum Answer {
-    Introduction(Introduction),
+    Introduction(Box<Introduction>),
     Proof(String),
     Refused(String),
+    /// Answers [`dial_back`].
+    IsMine(bool),
 }
 
 /// This side's identity and secret, against which it also checks the other side.
@@ -88,6 +122,8 @@ pub(crate) struct Credentials {
     pub secret: Option<Secret>,
     /// A second secret, for the time of a rotation. It counts only beside `secret`.
     pub(crate) other_secret: Option<Secret>,
+    /// A callee that has no secret is called without one.
+    pub(crate) may_omit_secret: bool,
 }
 
 /// The error for a peer that refuses this side, or that this side refuses.
@@ -111,18 +147,73 @@ pub(crate) struct Connection {
     pub peer: Introduction,
 }
 
+/// Asks the node at the other end whether `token` is its own. Returns `None` if it is too old to know the question.
+///
+/// # Errors
+/// Fails if no node answers, or if an old one refuses.
+pub(crate) async fn dial_back(stream: TcpStream, token: Token) -> io::Result<Option<bool>> {
+    let (mut reader, mut writer) = split(stream)?;
+    let question = Introduction {
+        address: "dial-back".to_owned(),
+        asks_about: Some(token),
+        ..Credentials::default().introduction()
+    };
+    writer.greet(&question).await?;
+    match reader.greeting::<Answer>().await?.0 {
+        Answer::IsMine(is_mine) => Ok(Some(is_mine)),
+        Answer::Introduction(_) => Ok(None),
+        Answer::Refused(why) => Err(refused_by_peer(&why)),
+        Answer::Proof(_) => Err(invalid("out of order")),
+    }
+}
+
+/// A caller that has introduced itself, and waits for the answer.
+pub(crate) struct Arrival {
+    reader: FrameReader,
+    writer: FrameWriter,
+    pub peer: Introduction,
+    first: Vec<u8>,
+}
+
+impl Arrival {
+    pub(crate) async fn read(stream: TcpStream) -> io::Result<Arrival> {
+        let (mut reader, writer) = split(stream)?;
+        let (peer, first) = reader.greeting::<Introduction>().await?;
+        Ok(Arrival {
+            reader,
+            writer,
+            peer,
+            first,
+        })
+    }
+
+    /// Answers [`dial_back`].
+    pub(crate) async fn vouch(mut self, is_mine: bool) -> io::Result<()> {
+        self.writer.greet(&Answer::IsMine(is_mine)).await.map(drop)
+    }
+
+    /// Sends the reason, and returns the error to log. The reason is worded from this node's point of view, so "it" means the caller.
+    pub(crate) async fn refuse(mut self, why: &str) -> io::Error {
+        let sent = self.writer.greet(&Answer::Refused(why.to_owned())).await;
+        sent.err()
+            .unwrap_or_else(|| refused(format!("{:?}: {why}", printable(&self.peer.address))))
+    }
+}
+
 impl Credentials {
-    /// The credentials to try after [`Credentials::connect`] has failed with `error`, if the other secret could help.
+    /// The credentials to try after [`Credentials::connect`] has failed with `error`, if the other secret or none could help.
     pub(crate) fn fallback(&self, error: &io::Error) -> Option<Credentials> {
-        let secret = self.other_secret.clone()?;
-        error
-            .to_string()
-            .ends_with(SECRET_MISMATCH)
-            .then(|| Credentials {
-                introduction: self.introduction.clone(),
-                secret: Some(secret),
-                other_secret: None,
-            })
+        let why = error.to_string();
+        let secret = match &self.other_secret {
+            Some(other) if why.ends_with(SECRET_MISMATCH) => Some(other.clone()),
+            _ if self.may_omit_secret && why.ends_with(UNEXPECTED_SECRET) => None,
+            _ => return None,
+        };
+        Some(Credentials {
+            introduction: self.introduction.clone(),
+            secret,
+            ..Credentials::default()
+        })
     }
 
     fn introduction(&self) -> Introduction {
@@ -132,6 +223,8 @@ impl Credentials {
             protocol: PROTOCOL.to_owned(),
             secured: self.secret.is_some(),
             nonce: hex(&nonce),
+            vouches: true,
+            token: (self.introduction.token.clone()).filter(|_| self.secret.is_none()),
             ..self.introduction.clone()
         }
     }
@@ -147,7 +240,7 @@ impl Credentials {
                 return Some("it has no secret (raft.password) and this side has one".to_owned());
             }
             (false, true) => {
-                return Some("it has a secret (raft.password) and this side has none".to_owned());
+                return Some(UNEXPECTED_SECRET.to_owned());
             }
             (true, true) if peer.agreement.is_none() => return Some(FIRST_PROTOCOL.to_owned()),
             _ => {}
@@ -193,9 +286,9 @@ impl Credentials {
         let first = writer.greet(&mine).await?;
         let (answer, second) = reader.greeting::<Answer>().await?;
         let peer = match answer {
-            Answer::Introduction(peer) => peer,
+            Answer::Introduction(peer) => *peer,
             Answer::Refused(why) => return Err(refused_by_peer(&why)),
-            Answer::Proof(_) => return Err(invalid("out of order")),
+            Answer::Proof(_) | Answer::IsMine(_) => return Err(invalid("out of order")),
         };
         if let Some(why) = self.objection(&peer) {
             return Err(refused(why));
@@ -221,7 +314,7 @@ impl Credentials {
             match reader.greeting::<Answer>().await?.0 {
                 Answer::Proof(proof) => begun.check(&proof)?,
                 Answer::Refused(why) => return Err(refused_by_peer(&why)),
-                Answer::Introduction(_) => return Err(invalid("out of order")),
+                Answer::Introduction(_) | Answer::IsMine(_) => return Err(invalid("out of order")),
             }
             session = Some(begun);
         }
@@ -238,19 +331,22 @@ impl Credentials {
     ///
     /// # Errors
     /// Fails like [`Credentials::connect`]. A caller that is refused is sent the reason.
-    pub(crate) async fn accept(&self, stream: TcpStream) -> io::Result<Connection> {
-        let (mut reader, mut writer) = split(stream)?;
-        let (peer, first) = reader.greeting::<Introduction>().await?;
+    pub(crate) async fn accept(&self, arrival: Arrival) -> io::Result<Connection> {
         let mut mine = self.introduction();
-        let mut why = self.objection(&peer);
-        if why.is_none() && peer.wanted.is_some() && peer.wanted != mine.node {
+        mine.token = None;
+        let mut why = self.objection(&arrival.peer);
+        if why.is_none() && arrival.peer.wanted.is_some() && arrival.peer.wanted != mine.node {
             why = Some("it looks for another node at this address".to_owned());
         }
         if let Some(why) = why {
-            // The reason is worded from this node's point of view, so "it" means the caller that receives it.
-            writer.greet(&Answer::Refused(why.clone())).await?;
-            return Err(refused(format!("{:?}: {why}", printable(&peer.address))));
+            return Err(arrival.refuse(&why).await);
         }
+        let Arrival {
+            mut reader,
+            mut writer,
+            peer,
+            first,
+        } = arrival;
         // Each secret has an agreement of its own, and both answer with the same message.
         let mut candidates = Vec::new();
         if let Some((secret, call)) = self.secret.as_ref().zip(peer.agreement.as_ref()) {
@@ -269,7 +365,7 @@ impl Credentials {
             };
             mine.agreement = Some(hex(&message));
         }
-        let second = writer.greet(&Answer::Introduction(mine)).await?;
+        let second = writer.greet(&Answer::Introduction(Box::new(mine))).await?;
         let mut session = None;
         if self.secret.is_some() {
             let (first, second) = (&first, &second);

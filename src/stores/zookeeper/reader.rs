@@ -49,7 +49,7 @@ pub(super) struct Reader {
 }
 
 /// Every key of a cluster that is not a member's.
-const DOCUMENTS: [&str; 11] = [
+const DOCUMENTS: [&str; 12] = [
     "leader",
     "initialize",
     "config",
@@ -60,6 +60,7 @@ const DOCUMENTS: [&str; 11] = [
     "failsafe",
     "tenure",
     "primaries",
+    "api_key",
     "optime/leader",
 ];
 

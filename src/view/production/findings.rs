@@ -43,7 +43,7 @@ pub fn of_member(api_url: &str, facts: &Facts) -> Vec<Finding> {
         found.push(finding(
             "open-port",
             ports,
-            "Set PATRONI_RESTAPI_USERNAME and PATRONI_RESTAPI_PASSWORD for the REST API, and PATRONI_RAFT_PASSWORD for the embedded store.",
+            "Finish the update of all members and nodes. If the embedded store has other clients, give them and every node PATRONI_RAFT_PASSWORD.",
         ));
     }
     if facts.are_commits_blocked {
@@ -233,6 +233,14 @@ fn of_ports(facts: &Facts) -> Vec<Finding> {
             .filter(|it| it.failure == LoginFailure::NoRule && !it.has_address_rule)
             .map(locked_out),
     );
+    if !facts.lost_pooler_rules.is_empty() {
+        let lines = Vec::from_iter(facts.lost_pooler_rules.iter().map(usize::to_string));
+        found.push(finding(
+            "pooler-rules",
+            format!("the pooler cannot follow pg_hba.conf (line {}), and may admit clients that it rejects", lines.join(", ")),
+            "Write those rules with names of roles and databases, and with IP addresses. Or give PgBouncer its own, with auth_type: hba and auth_hba_file.",
+        ));
+    }
     let lines = facts.server.iter().flat_map(|it| &it.access.by_address);
     let lines: Vec<String> = lines.map(u32::to_string).collect();
     if (has_router || pooler.is_some()) && !lines.is_empty() {
@@ -550,6 +558,7 @@ mod tests {
                 full_disk: None,
                 is_applying: false,
                 open_ports: None,
+                lost_pooler_rules: Default::default(),
                 store_is_open: false,
                 store_is_plain: false,
                 is_synchronous: true,

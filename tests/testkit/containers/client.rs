@@ -8,13 +8,42 @@ use tokio_postgres::{Client, Config, NoTls, SimpleQueryMessage};
 
 /// Sends one request to the REST API. Returns `None` if there is no HTTP response in time: one second for a GET, otherwise 30.
 pub fn http(ip: IpAddr, method: &str, path: &str, body: &str) -> Option<(u16, String)> {
+    http_with("", ip, method, path, body)
+}
+
+/// Like [`http`], with the password of the superuser `postgres`.
+pub fn http_as_superuser(
+    password: &str,
+    ip: IpAddr,
+    method: &str,
+    path: &str,
+    body: &str,
+) -> Option<(u16, String)> {
+    use base64::Engine as _;
+    let pair = base64::engine::general_purpose::STANDARD.encode(format!("postgres:{password}"));
+    http_with(
+        &format!("Authorization: Basic {pair}\r\n"),
+        ip,
+        method,
+        path,
+        body,
+    )
+}
+
+fn http_with(
+    headers: &str,
+    ip: IpAddr,
+    method: &str,
+    path: &str,
+    body: &str,
+) -> Option<(u16, String)> {
     let wait = Duration::from_secs(if method == "GET" { 1 } else { 30 });
     let mut stream =
         TcpStream::connect_timeout(&SocketAddr::new(ip, 8008), Duration::from_secs(1)).ok()?;
     stream.set_read_timeout(Some(wait)).ok()?;
     write!(
         stream,
-        "{method} {path} HTTP/1.1\r\nHost: node\r\nConnection: close\r\nContent-Type: application/json\r\nContent-Length: {}\r\n\r\n{body}",
+        "{method} {path} HTTP/1.1\r\nHost: node\r\n{headers}Connection: close\r\nContent-Type: application/json\r\nContent-Length: {}\r\n\r\n{body}",
         body.len()
     )
     .ok()?;

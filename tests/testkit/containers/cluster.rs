@@ -13,7 +13,7 @@ use super::kubernetes::Kubernetes;
 
 /// The default timeout of a wait. It allows for initdb and a clone on a busy machine.
 pub const TIMEOUT: Duration = Duration::from_secs(90);
-const SUPERUSER: &str = "super-secret";
+pub const SUPERUSER: &str = "super-secret";
 
 /// The store that a cluster uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -60,11 +60,11 @@ impl Node {
     }
 
     pub fn post(&self, path: &str, body: &str) -> (u16, String) {
-        client::http(self.ip(), "POST", path, body).unwrap()
+        client::http_as_superuser(&self.password, self.ip(), "POST", path, body).unwrap()
     }
 
     pub fn patch(&self, path: &str, body: &str) -> (u16, String) {
-        client::http(self.ip(), "PATCH", path, body).unwrap()
+        client::http_as_superuser(&self.password, self.ip(), "PATCH", path, body).unwrap()
     }
 
     pub fn status(&self) -> Option<Value> {

@@ -70,6 +70,9 @@ impl Forwarder {
         let wait = self.limits.wait_of(session).as_secs_f64();
         session.stage = Stage::Refused(refusal);
         let text = match (refusal, session.port) {
+            (Refusal::Rejected, _) => {
+                "pg_hba.conf rejects connections from this address".to_owned()
+            }
             (Refusal::TooMany, _) => {
                 format!("sorry, too many clients already: this router takes {connections}")
             }
@@ -108,6 +111,7 @@ impl Forwarder {
         let ending = match self.sessions.get(key).map(|session| session.stage) {
             Some(Stage::Closing(ending)) => ending,
             Some(Stage::Refused(Refusal::TooMany)) => CloseReason::TooMany,
+            Some(Stage::Refused(Refusal::Rejected)) => CloseReason::Client,
             Some(Stage::Refused(_)) => CloseReason::NoServer,
             _ => CloseReason::Broken,
         };

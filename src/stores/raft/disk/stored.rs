@@ -87,7 +87,7 @@ pub(crate) fn peek(data_dir: &Path, prefix: &str) -> io::Result<(Option<StoreCop
 }
 
 /// The ids of the voters that the node knows of. The node may be running.
-pub(in crate::raft) fn voter_ids(data_dir: &Path) -> io::Result<BTreeSet<NodeId>> {
+pub(crate) fn voter_ids(data_dir: &Path) -> io::Result<BTreeSet<NodeId>> {
     let (mut applied, log) = load(&data_dir.join(DIRECTORY_NAME))?;
     applied.apply_new(log.entries.values());
     Ok(applied.membership.voter_ids().collect())

@@ -80,6 +80,10 @@ impl Node {
 
     /// Has the leader take the next step of a change.
     pub(super) async fn change_voters(&self, change: VoterChange, forwarded: bool) -> Reply {
+        match &change {
+            VoterChange::Add(address) => self.who.callers.invite(address, true),
+            VoterChange::Remove(address) => self.who.callers.invite(address, false),
+        }
         let step = match self.route() {
             Route::Here(raft) => match &change {
                 VoterChange::Add(address) => self.add_voter(&raft, address).await,

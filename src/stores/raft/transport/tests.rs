@@ -19,7 +19,7 @@ fn credentials(cluster: &str, secret: Option<&str>) -> Credentials {
             ..Introduction::default()
         },
         secret: secret.map(Into::into),
-        other_secret: None,
+        ..Credentials::default()
     }
 }
 
@@ -30,7 +30,15 @@ async fn meet(
 ) -> (io::Result<Connection>, io::Result<Connection>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
-    let accept = async { callee.accept(listener.accept().await.unwrap().0).await };
+    let accept = async {
+        callee
+            .accept(
+                Arrival::read(listener.accept().await.unwrap().0)
+                    .await
+                    .unwrap(),
+            )
+            .await
+    };
     let connect = async {
         let stream = TcpStream::connect(address).await.unwrap();
         caller.connect(stream, wanted).await
@@ -117,9 +125,7 @@ async fn garbage_is_refused_before_it_takes_memory() {
             .await
             .unwrap();
         stream.write_all(garbage).await.unwrap();
-        let accepted = credentials("", None)
-            .accept(listener.accept().await.unwrap().0)
-            .await;
+        let accepted = Arrival::read(listener.accept().await.unwrap().0).await;
         assert_eq!(accepted.err().unwrap().kind(), io::ErrorKind::InvalidData);
     }
 }
@@ -166,7 +172,9 @@ async fn meet_on_the_way(
     let (address, recording) = way(listener.local_addr().unwrap(), change).await;
     let accept = async {
         let stream = listener.accept().await.unwrap().0;
-        credentials("/a", Some(secret)).accept(stream).await
+        credentials("/a", Some(secret))
+            .accept(Arrival::read(stream).await?)
+            .await
     };
     let connect = async {
         let stream = TcpStream::connect(address).await.unwrap();
@@ -220,7 +228,11 @@ async fn an_offer_that_is_none_is_refused() {
             .unwrap();
         stream.write_all(introduction.as_bytes()).await.unwrap();
         let accepted = credentials("/a", Some("s3cret"))
-            .accept(listener.accept().await.unwrap().0)
+            .accept(
+                Arrival::read(listener.accept().await.unwrap().0)
+                    .await
+                    .unwrap(),
+            )
             .await;
         assert_eq!(accepted.err().unwrap().kind(), io::ErrorKind::InvalidData);
     }

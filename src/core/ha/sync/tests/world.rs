@@ -504,6 +504,7 @@ pub(super) fn member(index: usize) -> Member {
         resignation: None,
         disconnected: Default::default(),
         instance: None,
+        sends_api_key: false,
         slot: None,
         certificate: None,
         unarchived: None,

@@ -1,0 +1,304 @@
+//! Decides whom a node admits without a password: this host, and the other nodes.
+//!
+//! A caller is another node if it comes from that node's address. NAT hides the address, so a node also sends a random token, and the callee dials
+//! the node's address and asks whether the token is its own. That needs nothing on disk, so a node with a new volume is admitted like any other.
+//!
+//! A node of 0.3.0 cannot answer that question, so everybody is admitted while there is one. `member_records` has the other reason for that.
+
+use std::collections::{BTreeSet, HashMap};
+use std::io;
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use futures_util::future::{Either, join_all};
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use tokio::net::TcpStream;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+use super::super::client::CLIENT;
+use super::super::member_records::{self, Admitted};
+use super::super::messages::{Numbered, Reply, Request};
+use super::super::partners::ENQUIRY;
+use super::super::state::Action;
+use super::super::transport::{Arrival, Connection, Introduction, Token, dial_back};
+use super::super::{first_password, fork};
+use super::Node;
+use crate::mutex::lock;
+use crate::support::dial;
+
+const REFUSAL: &str = "without a password, only the store's nodes are admitted: set PATRONI_RAFT_PASSWORD on them and here, or for a new node run `patronictl voters add ADDRESS`";
+/// How many addresses of strangers are kept for `patronictl check`.
+const MAX_STRANGERS: usize = 16;
+/// How often a node with its first password asks whether the other voters have it.
+const PASSWORD_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// What this node has found at another node's address.
+#[derive(Default)]
+struct Found {
+    is_older: bool,
+    has_password: bool,
+    token: Option<Token>,
+}
+
+pub(super) struct Callers {
+    pub(super) token: Token,
+    /// This node has a password, and still talks to peers that have none.
+    pub(super) awaits_password: watch::Sender<bool>,
+    found: Mutex<HashMap<String, Found>>,
+    /// The addresses that `patronictl voters add` has named.
+    invited: Mutex<BTreeSet<String>>,
+    /// The clients that were admitted only because the store is open.
+    strangers: Mutex<BTreeSet<IpAddr>>,
+}
+
+impl Callers {
+    pub(super) fn new(awaits_password: bool) -> Callers {
+        Callers {
+            token: Token::random(),
+            awaits_password: watch::Sender::new(awaits_password),
+            found: Mutex::default(),
+            invited: Mutex::default(),
+            strangers: Mutex::default(),
+        }
+    }
+
+    /// Notes the answer of a node that this one has called. What a caller says about itself proves nothing.
+    pub(super) fn note_answer(&self, address: &str, node: &Introduction) {
+        let mut found = lock(&self.found);
+        let found = found.entry(address.to_owned()).or_default();
+        (found.is_older, found.has_password) = (!node.vouches, node.secured);
+    }
+
+    pub(super) fn invite(&self, address: &str, is_invited: bool) {
+        match is_invited {
+            true => lock(&self.invited).insert(address.to_owned()),
+            false => lock(&self.invited).remove(address),
+        };
+    }
+}
+
+impl Node {
+    fn admits_without_password(&self) -> bool {
+        self.settings().password.is_none() || *self.who.callers.awaits_password.borrow()
+    }
+
+    /// Does the callee's side of the handshake. Returns `None` if the caller has got all that it may ask for.
+    pub(super) async fn greet(
+        self: &Arc<Self>,
+        stream: TcpStream,
+        from: IpAddr,
+    ) -> io::Result<Option<(Connection, Admitted)>> {
+        let arrival = Arrival::read(stream).await?;
+        if let Some(token) = &arrival.peer.asks_about {
+            let is_mine = *token == self.who.callers.token;
+            return arrival.vouch(is_mine).await.map(|()| None);
+        }
+        let mut credentials = self.who.credentials();
+        if arrival.peer.secured || !self.admits_without_password() {
+            return Ok(Some((
+                credentials.accept(arrival).await?,
+                Admitted::Neighbour,
+            )));
+        }
+        credentials.secret = None;
+        match self.judge(from.to_canonical(), &arrival.peer).await {
+            Some(admitted) => Ok(Some((credentials.accept(arrival).await?, admitted))),
+            None if arrival.peer.address == ENQUIRY => {
+                let connection = credentials.accept(arrival).await?;
+                self.tell_ancestry(connection).await.map(|()| None)
+            }
+            None => Err(arrival.refuse(REFUSAL).await),
+        }
+    }
+
+    async fn judge(&self, from: IpAddr, caller: &Introduction) -> Option<Admitted> {
+        let (callers, nodes) = (&self.who.callers, self.other_nodes());
+        let vouched = lock(&callers.found)
+            .get(&caller.address)
+            .and_then(|it| it.token.clone());
+        let has_token =
+            vouched.is_some() && vouched == caller.token && nodes.contains(&caller.address);
+        // This host's own address does not count, because a port forwarder makes strangers arrive from it.
+        if from.is_loopback() || has_token {
+            return Some(Admitted::Neighbour);
+        }
+        let mut checks = FuturesUnordered::new();
+        let is_open = self.why_open().is_some();
+        for node in &nodes {
+            checks.push(Either::Left(has_address(node, from)));
+            if !is_open {
+                let token = caller.token.as_ref().filter(|_| *node == caller.address);
+                checks.push(Either::Right(self.vouches(node, token)));
+            }
+        }
+        // An election must not wait for a dead node's answer, and only for a client does it matter why it is admitted.
+        let is_client = caller.address == CLIENT;
+        let checking = async {
+            while is_client || self.why_open().is_none() {
+                if checks.next().await? {
+                    return Some(Admitted::Neighbour);
+                }
+            }
+            None
+        };
+        if let Ok(Some(admitted)) = timeout(self.settings().connection_timeout / 2, checking).await
+        {
+            return Some(admitted);
+        }
+        self.why_open()?;
+        let mut strangers = lock(&callers.strangers);
+        if is_client && strangers.len() < MAX_STRANGERS {
+            strangers.insert(from);
+        }
+        Some(Admitted::Stranger)
+    }
+
+    /// Asks the node whether `token` is its own, and notes whether it is too old to say.
+    async fn vouches(&self, node: &str, token: Option<&Token>) -> bool {
+        let asking = async {
+            let dialled = self.dialled(node);
+            let (host, port) = dial::parts(&dialled)?;
+            let stream = dial::dial(host, port, self.settings().connection_timeout).await?;
+            dial_back(stream, token.cloned().unwrap_or_default()).await
+        };
+        let Ok(answer) = asking.await else {
+            return false;
+        };
+        let mut found = lock(&self.who.callers.found);
+        let found = found.entry(node.to_owned()).or_default();
+        found.is_older = answer.is_none();
+        if answer == Some(true) {
+            found.token = token.cloned();
+        }
+        answer == Some(true)
+    }
+
+    fn other_nodes(&self) -> BTreeSet<String> {
+        let mut nodes = lock(&self.who.callers.invited).clone();
+        nodes.extend(self.settings().partners());
+        if let Some(raft) = self.raft() {
+            let membership = raft.server_metrics().borrow().membership_config.clone();
+            nodes.extend(membership.nodes().map(|(_, node)| node.addr.clone()));
+        }
+        nodes.remove(&self.settings().self_addr);
+        nodes
+    }
+
+    fn why_open(&self) -> Option<String> {
+        let is_older = |node: &String| {
+            lock(&self.who.callers.found)
+                .get(node)
+                .is_some_and(|it| it.is_older)
+        };
+        if let Some(node) = self.other_nodes().into_iter().find(is_older) {
+            return Some(format!("the node {node} runs an older Howdah"));
+        }
+        let is_witness = self.settings().cluster.is_empty();
+        self.shared()
+            .read(|it| member_records::why_open(&it.state.records, is_witness))
+    }
+
+    /// Says why this node admits strangers, and who they have been.
+    pub(crate) fn open_to_strangers(&self) -> Option<String> {
+        let why = self.admits_without_password().then(|| self.why_open())??;
+        let mut text = format!(
+            "every host that reaches the embedded store can change the cluster, because {why}"
+        );
+        let strangers = Vec::from_iter(
+            lock(&self.who.callers.strangers)
+                .iter()
+                .map(IpAddr::to_string),
+        );
+        if !strangers.is_empty() {
+            text += &format!(
+                " (its clients at {} will need a password once it closes)",
+                strangers.join(", ")
+            );
+        }
+        Some(text)
+    }
+
+    pub(super) fn record_member(&self, action: &mut Action, admitted: Admitted) {
+        if self.admits_without_password() {
+            self.shared()
+                .read(|it| member_records::add(action, admitted, &it.state.records));
+        }
+    }
+
+    /// Answers one read with the records that say which stores this one replaces.
+    async fn tell_ancestry(self: &Arc<Self>, mut connection: Connection) -> io::Result<()> {
+        let Some(frame) = connection.reader.next().await? else {
+            return Ok(());
+        };
+        let Numbered { number, body } = serde_json::from_slice(&frame)?;
+        let mut body = match body {
+            Request::Read { .. } => self.answer(body).await,
+            _ => Reply::Failed(REFUSAL.to_owned()),
+        };
+        if let Reply::Records(records) = &mut body {
+            records.retain(|(key, _)| fork::tells_ancestry(key));
+        }
+        connection
+            .writer
+            .send(&serde_json::to_vec(&Numbered { number, body })?)
+            .await
+    }
+
+    /// Stops admitting peers without the password, for good, once every voter has it.
+    pub(super) async fn await_password(self: Arc<Self>) {
+        let callers = &self.who.callers;
+        while *callers.awaits_password.borrow() {
+            sleep(PASSWORD_CHECK_INTERVAL).await;
+            let Some(raft) = self.raft() else { continue };
+            let stored = raft.server_metrics().borrow().membership_config.clone();
+            let voters = Vec::from_iter(stored.voter_ids());
+            let others = stored
+                .nodes()
+                .filter(|(id, _)| voters.contains(id) && Some(**id) != self.id());
+            let node = &self;
+            let asking = others.map(|(_, it)| async move {
+                let _ = node.ask(&it.addr, &Request::Status).await;
+                lock(&callers.found)
+                    .get(&it.addr)
+                    .is_some_and(|it| it.has_password)
+            });
+            if voters.is_empty() || join_all(asking).await.contains(&false) {
+                continue;
+            }
+            callers.awaits_password.send_replace(false);
+            tracing::info!(
+                "raft: every voter has the password, and nobody is admitted without it any more"
+            );
+            let settings = self.settings().clone();
+            if let Ok(Err(error)) =
+                tokio::task::spawn_blocking(move || first_password::finish(&settings)).await
+            {
+                tracing::warn!("raft: cannot record that the store has a password: {error}");
+            }
+        }
+    }
+
+    /// Resolves when a connection without the password must end.
+    pub(super) async fn password_needed(&self, peer: &Introduction) {
+        if peer.secured || self.settings().password.is_none() {
+            return std::future::pending().await;
+        }
+        let _ = self
+            .who
+            .callers
+            .awaits_password
+            .subscribe()
+            .wait_for(|it| !it)
+            .await;
+    }
+}
+
+async fn has_address(node: &str, address: IpAddr) -> bool {
+    let Ok((host, port)) = dial::parts(node) else {
+        return false;
+    };
+    let found = dial::learn(host, port).await.unwrap_or_default();
+    found.iter().any(|it| it.ip().to_canonical() == address)
+}

@@ -79,7 +79,7 @@ impl BehindNat {
             "name": name,
             "etcd3": {"host": "etcd1:2379"},
             "restapi": {"listen": "0.0.0.0:8008", "connect_address": format!("{name}:8008")},
-            "bootstrap": {"dcs": {"ttl": 20, "loop_wait": 1, "retry_timeout": 3, "failsafe_mode": true}, "initdb": [{"locale": "C"}]},
+            "bootstrap": {"dcs": {"ttl": 20, "loop_wait": 1, "retry_timeout": 3, "failsafe_mode": true}, "initdb": [{"locale": "C"}, {"encoding": "UTF8"}]},
             "postgresql": {
                 "listen": "0.0.0.0:5432",
                 "connect_address": format!("{name}:5432"),

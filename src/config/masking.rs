@@ -4,6 +4,8 @@ use std::collections::BTreeSet;
 
 use serde_json::{Map, Value};
 
+use super::hba::{self, HostRule};
+use super::server_files::Statement;
 use super::value;
 
 /// Stands in the place of hidden text.
@@ -63,6 +65,35 @@ pub fn of_pending(name: &str, text: &str) -> Value {
     shown
 }
 
+/// Whether a message of PostgreSQL repeats something that may be secret from these settings or from these rules of pg_hba.conf.
+#[must_use]
+pub fn is_repeated_in(message: &str, settings: &[Statement], rules: &str) -> bool {
+    /// Anything shorter would turn up by chance.
+    const MIN_LENGTH: usize = 4;
+    let hidden = settings
+        .iter()
+        .filter(|it| of_pending(&it.name, &it.value) == MARKER);
+    // The server fills in a command's placeholders.
+    let of_settings = hidden.flat_map(|it| {
+        it.value
+            .split('%')
+            .map(|part| part.chars().skip(1).collect())
+    });
+    let lines = hba::lines(rules);
+    let options = lines
+        .iter()
+        .filter_map(|(_, fields)| match fields.first()?.as_str() {
+            "local" => fields.get(4..),
+            _ => Some(HostRule::of(fields)?.options),
+        });
+    let of_rules = options
+        .flatten()
+        .map(|it| hba::name(it.split_once('=').map_or(it, |(_, value)| value)));
+    of_settings
+        .chain(of_rules)
+        .any(|part: String| part.trim().len() >= MIN_LENGTH && message.contains(part.trim()))
+}
+
 /// Why this document must be neither stored nor used, if it was read without a credential.
 #[must_use]
 pub fn refusal(document: &Map<String, Value>) -> Option<String> {
@@ -94,6 +125,30 @@ mod tests {
         let mut document = document.as_object().unwrap().clone();
         mask(&mut document, &defined.map(str::to_owned).into());
         document
+    }
+
+    #[test]
+    fn a_message_that_repeats_a_secret_is_told_from_one_that_does_not() {
+        let text = "ssl_passphrase_command = 'TOKEN=hush get %p'\nssl_key_file = '/tls/server.key'";
+        let settings = crate::server_files::of_text(text, "conf".as_ref(), 0);
+        let rules = "host all all all ldap ldapbindpasswd=first second";
+        for (message, is_secret) in [
+            (r#"FATAL: command "TOKEN=hush get Enter" failed"#, true),
+            (
+                "authentication option not in name=value format: second",
+                true,
+            ),
+            (
+                r#"FATAL: private key file "/tls/server.key" has group or world access"#,
+                false,
+            ),
+        ] {
+            assert_eq!(
+                is_repeated_in(message, &settings, rules),
+                is_secret,
+                "{message}"
+            );
+        }
     }
 
     #[test]

@@ -53,6 +53,26 @@ fn secrets_are_hidden_from_strangers_and_the_marker_is_never_stored() {
 }
 
 #[test]
+fn a_failed_start_keeps_the_secret_in_its_reason_for_the_log() {
+    let mut cluster = Cluster::start(1);
+    cluster.configure(r#"{"postgresql": {"pg_hba": ["local all all trust", "host all all all ldap ldapbindpasswd=two hush-words"]}}"#);
+    let node = &mut cluster.nodes[0];
+    assert!(node.stop().success());
+    node.start();
+    wait_until("the failure is published", TIMEOUT, || {
+        let failure = node.ask("GET", "/patroni", "").map(|it| it.1);
+        failure.is_some_and(|it| {
+            it.contains("hush") || it.contains("the member's log has the details")
+        })
+    });
+    for route in ["/patroni", "/cluster", "/explain"] {
+        let shown = node.ask("GET", route, "").unwrap().1;
+        assert!(!shown.contains("hush"), "{route}: {shown}");
+    }
+    assert!(node.log().contains("hush-words"));
+}
+
+#[test]
 fn the_samples_password_creates_no_cluster_and_fails_the_check_of_an_existing_one() {
     let mut cluster = Cluster::prepare(1);
     let set_password = |cluster: &mut Cluster, password: &str| {

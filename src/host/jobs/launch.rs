@@ -8,7 +8,7 @@ use anyhow::{Context as _, Error, bail};
 use crate::backup::options::is_fetch;
 use crate::backup::task::ownership::close_gate;
 use crate::clock;
-use crate::config::secrets;
+use crate::config::{masking, secrets, server_files};
 use crate::ha::decision::Data;
 use crate::ha::observation::{JobEnd, Upstream};
 use crate::host::instance::callbacks::CallbackState;
@@ -34,6 +34,8 @@ use crate::postgres::upgrade::marks;
 use crate::postgres::wal::{content::LocalWal, logical_slot_files, records, silent_archive};
 use crate::postgres::{comparison, control, skipped_history};
 use crate::postgres::{directory::former_primary, files::write};
+use crate::support::causes::PRINTED;
+use crate::support::remedies;
 use crate::types::Timeline;
 use crate::wal::comparison::has_what_it_sent;
 use crate::wal::replayed::Replayed;
@@ -133,7 +135,10 @@ impl JobContext {
                 .is_ok()
             && let Some(reason) = start_log::reason(Some(tap), &settings.data_dir, began)
         {
-            bail!("PostgreSQL keeps ending right after its start: {reason}");
+            bail!(
+                "PostgreSQL keeps ending right after its start{}",
+                self.explained(&reason)
+            );
         }
         match readiness {
             Ok(Readiness::Accepting | Readiness::Standby) => Ok(self.back_up(layout)?),
@@ -148,10 +153,9 @@ impl JobContext {
                     let _ = tokio::time::timeout(LAST_WORDS_TIMEOUT, tap.follow()).await;
                 }
                 match start_log::reason(tap.as_ref(), &settings.data_dir, began) {
-                    Some(reason) => bail!(
-                        "PostgreSQL ended while starting: {}",
-                        crate::support::remedies::added_to(&reason)
-                    ),
+                    Some(reason) => {
+                        bail!("PostgreSQL ended while starting{}", self.explained(&reason))
+                    }
                     None => bail!(
                         "PostgreSQL ended while starting; its reason is in its log output above"
                     ),
@@ -162,6 +166,25 @@ impl JobContext {
                 limit.as_secs()
             ),
         }
+    }
+
+    /// PostgreSQL's reason with its remedy, to follow a sentence. Anyone may read a failure, so a reason with a secret is only for the log.
+    fn explained(&self, reason: &str) -> String {
+        let settings = self.settings();
+        let files = [
+            settings.config_file(),
+            settings.data_dir.join("postgresql.auto.conf"),
+        ];
+        let statements = Vec::from_iter(files.iter().flat_map(|it| server_files::read(it)));
+        let hba = statements.iter().rfind(|it| it.name == "hba_file");
+        let rules = hba.and_then(|it| std::fs::read(settings.data_dir.join(&it.value)).ok());
+        let is_secret = masking::is_repeated_in(
+            reason,
+            &statements,
+            &String::from_utf8_lossy(&rules.unwrap_or_default()),
+        );
+        let separator = if is_secret { PRINTED } else { ": " };
+        format!("{separator}{}", remedies::added_to(reason))
     }
 
     /// Backs up the configuration files, which are known to be good once the server has started.

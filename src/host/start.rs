@@ -15,6 +15,7 @@ use anyhow::Context as _;
 use howdah_member::agent::leadership::duplicate_name::Predecessor;
 use howdah_member::agent::{Leftover, Responder, Startup};
 use howdah_member::roll_call::Roll;
+use howdah_member::server::LeftServer as _;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::{JoinHandle, spawn_blocking};
@@ -324,6 +325,10 @@ async fn join_cluster(
         .context("set an outdated copy of the embedded store aside")?;
     let roll = roll_call::begin(config, &effective.settings, &api.client, view, &api.store);
     let roll = unless_stopped(signals, roll).await??;
+    // A server that still runs is waiting for its lease to be renewed.
+    if roll.is_none() && !leadership::leftover::LocalServer(&effective.settings).runs() {
+        unless_stopped(signals, membership::give_way_to_survivor(config)).await??;
+    }
     let opening =
         roll_call::retry_start(view, async || stores::open(config, identity.clone()).await);
     let store = unless_stopped(signals, opening).await??;

@@ -177,6 +177,12 @@ impl StoreDisk {
         stored::notes(&self.section.data_dir)
     }
 
+    /// The address of the node that has gone on alone in the place of this store, if one answers.
+    pub async fn successor(&self, own: &StoreCopy) -> Option<String> {
+        let settings = super::raft::Settings::from_section(&self.section, &self.address, "");
+        super::raft::partners::successor(&settings, own).await
+    }
+
     /// The other configured nodes that answer, and that may be part of a majority without this node.
     pub async fn voting_partners(&self) -> Vec<String> {
         let settings = super::raft::Settings::from_section(&self.section, &self.address, "");
@@ -210,6 +216,10 @@ impl StoreDisk {
 
     pub fn notes(&self) -> NoteFiles {
         NoteFiles(self.section.data_dir.clone())
+    }
+
+    pub async fn successor(&self, _: &StoreCopy) -> Option<String> {
+        None
     }
 
     pub async fn voting_partners(&self) -> Vec<String> {

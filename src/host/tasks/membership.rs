@@ -112,6 +112,26 @@ pub(in crate::host) async fn set_stale_copy_aside(config: &Config) -> anyhow::Re
     .await?
 }
 
+/// Joins the store that `continue-alone` has made, for a member that has no roll call to tell it. Two members that return together would
+/// otherwise revive the old cluster beside the survivor.
+pub(in crate::host) async fn give_way_to_survivor(config: &Config) -> anyhow::Result<()> {
+    let Some(disk) = StoreDisk::of(config).filter(|_| config.may_have_other_members()) else {
+        return Ok(());
+    };
+    // The node itself reports a directory that cannot be read.
+    let Ok(Ok(Some(own))) = spawn_blocking_with(&disk, |it| Ok(it.inspect())).await else {
+        return Ok(());
+    };
+    if let Some(survivor) = disk.successor(&own).await {
+        let kept = tokio::task::spawn_blocking(move || disk.set_aside()).await??;
+        tracing::warn!(
+            "the cluster has gone on at {survivor} without this member, which joins it as a new node; the outdated copy of the store is in {}",
+            kept.display()
+        );
+    }
+    Ok(())
+}
+
 /// Starts the task, and returns what the record says about another store, and the check of the peers that may use one.
 pub(in crate::host) async fn start(
     config: &Config,

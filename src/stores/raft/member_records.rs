@@ -59,8 +59,9 @@ pub(super) fn why_open(records: &BTreeMap<String, Record>, is_witness: bool) -> 
     records.iter().find_map(|(key, record)| {
         if let Some(name) = key.strip_suffix(SUFFIX).and_then(member) {
             let is_stranger = record.value == Admitted::Stranger.text();
-            return is_stranger
-                .then(|| format!("the member {name} is its client, and not one of its nodes"));
+            return is_stranger.then(|| {
+                format!("the member {name} is or was its client, and not one of its nodes")
+            });
         }
         if let Some(name) = member(key) {
             let is_recorded = records.contains_key(&format!("{key}{SUFFIX}"));

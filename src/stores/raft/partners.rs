@@ -4,6 +4,7 @@ use std::io;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use tokio::time::timeout;
 
 use super::client::Client;
 use super::disk::NodeId;
@@ -16,6 +17,9 @@ pub(super) const ENQUIRY: &str = "enquiry";
 
 /// A store that takes longer for a read counts as having no majority.
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Enough for a connection and a read across a continent.
+const QUICK_TIMEOUT: Duration = Duration::from_millis(600);
 
 /// The node at `address` and its copy of a store, if it has one. What that store replaces is known only if it has a majority.
 async fn ask(settings: &Settings, address: &str) -> io::Result<Option<(NodeId, StoreCopy)>> {
@@ -53,6 +57,24 @@ pub(super) async fn copies(settings: &Settings) -> Vec<(String, StoreCopy)> {
         Some((address, copy))
     });
     join_all(asked).await.into_iter().flatten().collect()
+}
+
+/// The partner whose store `continue-alone` has put in the place of `own`, unless `own` still has a majority. A dead partner must not hold up a start,
+/// so only those count that answer at once.
+pub(crate) async fn successor(settings: &Settings, own: &StoreCopy) -> Option<String> {
+    let asked = settings.partners().into_iter().map(async |address| {
+        let (_, copy) = timeout(QUICK_TIMEOUT, ask(settings, &address))
+            .await
+            .ok()?
+            .ok()??;
+        copy.is_current.then_some((address, copy))
+    });
+    let current = Vec::from_iter(join_all(asked).await.into_iter().flatten());
+    let is_alive = current.iter().any(|(_, it)| it.identity == own.identity);
+    let (address, _) = current
+        .into_iter()
+        .find(|(_, it)| !is_alive && it.replaces.contains(&own.identity))?;
+    Some(address)
 }
 
 /// The partners that answer, except for those without a majority that have no vote in this node's store, or hold one that it has replaced. It reads

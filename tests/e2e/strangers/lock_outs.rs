@@ -365,3 +365,23 @@ fn controllers_keep_the_clients_that_they_had_and_take_no_others() {
     voters[0].exec(&["howdah", "healthcheck"]).unwrap();
     assert_store_is_closed(lab, "demo", "voter1");
 }
+
+#[test]
+fn members_that_return_together_after_continue_alone_join_the_survivor() {
+    let cluster = Cluster::start_without_waiting("strangers-alone", Store::Raft, 0, &[]);
+    let it = BehindNat::start(cluster, &image(), &[]);
+    let [survivor, lost @ ..] = it.in_order();
+    lost.iter().for_each(|at| it.members[*at].kill());
+    it.members[survivor]
+        .exec(&["patronictl", "continue-alone", "--force"])
+        .unwrap();
+    it.cluster.nodes[survivor].await_primary();
+    docker(&[
+        "start",
+        &it.members[lost[0]].full,
+        &it.members[lost[1]].full,
+    ]);
+    it.cluster.await_healthy();
+    assert!(it.cluster.nodes[survivor].is_primary());
+    assert_store_is_closed(&it.cluster.lab, "demo", "node1,node2,node3");
+}

@@ -128,13 +128,15 @@ impl Node {
         let is_open = self.why_open().is_some();
         for node in &nodes {
             checks.push(Either::Left(has_address(node, from)));
-            if !is_open {
+            // An older node may have been updated since this one last called it.
+            if !is_open || self.is_older(node) {
                 let token = caller.token.as_ref().filter(|_| *node == caller.address);
                 checks.push(Either::Right(self.vouches(node, token)));
             }
         }
         // An election must not wait for a dead node's answer, and only for a client does it matter why it is admitted.
         let is_client = caller.address == CLIENT;
+        let limit = self.settings().connection_timeout / if is_open { 8 } else { 2 };
         let checking = async {
             while is_client || self.why_open().is_none() {
                 if checks.next().await? {
@@ -143,8 +145,7 @@ impl Node {
             }
             None
         };
-        if let Ok(Some(admitted)) = timeout(self.settings().connection_timeout / 2, checking).await
-        {
+        if let Ok(Some(admitted)) = timeout(limit, checking).await {
             return Some(admitted);
         }
         self.why_open()?;
@@ -186,13 +187,14 @@ impl Node {
         nodes
     }
 
+    fn is_older(&self, node: &str) -> bool {
+        lock(&self.who.callers.found)
+            .get(node)
+            .is_some_and(|it| it.is_older)
+    }
+
     fn why_open(&self) -> Option<String> {
-        let is_older = |node: &String| {
-            lock(&self.who.callers.found)
-                .get(node)
-                .is_some_and(|it| it.is_older)
-        };
-        if let Some(node) = self.other_nodes().into_iter().find(is_older) {
+        if let Some(node) = self.other_nodes().into_iter().find(|it| self.is_older(it)) {
             return Some(format!("the node {node} runs an older Howdah"));
         }
         let is_witness = self.settings().cluster.is_empty();

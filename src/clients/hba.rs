@@ -76,6 +76,14 @@ pub(super) fn hosts(address: &str, mask: Option<IpAddr>) -> Hosts {
     }
 }
 
+/// Whether these settings of a server turn TLS on.
+pub(super) fn has_tls(settings: &BTreeMap<String, String>) -> bool {
+    settings
+        .get("ssl")
+        .and_then(|it| value::parse_bool(&it.as_str().into()))
+        == Some(true)
+}
+
 pub(super) fn is_on_loopback(config: &Config) -> bool {
     (config.postgresql.listen.addresses.iter()).all(|it| is_loopback_name(it))
 }
@@ -166,14 +174,7 @@ fn networks(address: &str, mask: Option<IpAddr>, own: &[IpAddr]) -> Option<Vec<N
         ("localhost", _) => loopback.collect(),
         ("samehost", _) => loopback.chain(own.iter().map(IpAddr::to_string)).collect(),
         (_, None) => vec![address.replace('"', "")],
-        (_, Some(mask)) => {
-            let bits = match mask {
-                IpAddr::V4(it) => u128::from(it.to_bits()) << 96,
-                IpAddr::V6(it) => it.to_bits(),
-            };
-            let prefix = Some(bits.leading_ones()).filter(|it| *it == bits.count_ones())?;
-            vec![format!("{address}/{prefix}")]
-        }
+        (_, Some(mask)) => return Some(vec![Network::with_mask(address.parse().ok()?, mask)?]),
     };
     texts.iter().map(|it| Network::parse(it)).collect()
 }

@@ -5,6 +5,8 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
+use crate::support::network::Network;
+
 /// A valid row of `pg_hba_file_rules`.
 #[derive(Debug, Clone, Deserialize)]
 pub struct Rule {
@@ -28,7 +30,7 @@ pub struct Exposure {
     pub plain: BTreeSet<u32>,
     /// As a superuser, from any address, without a client certificate.
     pub superuser: BTreeSet<u32>,
-    /// By an address rule that does not hold behind a router: it names a host, or covers this host's address and so everybody's.
+    /// By an address rule that does not hold behind a router: it names a host, covers this host's address and so everybody's, or treats roles unequally.
     pub by_address: BTreeSet<u32>,
     /// By an address rule that covers no client behind this host's router, for whom no other line stands in.
     pub not_behind_router: BTreeSet<u32>,
@@ -67,6 +69,15 @@ impl Rule {
         kind && database && host
     }
 
+    /// The line's address and its range, unless it has a name.
+    fn network(&self) -> Option<(IpAddr, Network)> {
+        let address = self.address.as_deref()?.parse().ok()?;
+        Some((
+            address,
+            Network::with_mask(address, self.netmask.as_deref()?.parse().ok()?)?,
+        ))
+    }
+
     fn is_for_anywhere(&self) -> bool {
         self.address.as_deref() == Some("all")
             || matches!(self.netmask.as_deref(), Some("0.0.0.0" | "::"))
@@ -81,22 +92,17 @@ impl Rule {
             return false;
         }
         // `samehost`, `samenet` and host names may well cover a member.
-        let mask = self
-            .netmask
-            .as_deref()
-            .and_then(|it| it.parse::<IpAddr>().ok());
-        let (Ok(network), Some(mask)) = (address.parse::<IpAddr>(), mask) else {
+        let Some((network, range)) = self.network() else {
             return true;
         };
-        let masked = |address: IpAddr| match (address, mask) {
-            (IpAddr::V4(address), IpAddr::V4(mask)) => Some(IpAddr::V4(address & mask)),
-            (IpAddr::V6(address), IpAddr::V6(mask)) => Some(IpAddr::V6(address & mask)),
-            _ => None,
+        let covers_this_host = own.iter().any(|it| range.contains(*it));
+        // The router follows a line that rejects everybody. TLS hides whom any other is for, and the server asks the router for no more than a password.
+        let holds = match self.auth_method.as_str() {
+            "reject" => has(&self.database, "all") && has(&self.user_name, "all"),
+            "trust" | "md5" | "scram-sha-256" | "password" => !self.needs_certificate(),
+            _ => false,
         };
-        let covers_this_host = own
-            .iter()
-            .any(|address| masked(*address) == masked(network));
-        !network.is_loopback() && covers_this_host
+        !network.is_loopback() && (covers_this_host || !holds)
     }
 
     /// Whether this line admits clients from some other hosts, whom `rules` would shut out if they came from one of the addresses `own`.
@@ -107,7 +113,13 @@ impl Rule {
         };
         let decides = |it: &&Rule| {
             let covers_router = match admits(it) {
-                true => it.is_for_anywhere() || it.is_defeated_by(own),
+                true => {
+                    it.is_for_anywhere()
+                        || it.is_defeated_by(own)
+                            && it
+                                .network()
+                                .is_none_or(|(_, range)| own.iter().any(|it| range.contains(*it)))
+                }
                 false => it.is_for_anywhere() && (it.kind == "host" || it.kind == self.kind),
             };
             covers_router
@@ -157,7 +169,31 @@ impl Exposure {
     /// Judges the rules. Each superuser is given as its name and its groups, which begin with `+`. `own` are this host's addresses.
     #[must_use]
     pub fn of(rules: &[Rule], superusers: &[Vec<String>], own: &[IpAddr]) -> Exposure {
-        let defeated = rules.iter().filter(|rule| rule.is_defeated_by(own));
+        // The router lets a host pass that an earlier line admits for some roles.
+        let has_exception = |rule: &Rule| {
+            let mut before = rules
+                .iter()
+                .take_while(|it| it.line_number < rule.line_number);
+            let network = rule
+                .network()
+                .filter(|_| rule.auth_method == "reject" && !rule.is_for_anywhere());
+            network.is_some_and(|(address, network)| {
+                before.any(|it| {
+                    let is_partial = !(has(&it.database, "all") && has(&it.user_name, "all"));
+                    let overlaps = it.network().is_some_and(|(theirs, other)| {
+                        network.contains(theirs) || other.contains(address)
+                    });
+                    is_partial
+                        && overlaps
+                        && !it.is_for_anywhere()
+                        && it.auth_method != "reject"
+                        && it.database != ["replication"]
+                })
+            })
+        };
+        let defeated = rules
+            .iter()
+            .filter(|rule| rule.is_defeated_by(own) || has_exception(rule));
         let mut exposure = Exposure {
             by_address: defeated.map(|rule| rule.line_number).collect(),
             not_behind_router: rules
@@ -236,8 +272,12 @@ mod tests {
             "host all app 10.0.0.0/255.0.0.0 md5",
             "host all all samehost md5",
             "host all all all reject",
+            "host all app 192.0.2.8/255.255.255.255 reject",
+            "host all app 192.0.2.9/255.255.255.255 ident",
+            "host all app 198.51.100.1/255.255.255.255 md5",
+            "host all all 198.51.100.0/255.255.255.0 reject",
         ];
-        assert_eq!(exposure(&lines).by_address, [5, 6].into());
+        assert_eq!(exposure(&lines).by_address, [5, 6, 8, 9, 11].into());
     }
 
     #[test]

@@ -32,6 +32,16 @@ impl Network {
         })
     }
 
+    /// Returns `None` for a mask with holes.
+    pub fn with_mask(address: IpAddr, mask: IpAddr) -> Option<Network> {
+        let bits = match mask {
+            IpAddr::V4(it) => u128::from(it.to_bits()) << 96,
+            IpAddr::V6(it) => it.to_bits(),
+        };
+        let prefix = Some(bits.leading_ones()).filter(|it| *it == bits.count_ones())?;
+        Network::parse(&format!("{address}/{prefix}"))
+    }
+
     pub fn contains(&self, peer: IpAddr) -> bool {
         let common = |a: u128, b: u128, width: u8| {
             let drop = u32::from(width - self.prefix);

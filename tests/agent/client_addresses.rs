@@ -14,7 +14,7 @@ use crate::restore::ctl;
 fn a_remote_client_matches_no_loopback_rule_and_can_be_found() {
     leave_the_network();
     let _host = Host::appear();
-    let rules = "[local all all trust, host replication all 127.0.0.0/8 trust, host all all 127.0.0.0/8 trust, host all all 192.0.2.7/32 reject, host all all all scram-sha-256]";
+    let rules = "[local all all trust, host replication all 127.0.0.0/8 trust, host all all 127.0.0.0/8 trust, host all app 192.0.2.7/32 reject, host all all all scram-sha-256]";
     let variables = [
         ("PATRONI_ROUTER_LISTEN", "0.0.0.0:5000"),
         ("PATRONI_POSTGRESQL_PG_HBA", rules),
@@ -114,4 +114,29 @@ fn a_password_rule_counts_only_once_the_server_has_loaded_it() {
     assert_closed();
     node.query("SELECT pg_reload_conf()");
     wait_until("the rule applies", TIMEOUT, || admits("super"));
+}
+
+#[test]
+fn without_tls_the_router_refuses_only_the_role_that_a_rule_names() {
+    leave_the_network();
+    let rules =
+        "[local all all trust, host all guest 127.0.0.1/32 reject, host all all all scram-sha-256]";
+    let variables = [
+        ("PATRONI_ROUTER_LISTEN", "127.0.0.1:5000"),
+        ("PATRONI_POSTGRESQL_PG_HBA", rules),
+    ];
+    let _cluster = Cluster::start_with(1, &variables);
+    let refusal = |user: &str| {
+        let mut psql = std::process::Command::new("psql");
+        let said = psql.args([
+            "-Xwc",
+            "SELECT 1",
+            &format!("host=127.0.0.1 port=5000 user={user} password=super dbname=postgres"),
+        ]);
+        String::from_utf8(said.output().unwrap().stderr).unwrap()
+    };
+    wait_until("the router refuses the role", TIMEOUT, || {
+        refusal("guest").contains("rejects this login from this address")
+    });
+    assert_eq!(refusal("postgres"), "");
 }

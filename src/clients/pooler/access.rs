@@ -6,7 +6,7 @@
 use std::path::PathBuf;
 
 use crate::config::{Config, Pooler};
-use crate::hba::{Files, Hosts, Rule, hosts, is_on_loopback, parse};
+use crate::hba::{Files, Hosts, Rule, has_tls, hosts, is_on_loopback, parse};
 
 use super::rules::Translation;
 use super::server_key::LockedKey;
@@ -21,6 +21,7 @@ pub(super) struct Access {
     rules: Vec<Rule>,
     /// The server listens on loopback alone, so it is meant to be reached through the pooler.
     is_on_loopback: bool,
+    server_has_tls: bool,
     certificate: PathBuf,
     key: PathBuf,
     /// Set if that key has a passphrase.
@@ -46,6 +47,7 @@ impl Access {
                 &crate::support::listen::own_addresses().unwrap_or_default(),
             ),
             is_on_loopback: is_on_loopback(config),
+            server_has_tls: has_tls(&settings),
             certificate: path("ssl_cert_file").unwrap_or_else(|| data_dir.join("server.crt")),
             key,
         })
@@ -73,12 +75,16 @@ impl Access {
     pub(super) fn translate(&self, pooler: &Pooler) -> Translation {
         let parameter = |name| pooler.parameters.get(name).map(String::as_str);
         let verifies = parameter(MODE).is_some_and(|it| it.starts_with("verify-"));
-        let rules = self.rules.iter();
-        let rules =
-            rules.filter(|it| !(self.is_on_loopback && it.rejects && it.from == Hosts::All));
+        let mut rules = self.rules.clone();
+        rules.retain(|it| !(self.is_on_loopback && it.rejects && it.from == Hosts::All));
+        // A pooler without TLS still reaches the server with it, so the rules for TLS are those that its clients get.
+        if self.server_has_tls && parameter(MODE).is_none_or(|it| it == "disable") {
+            rules.retain(|it| it.tls);
+            rules.iter_mut().for_each(|it| it.plain = true);
+        }
         match parameter("auth_type").unwrap_or("md5") {
             "hba" => Translation::default(),
-            method => Translation::of(&Vec::from_iter(rules), method, verifies),
+            method => Translation::of(&Vec::from_iter(&rules), method, verifies),
         }
     }
 
@@ -152,6 +158,7 @@ mod tests {
         let access = Access {
             rules: parse(rules, &[]),
             is_on_loopback: false,
+            server_has_tls: false,
             certificate: "/c".into(),
             key: "/k".into(),
             locked_key: None,
@@ -182,6 +189,32 @@ mod tests {
             pooler.parameters.remove(MODE),
             warnings.iter().filter_map(subject).collect(),
         )
+    }
+
+    #[test]
+    fn a_pooler_without_tls_applies_the_rules_for_tls() {
+        let access = Access {
+            rules: parse(
+                "hostnossl all all all reject\nhostssl all app 192.0.2.7/32 reject",
+                &[],
+            ),
+            is_on_loopback: false,
+            server_has_tls: true,
+            certificate: "/c".into(),
+            key: "/k".into(),
+            locked_key: None,
+        };
+        let pooler = Pooler {
+            is_size_given: false,
+            listen: None,
+            password: None,
+            size: 1,
+            max_connections: 1,
+            parameters: [(MODE.to_owned(), "disable".to_owned())].into(),
+        };
+        let text = access.translate(&pooler).text.unwrap();
+        let rejects = Vec::from_iter(text.lines().filter(|it| it.ends_with("reject")));
+        assert_eq!(rejects, [r#"host all "app" 192.0.2.7/32 reject"#]);
     }
 
     #[test]

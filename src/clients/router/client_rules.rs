@@ -1,16 +1,18 @@
 //! Applies what it can of this member's pg_hba.conf to the router's clients, because a server sees only the router's address.
 //!
-//! TLS hides the role and the database from the router, so it decides by the address alone.
+//! TLS hides the role and the database from the router, which then decides by the address alone.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use crate::clock;
-use crate::config::{Config, value};
-use crate::hba::{Files, Rule, parse};
+use crate::config::{Config, hba};
+use crate::hba::{Files, Hosts, Rule, has_tls, parse};
 use crate::mutex::lock;
 use crate::support::listen::own_addresses;
+
+use super::protocol::Login;
 
 const READ_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -36,11 +38,9 @@ impl ClientRules {
             let config = Arc::clone(&config);
             let reading = tokio::task::spawn_blocking(move || {
                 let (files, own) = (Files::read(&config)?, own_addresses().ok()?);
-                let ssl = files.settings.get("ssl");
                 Some(Rules {
                     all: parse(&files.rules, &own),
-                    has_tls: ssl.and_then(|it| value::parse_bool(&it.as_str().into()))
-                        == Some(true),
+                    has_tls: has_tls(&files.settings),
                     own,
                 })
             });
@@ -51,23 +51,36 @@ impl ClientRules {
         }
     }
 
-    /// The line that rejects this address, for any role. A line that covers the router's address too is left to the server.
-    pub(super) fn rejecting_line(&self, client: IpAddr, asks_for_tls: bool) -> Option<usize> {
+    /// Whether the servers take TLS, as far as this member's files show.
+    pub(super) fn has_tls(&self) -> bool {
+        lock(&self.0).has_tls
+    }
+
+    /// The line that rejects this client. `login` is known only without TLS. A line that covers the router's address too is left to the server.
+    pub(super) fn rejecting_line(&self, client: IpAddr, login: Option<&Login>) -> Option<usize> {
         let rules = lock(&self.0);
-        let has_tls = asks_for_tls && rules.has_tls;
-        let applies = |it: &&Rule| {
-            it.is_for_clients()
-                && (if has_tls { it.tls } else { it.plain })
-                && it.covers(client) == Some(true)
-        };
-        let rejects =
-            |it: &Rule| it.rejects && !rules.own.iter().any(|own| it.covers(*own) == Some(true));
-        let deciding = rules
+        let has_tls = login.is_none() && rules.has_tls;
+        for rule in rules
             .all
             .iter()
-            .filter(applies)
-            .find(|it| rejects(it) || it.everybody)?;
-        rejects(deciding).then_some(deciding.line)
+            .filter(|it| it.is_for_clients() && (if has_tls { it.tls } else { it.plain }))
+        {
+            let (covers, names) = (rule.covers(client), names(rule, login));
+            if covers == Some(false) || names == Some(false) {
+                continue;
+            }
+            let covers_router = rules.own.iter().any(|own| rule.covers(*own) == Some(true));
+            if rule.rejects && covers.is_some() && !covers_router {
+                return Some(rule.line);
+            }
+            // A line that may admit this very host must not be undone by a later one for its neighbours or its other roles.
+            if names == Some(true) && covers.is_some()
+                || !rule.rejects && rule.from != Hosts::All && !covers_router
+            {
+                return None;
+            }
+        }
+        None
     }
 
     /// Whether a rule trusts the router's address `own` and not the client's, and [`UNTRUSTED_SOURCE`] avoids that at no cost. It does if every
@@ -85,6 +98,31 @@ impl ClientRules {
             && (rules.all.iter()).all(|it| {
                 coverage(it).is_some_and(|[client, own, source]| source == client || source == own)
             })
+    }
+}
+
+/// Whether the rule is for this login, if that can be told.
+fn names(rule: &Rule, login: Option<&Login>) -> Option<bool> {
+    let has = |list: &str, name: Option<&String>| {
+        let mut found = Some(false);
+        for item in hba::items(list) {
+            let is_plain =
+                !item.starts_with("same") && !hba::name(item).starts_with(['+', '@', '/']);
+            match name.filter(|_| is_plain) {
+                _ if item == "all" => return Some(true),
+                Some(name) if hba::name(item) == *name => return Some(true),
+                Some(_) => {}
+                None => found = None,
+            }
+        }
+        found
+    };
+    match [
+        has(&rule.databases, login.map(|it| &it.database)),
+        has(&rule.users, login.map(|it| &it.user)),
+    ] {
+        both if both.contains(&Some(false)) => Some(false),
+        [database, user] => database.and(user),
     }
 }
 
@@ -122,11 +160,27 @@ mod tests {
                 None,
                 None,
             ),
+            ("host all postgres 10.0.7.7/32 reject", None, Some(1)),
+            ("host all +staff 10.0.7.7/32 reject", Some(1), Some(1)),
+            (
+                "host all report 10.0.7.7/32 md5\nhost all all 10.0.7.0/24 reject",
+                Some(2),
+                None,
+            ),
+            (
+                "host all all .example.com md5\nhost all all 10.0.7.0/24 reject",
+                None,
+                None,
+            ),
             ("host all admin 10.0.0.0/8 reject", None, None),
             ("host replication all 10.0.7.7/32 reject", None, None),
             ("host all all 10.0.8.0/24 reject", None, None),
         ] {
-            let found = [false, true].map(|tls| rules(text).rejecting_line(CLIENT, tls));
+            let login = Login {
+                user: "app".to_owned(),
+                database: "shop".to_owned(),
+            };
+            let found = [Some(&login), None].map(|it| rules(text).rejecting_line(CLIENT, it));
             assert_eq!(found, [plain, tls], "{text}");
         }
     }

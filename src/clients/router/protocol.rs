@@ -50,6 +50,29 @@ pub(super) fn opening(bytes: &[u8]) -> Opening {
     }
 }
 
+/// Who a startup packet logs in as.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Login {
+    pub(super) user: String,
+    pub(super) database: String,
+}
+
+/// Reads the names as PostgreSQL does: the last of each counts, up to the length of an identifier, and the database defaults to the user's.
+pub(super) fn login(packet: &[u8]) -> Option<Login> {
+    const MAX_NAME_BYTES: usize = 63;
+    (opening(packet) == Opening::Startup).then_some(())?;
+    let length = u32::from_be_bytes(*packet.first_chunk()?) as usize;
+    let words = Vec::from_iter(packet.get(8..length)?.split(|byte| *byte == 0));
+    let value = |name: &[u8]| {
+        let value = words.chunks_exact(2).rfind(|pair| pair[0] == name)?[1];
+        let value = String::from_utf8_lossy(&value[..value.len().min(MAX_NAME_BYTES)]);
+        Some(value.into_owned()).filter(|it| !it.is_empty())
+    };
+    let user = value(b"user").unwrap_or_default();
+    let database = value(b"database").unwrap_or_else(|| user.clone());
+    Some(Login { user, database })
+}
+
 /// Why the router ends or refuses a session. Each reason maps to a PostgreSQL error code.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Refusal {

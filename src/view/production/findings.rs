@@ -43,7 +43,7 @@ pub fn of_member(api_url: &str, facts: &Facts) -> Vec<Finding> {
         found.push(finding(
             "open-port",
             ports,
-            "Finish the update of all members and nodes. If the embedded store has other clients, give them and every node PATRONI_RAFT_PASSWORD.",
+            "Finish the update of all members and nodes. If the embedded store has or had other clients, give them and every node PATRONI_RAFT_PASSWORD.",
         ));
     }
     if facts.are_commits_blocked {
@@ -248,7 +248,7 @@ fn of_ports(facts: &Facts) -> Vec<Finding> {
         found.push(finding(
             "client-addresses",
             format!(
-                "pg_hba.conf's rules about addresses do not hold for clients of the router and the pooler, which arrive from a member's address ({noun} {})",
+                "pg_hba.conf's rules about addresses do not hold as written for clients of the router and the pooler, which arrive from a member's address, and whose roles TLS hides ({noun} {})",
                 lines.join(", ")
             ),
             "Restrict those ports with a firewall, and let pg_hba.conf decide by role, password or client certificate.",

@@ -91,7 +91,7 @@ impl Forwarder {
         if let Stage::Refused(refusal) = session.stage {
             return self.refuse(key, refusal);
         }
-        let asks_for_tls = protocol::opening(&session.unanswered) != Opening::Startup;
+        let login = protocol::login(&session.unanswered);
         if let Some(client) = session
             .peer
             .filter(|_| !session.is_pooled())
@@ -99,16 +99,33 @@ impl Forwarder {
             && let Some(line) = self
                 .counters
                 .client_rules
-                .rejecting_line(client, asks_for_tls)
+                .rejecting_line(client, login.as_ref())
         {
+            // The server would decline too, and the packet that follows shows the role.
+            let asks = matches!(
+                protocol::opening(&session.unanswered),
+                Opening::AsksTls | Opening::AsksGssapi
+            );
+            if asks && !self.counters.client_rules.has_tls() {
+                session.unanswered = Vec::new();
+                if session.client.send(b"N").is_err() {
+                    self.end(key, CloseReason::Broken);
+                }
+                return;
+            }
             let now = clock::now();
             if self
                 .rejection_logged
                 .is_none_or(|at| now.since(at) >= REJECTION_LOG_INTERVAL)
             {
                 self.rejection_logged = Some(now);
+                let whom = if login.is_some() {
+                    ""
+                } else {
+                    " whose role TLS hides"
+                };
                 tracing::warn!(
-                    "refused a client at {client} for every role, because line {line} of pg_hba.conf rejects that address"
+                    "refused a client at {client}{whom}, because line {line} of pg_hba.conf rejects that address"
                 );
             }
             return self.refuse(key, Refusal::Rejected);

@@ -70,9 +70,7 @@ impl Forwarder {
         let wait = self.limits.wait_of(session).as_secs_f64();
         session.stage = Stage::Refused(refusal);
         let text = match (refusal, session.port) {
-            (Refusal::Rejected, _) => {
-                "pg_hba.conf rejects connections from this address".to_owned()
-            }
+            (Refusal::Rejected, _) => "pg_hba.conf rejects this login from this address".to_owned(),
             (Refusal::TooMany, _) => {
                 format!("sorry, too many clients already: this router takes {connections}")
             }

@@ -12,7 +12,8 @@ RUN set -eu; \
     useradd --system --uid 999 --gid 999 --home-dir /var/lib/postgresql --shell /bin/sh postgres; \
     export DEBIAN_FRONTEND=noninteractive; \
     # Init scripts may be compressed (xz, zstd), and volumes created by the official `postgres` image need its locale, en_US.UTF-8.
-    needed="postgresql-$PG_MAJOR libnss-wrapper ca-certificates locales libcap2-bin pgbackrest pgbouncer xz-utils zstd"; \
+    # Health checks that were written for Patroni use curl.
+    needed="postgresql-$PG_MAJOR libnss-wrapper ca-certificates curl locales libcap2-bin pgbackrest pgbouncer xz-utils zstd"; \
     # The most popular extensions, if this Debian release has them for this major version. Newer releases have separate packages for JIT, and for
     # the older names of time zones, which Java and browsers still send.
     optional() { \
@@ -47,11 +48,12 @@ RUN set -eu; \
     find /usr/share/doc -type f ! -name copyright -delete; \
     # Any user may run this image, so the volume is world-writable. The data directory in it belongs to the user who creates it.
     install -d -o postgres -g postgres -m 1777 /var/lib/postgresql /backups; \
-    # Sockets are in /dev/shm, which is writable even with a read-only root file system, and which a tmpfs on /run does not hide.
+    # A tmpfs on /run does not hide this directory. If the root file system is read-only, the socket is in /dev/shm, and clients follow the link.
     rm -rf /run/postgresql /var/run; \
     mkdir /var/run; \
-    ln -s /dev/shm/postgresql /var/run/postgresql; \
-    ln -s /dev/shm/postgresql /run/postgresql; \
+    install -d -o postgres -g postgres -m 0777 /var/run/postgresql; \
+    ln -s /dev/shm/postgresql/.s.PGSQL.5432 /var/run/postgresql/; \
+    ln -s /var/run/postgresql /run/postgresql; \
     mkdir /docker-entrypoint-initdb.d; \
     for name in patroni patronictl patroni_raft_controller patroni_aws patroni_barman patroni_wale_restore docker-entrypoint.sh; do ln -s howdah "/usr/local/bin/$name"; done
 
@@ -98,12 +100,16 @@ COPY --from=programs /programs /usr/local/bin/
 RUN ["/bin/sh", "-c", "howdah --version"]
 USER 0
 # The scripts that images derived from the official `postgres` image expect.
-COPY --from=source /source/docker/docker-entrypoint.sh /source/docker/docker-ensure-initdb.sh /source/docker/gosu /tmp/official/
+COPY --from=source /source/docker/docker-entrypoint.sh /source/docker/docker-ensure-initdb.sh /source/docker/gosu /source/docker/pg_isready /tmp/official/
 RUN set -eu; \
     /sbin/setcap cap_chown+ep /usr/local/bin/own-volume; \
     rm -f /usr/local/bin/docker-entrypoint.sh; \
+    install -D "/usr/lib/postgresql/$PG_MAJOR/bin/pg_isready" /usr/libexec/pg_isready; \
+    mv /tmp/official/pg_isready "/usr/lib/postgresql/$PG_MAJOR/bin/"; \
     mv /tmp/official/* /usr/local/bin/; \
     rmdir /tmp/official; \
+    # The kernel drops a signal that PID 1 neither handles nor blocks, so an early `docker stop` would be lost (src/support/stop_signals.rs).
+    sed -i '1s,.*,#!/usr/bin/env -S --block-signal=TERM --block-signal=INT --block-signal=QUIT bash,' /usr/local/bin/docker-entrypoint.sh; \
     install -d -o postgres -g postgres -m 1777 /var/log/postgresql; \
     cd /usr/share/postgresql; \
     sed "s/^#listen_addresses = 'localhost'/listen_addresses = '*'/" "$PG_MAJOR/postgresql.conf.sample" >postgresql.conf.sample; \

@@ -45,7 +45,7 @@ docker_setup_env() {
 docker_create_db_directories() {
     mkdir -p "$PGDATA"
     chmod 700 "$PGDATA" || :
-    local others=("$(readlink -m /var/run/postgresql)" ${POSTGRES_INITDB_WALDIR:+"$POSTGRES_INITDB_WALDIR"})
+    local others=(/var/run/postgresql ${POSTGRES_INITDB_WALDIR:+"$POSTGRES_INITDB_WALDIR"})
     mkdir -p "${others[@]}"
     if [ "$(id -u)" = 0 ]; then find "$PGDATA" "${others[@]}" \! -user postgres -exec chown postgres '{}' +; fi
 }

@@ -101,7 +101,7 @@ if [ "$what" != howdah ] && [ "$what" != overlay ]; then
     exit 0
 fi
 
-cp -R --parents docker/overlay docker/compile.sh docker/docker-entrypoint.sh docker/docker-ensure-initdb.sh docker/gosu "$context/"
+cp -R --parents docker/overlay docker/compile.sh docker/docker-entrypoint.sh docker/docker-ensure-initdb.sh docker/gosu docker/pg_isready "$context/"
 cp "docker/${overlay:+overlay/}Dockerfile" "$context/"
 cp "${BINARY:-target/release/howdah}" "$context/howdah"
 # own-volume is a separate program, because changing a volume's owner is the only task that needs a capability.

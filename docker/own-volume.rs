@@ -21,10 +21,9 @@ fn own(directory: &str) -> std::io::Result<bool> {
     // System mounts never count as volumes.
     let is_of_system = ["/proc", "/sys", "/dev", "/run"].iter().any(|top| place.starts_with(top));
     let is_volume = !is_of_system && itself.join("..").metadata()?.dev() != found.dev();
-    let is_for_sockets = place == Path::new("/dev/shm/postgresql");
     // A named volume takes the owner and the mode of the image's empty data directory.
     let is_placeholder = place == Path::new("/var/lib/postgresql/data") && found.mode() & 0o7777 == 0o1777;
-    if !((is_below || is_volume || is_for_sockets) && found.is_dir() && (found.uid() == 0 || is_placeholder)) {
+    if !((is_below || is_volume) && found.is_dir() && (found.uid() == 0 || is_placeholder)) {
         return Ok(false);
     }
     for entry in read_dir(&itself)? {

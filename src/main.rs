@@ -36,6 +36,7 @@ use howdah::init;
 use howdah::support::build;
 use howdah::support::causes;
 use howdah::support::printable;
+use howdah::support::stop_signals;
 use howdah::support::telemetry;
 use signal_hook::consts::SIGXFSZ;
 
@@ -119,7 +120,15 @@ fn main() -> ExitCode {
         fallback = ""
     );
     build::set_commit(option_env!("HOWDAH_COMMIT").unwrap_or(checked_out));
-    match program(std::env::args_os()) {
+    let program = program(std::env::args_os());
+    match program {
+        Program::Daemon(..) | Program::Entrypoint(_) if std::process::id() == 1 => {
+            stop_signals::hold();
+        }
+        _ if stop_signals::release() => return ExitCode::SUCCESS,
+        _ => {}
+    }
+    match program {
         Program::Daemon(name, arguments) => match daemon::parse(name, &arguments) {
             Request::Run(config) => run_daemon(&arguments, config.as_deref()),
             Request::Answer(question) => answer(question),
@@ -161,6 +170,9 @@ fn fail(text: &str) -> ExitCode {
 }
 
 fn answer(question: OneShotCommand) -> ExitCode {
+    if stop_signals::release() {
+        return ExitCode::SUCCESS;
+    }
     ExitCode::from(daemon::answer(
         question,
         &ProcessEnvironment,
@@ -220,6 +232,13 @@ fn enter(words: &[OsString]) -> ExitCode {
             command
         }
         Ok(Entry::Command(words)) => {
+            let is_member = matches!(
+                LocalProcess::read(words.clone()),
+                Some(LocalProcess::Member(_))
+            );
+            if !is_member && stop_signals::release() {
+                return ExitCode::SUCCESS;
+            }
             let mut command = Command::new(&words[0]);
             command.args(&words[1..]);
             command
@@ -274,6 +293,7 @@ fn container() -> Option<init::Container> {
             .filter(|path| path.is_absolute()),
         user: "postgres".to_owned(),
         socket_dir: PathBuf::from("/var/run/postgresql"),
+        spare_socket_dir: PathBuf::from(config::env::SPARE_SOCKET_DIR),
         secrets: |may_read| config::root_secrets::root_only_secrets(&ProcessEnvironment, may_read),
     })
 }
@@ -337,7 +357,14 @@ fn run_agent(loaded: Loaded) -> ExitCode {
 }
 
 /// `howdah ctl …`.
-fn command_line(arguments: Vec<OsString>) -> ExitCode {
+fn command_line(mut arguments: Vec<OsString>) -> ExitCode {
+    // A container has one member, whereas on a host the file might be another cluster's.
+    if !arguments.is_empty()
+        && ProcessEnvironment.variables().contains_key(IN_CONTAINER)
+        && let Some(LocalProcess::Member(Some(file))) = LocalProcess::find()
+    {
+        arguments.splice(0..0, ["--member-file".into(), file.into()]);
+    }
     if let Err(error) = ctl::watch_for_interrupts() {
         complain(&format!("cannot catch Ctrl-C: {error}"));
     }

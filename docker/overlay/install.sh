@@ -34,8 +34,9 @@ rm -rf /var/lib/postgresql /run/postgresql /var/run
 install -d -o 999 -g 999 -m 0777 /var/lib/postgresql
 install -d -o 999 -g 999 -m 1777 /var/lib/postgresql/data /backups /var/log/postgresql
 mkdir -p /var/run /docker-entrypoint-initdb.d
-ln -s /dev/shm/postgresql /var/run/postgresql
-ln -s /dev/shm/postgresql /run/postgresql
+install -d -o 999 -g 999 -m 0777 /var/run/postgresql
+ln -s /dev/shm/postgresql/.s.PGSQL.5432 /var/run/postgresql/
+ln -s /var/run/postgresql /run/postgresql
 for name in patroni patronictl patroni_raft_controller patroni_aws patroni_barman patroni_wale_restore; do
     ln -sf howdah "/usr/local/bin/$name"
 done

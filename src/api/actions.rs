@@ -291,10 +291,24 @@ async fn precheck(
         .iter()
         .filter_map(|member| Some((member.name.clone(), member.api_url.clone()?)));
     let mut answers = api.peers(cluster).poll(urls, PEER_STATUS_TIMEOUT);
+    let mut lacking = None;
     while let Some(peer) = answers.recv().await {
-        if peer.answer.is_some_and(|answer| answer.may_be_requested()) {
-            return Ok(());
+        match peer.answer.filter(|answer| answer.may_be_requested()) {
+            Some(answer)
+                if action == Action::Switchover
+                    && answer.lacks_locale == Some(true)
+                    && !matches!(api.view().locales(), Some(Err(_))) =>
+            {
+                lacking = Some(peer.name)
+            }
+            Some(_) => return Ok(()),
+            None => {}
         }
+    }
+    if let Some(name) = lacking {
+        return Err(format!(
+            "switchover is not possible: {name} lacks the locale of a database, which `patronictl explain` names"
+        ));
     }
     tracing::warn!(
         "no candidate both answers at its REST API and may lead. `patronictl explain` names each member's reason: open that port between the \

@@ -27,6 +27,12 @@ pub(super) async fn post(State(api): State<Arc<Api>>, RawQuery(query): RawQuery)
     let open = Vec::from_iter(api.open_routes().into_iter().chain(store));
     facts.open_ports = (!open.is_empty()).then(|| open.join("; "));
     facts.are_commits_blocked = api.view().commits_wait;
+    facts.lacking_locale = api.view().locales().and_then(Result::err);
+    if let Some(upgrades) = &api.view().upgrades {
+        facts
+            .stale_collations
+            .clone_from(&upgrades.report.borrow().collations);
+    }
     facts.full_disk = api.view().volumes.full().await;
     let reported = api.fresh_router_counters().and_then(|it| it.pooler);
     let refused = reported.iter().flat_map(|it| &it.refused_parameters);

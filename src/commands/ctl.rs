@@ -121,6 +121,9 @@ struct Globals {
     /// Configuration file or directory.
     #[arg(short = 'c', long = "config-file", value_name = "PATH")]
     config_file: Option<String>,
+    /// The file of the member in this container, for when there is no other.
+    #[arg(long, hide = true)]
+    member_file: Option<std::path::PathBuf>,
     /// The store: [scheme://]host[:port][/namespace].
     #[arg(
         short = 'd',

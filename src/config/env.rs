@@ -298,6 +298,8 @@ pub(crate) struct ParsedEnvironment {
     pub ignored: Vec<Fault>,
     /// Variables of other images.
     pub foreign: Vec<Fault>,
+    /// See [`other_images::sign_of_peers`].
+    pub sign_of_peers: Option<String>,
     /// An unknown variable that seems meant for a store. If there is one, no store is chosen by default.
     pub misspelt_store: Option<String>,
 }
@@ -320,11 +322,15 @@ impl ParsedEnvironment {
     }
 }
 
+/// Where the image's server has its socket if the usual directory cannot be written. A link there leads to it (docker/Dockerfile).
+pub const SPARE_SOCKET_DIR: &str = "/dev/shm/postgresql";
+
 /// Reads all `PATRONI_*` variables; an empty value counts as not set.
 pub(crate) fn read(environment: &dyn Environment, faults: &mut Vec<Fault>) -> ParsedEnvironment {
     let mut given = environment.variables();
     let mut reading = ParsedEnvironment {
         foreign: other_images::find(&given),
+        sign_of_peers: other_images::sign_of_peers(&given),
         ..ParsedEnvironment::default()
     };
     for name in ["POSTGRES_PASSWORD", "POSTGRES_USER", "POSTGRES_DB"] {

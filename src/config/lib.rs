@@ -295,6 +295,8 @@ pub struct Host {
     loses_data: bool,
     /// Where PostgreSQL would listen according to its own files and variables.
     listen: Option<Listen>,
+    /// The image's directory for sockets cannot be written, as on a read-only root file system.
+    has_closed_socket_dir: bool,
     /// See [`SERVER_OPTIONS`].
     server_options: Vec<String>,
 }
@@ -461,6 +463,8 @@ impl Config {
             memory: tuning::memory(environment),
             loses_data: false,
             listen: None,
+            has_closed_socket_dir: named(IN_CONTAINER).is_some()
+                && !environment.may_write("/var/run/postgresql".as_ref()),
             server_options: named(SERVER_OPTIONS)
                 .map(|names| names.split(',').map(str::to_owned).collect())
                 .unwrap_or_default(),

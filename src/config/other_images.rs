@@ -3,11 +3,13 @@
 use std::collections::BTreeMap;
 
 use super::Fault;
+use super::store_table::STORE_SECTIONS;
 
 const SPILO: &str = "Spilo";
+const BITNAMI: &str = "Bitnami's image";
 
 /// Each row has the foreign variable, the image that uses it, and Howdah's equivalent.
-const FOREIGN_VARIABLES: [(&str, &str, &str); 15] = [
+const FOREIGN_VARIABLES: [(&str, &str, &str); 21] = [
     ("SCOPE", SPILO, "PATRONI_SCOPE"),
     ("SPILO_CONFIGURATION", SPILO, "PATRONI_CONFIGURATION"),
     ("PGUSER_SUPERUSER", SPILO, "PATRONI_SUPERUSER_USERNAME"),
@@ -23,6 +25,32 @@ const FOREIGN_VARIABLES: [(&str, &str, &str); 15] = [
     ("ZOOKEEPER_HOSTS", SPILO, "PATRONI_ZOOKEEPER_HOSTS"),
     ("EXHIBITOR_HOSTS", SPILO, "PATRONI_EXHIBITOR_HOSTS"),
     ("KUBERNETES_LABELS", SPILO, "PATRONI_KUBERNETES_LABELS"),
+    ("CONSUL_HOST", SPILO, "PATRONI_CONSUL_HOST"),
+    (
+        "POSTGRESQL_USERNAME",
+        BITNAMI,
+        "PATRONI_APPLICATION_USERNAME",
+    ),
+    (
+        "POSTGRESQL_PASSWORD",
+        BITNAMI,
+        "PATRONI_APPLICATION_PASSWORD",
+    ),
+    (
+        "POSTGRESQL_DATABASE",
+        BITNAMI,
+        "PATRONI_APPLICATION_DATABASE",
+    ),
+    (
+        "POSTGRESQL_MASTER_HOST",
+        BITNAMI,
+        "PATRONI_STANDBY_CLUSTER_HOST",
+    ),
+    (
+        "REPMGR_PARTNER_NODES",
+        BITNAMI,
+        "PATRONI_RAFT_PARTNER_ADDRS",
+    ),
 ];
 
 /// Finds the variables of other images that are set while Howdah's equivalent is not.
@@ -39,6 +67,50 @@ pub(super) fn find(variables: &BTreeMap<String, String>) -> Vec<Fault> {
             )
         })
         .collect()
+}
+
+/// Whether one of our variables says where the store or the other members are.
+fn names_peers(name: &str) -> bool {
+    let Some((section, key)) = name
+        .strip_prefix("PATRONI_")
+        .map(|it| it.split_once('_').unwrap_or((it, "")))
+    else {
+        return false;
+    };
+    let is_store = STORE_SECTIONS.contains(&section.to_lowercase().as_str());
+    let is_address = [
+        "HOST",
+        "HOSTS",
+        "URL",
+        "SRV",
+        "PROXY",
+        "LABELS",
+        "PARTNER_ADDRS",
+    ]
+    .contains(&key);
+    (is_store && is_address) || matches!(name, "PATRONI_MEMBERS" | "PATRONI_STANDBY_CLUSTER_HOST")
+}
+
+/// Says which variable shows that this member was not meant to be a primary on its own.
+pub(super) fn sign_of_peers(variables: &BTreeMap<String, String>) -> Option<String> {
+    let is_empty = |(name, text): &(&String, &String)| text.trim().is_empty() && names_peers(name);
+    // A template leaves this one empty for every cluster that is no standby.
+    let mut own = variables
+        .iter()
+        .filter(|(name, _)| *name != "PATRONI_STANDBY_CLUSTER_HOST");
+    let empty = own
+        .find(is_empty)
+        .map(|(name, _)| format!("{name} is empty"));
+    let is_set = |name: &str| variables.get(name).is_some_and(|text| !text.is_empty());
+    let mut foreign = FOREIGN_VARIABLES
+        .iter()
+        .filter(|(theirs, _, ours)| is_set(theirs) && !is_set(ours) && names_peers(ours));
+    empty.or_else(|| {
+        let (theirs, whose, ours) = foreign.next()?;
+        Some(format!(
+            "{theirs} is a variable of {whose}, which is called {ours} here"
+        ))
+    })
 }
 
 #[cfg(test)]

@@ -369,9 +369,6 @@ pub fn config(reader: &mut Reader<'_>, source: &Source) -> Option<Config> {
             .extend(tuning::THROWAWAY_PARAMETERS.map(|(name, value)| (name, value.to_owned())));
         set_default(&mut bootstrap.dcs, ("wal_keep_size", "0".to_owned()));
     }
-    if reader.boolean("tune_by_memory").unwrap_or(false) && !is_client {
-        tune(reader, host, &mut derived_parameters, &mut bootstrap.dcs);
-    }
     let mut config = Config {
         // A missing scope or name is already a fault. Continue in order to find the other faults.
         scope: scope.unwrap_or_default(),
@@ -398,6 +395,26 @@ pub fn config(reader: &mut Reader<'_>, source: &Source) -> Option<Config> {
         local: Raw(local),
     };
     config.bootstrap.is_alone &= !config.may_have_other_members();
+    if config.may_have_other_members() || config.production.is_some() {
+        config.bootstrap.missing_peers = None;
+    }
+    if reader.boolean("tune_by_memory").unwrap_or(false) && !is_client {
+        tune(reader, host, &mut config);
+    }
+    if host.has_closed_socket_dir {
+        (config.derived_parameters).push((
+            "unix_socket_directories",
+            super::env::SPARE_SOCKET_DIR.to_owned(),
+        ));
+    }
+    let (api, has_certificate) = (&config.restapi, config.ctl.certfile.is_some());
+    if host.is_image
+        && api.verify_client == VerifyClient::Required
+        && !has_certificate
+        && !is_client
+    {
+        reader.warnings.push("restapi.verify_client: required also refuses the image's health check and the other members, which have no certificate; set ctl.certfile and ctl.keyfile, or use `optional`".to_owned());
+    }
     if !config.bootstrap.is_alone {
         config.bootstrap.server_options.clear();
     }
@@ -438,12 +455,7 @@ fn set_default(configuration: &mut Map<String, Value>, (name, value): (&str, Str
 
 /// Derives the server's settings from its memory. `max_connections` must be the same on all members, so it goes into the initial dynamic
 /// configuration.
-fn tune(
-    reader: &mut Reader<'_>,
-    host: &super::Host,
-    derived: &mut Vec<(&'static str, String)>,
-    dcs: &mut Map<String, Value>,
-) {
+fn tune(reader: &mut Reader<'_>, host: &super::Host, config: &mut Config) {
     let Some(megabytes) = host.memory else {
         reader.warnings.push(
             "tune_by_memory has no effect: cannot determine this system's memory size".to_owned(),
@@ -455,8 +467,25 @@ fn tune(
         "tuned for {megabytes} MB of memory, where nothing else is set: {} = {}, {} = {}, {} = {} in a new cluster",
         buffers.0, buffers.1, cache.0, cache.1, connections.0, connections.1
     ));
-    derived.extend([buffers, cache]);
-    set_default(dcs, connections);
+    config.derived_parameters.extend([buffers, cache]);
+    // This one goes into the cluster's configuration, which would override the value that a lone member takes from its files.
+    let (local, text) = (&config.postgresql, |key| {
+        config.local_postgresql(key).map(super::value::text)
+    });
+    let base = text("config_base_name").unwrap_or_else(|| "postgresql".to_owned());
+    let is_in_files = || {
+        let all = super::server_files::of_member(
+            &local.data_dir,
+            &local.config_dir,
+            &base,
+            text("custom_conf").as_deref(),
+        );
+        all.iter()
+            .any(|it| it.name == connections.0 && !it.is_of_initdb(&base))
+    };
+    if !(config.bootstrap.is_alone && is_in_files()) {
+        set_default(&mut config.bootstrap.dcs, connections);
+    }
 }
 
 /// Decides whether missing passwords are generated, which they are only if no other member needs to know them. With a configuration file, passwords

@@ -2,6 +2,7 @@
 //! dropped at any await. They never write to the store.
 
 mod archiving;
+mod collations;
 mod copy;
 mod create;
 mod declared;
@@ -186,7 +187,7 @@ impl JobContext {
             Job::Bootstrap => self.bootstrap().await,
             Job::Clone { from } => Box::pin(self.clone_server(&from, &reporter)).await,
             Job::StartPrimary { timeout } => {
-                self.recovering(&reporter, self.start_primary(timeout))
+                self.recovering(&reporter, self.start_primary(timeout, &reporter))
                     .await
             }
             Job::StartStandby { of } => self.recovering(&reporter, self.start_standby(&of)).await,

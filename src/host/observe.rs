@@ -118,6 +118,7 @@ impl Host {
             replication: self.instance.sample.as_ref().map(replication_of),
             missing_slots: self.slots.missing().to_vec(),
             lacking_slots: self.slots.lacking(),
+            lacks_locale: self.view.borrow().locales().map(|it| it.is_err()),
             missing_wal,
             is_astray: self.instance.is_astray,
             receive_stop: self.instance.receive_stop(),

@@ -246,6 +246,7 @@ impl Host {
             .then(|| format!("PostgreSQL has read damaged pages (checksum failures: {failures})"));
         kept.into_iter()
             .chain(damage)
+            .chain(self.view.borrow().locales().and_then(Result::err))
             .reduce(|all, it| format!("{all}; {it}"))
     }
 

@@ -2,6 +2,7 @@
 //!
 //! The API port opens before the store is reachable, and reports that state. Start-up waits out problems that may pass (`obstacle`).
 
+mod standby_data;
 mod tasks;
 mod volume;
 
@@ -83,6 +84,13 @@ async fn run(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
     });
     let joined = join_cluster(config, &settings, &api, commands, &guard, &mut signals).await?;
     let store = joined.store.clone();
+    let awaiting = standby_data::await_cluster(
+        config,
+        &settings.effective.settings,
+        &store,
+        joined.roll.as_deref(),
+    );
+    unless_stopped(&mut signals, awaiting).await??;
     choose_binaries(config, &mut settings, &mut signals).await?;
     let variables = apply_variables(config, &settings, &joined, &mut signals).await?;
     let instance = open_instance(config, &settings, lock, &mut signals).await?;
@@ -215,8 +223,11 @@ async fn take_volume(
     let lock = DirectoryLock::default();
     let (as_configured, _) = Effective::build(config, &Dynamic::default(), None);
     // Nothing is written before this, because the data directory may lie inside the user's cluster.
-    let seen = config.clone();
-    let looking = spawn_blocking(move || volume::examine(&seen));
+    let (seen, server) = (config.clone(), as_configured.settings.clone());
+    let looking = spawn_blocking(move || {
+        volume::examine(&seen, &server)?;
+        anyhow::Ok(standby_data::forget_primarys_configuration(&seen)?)
+    });
     unless_stopped(signals, looking).await???;
     let alone = retry_while_transient(|| {
         let (lock, settings) = (lock.clone(), as_configured.settings.clone());

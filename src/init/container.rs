@@ -12,6 +12,8 @@ use std::process::Command;
 use anyhow::{Context, bail};
 use rustix::process::{getegid, geteuid};
 
+use crate::support::mounts::is_mount_point;
+
 /// Takes a test of whether the unprivileged user may read a file. Returns the name and value of each secret variable whose file fails that test.
 type Secrets = fn(&dyn Fn(&Path) -> bool) -> Vec<(String, String)>;
 
@@ -24,8 +26,10 @@ pub struct Container {
     pub wal_dir: Option<PathBuf>,
     /// The user to switch to if init starts as root and no other user owns the data directory yet.
     pub user: String,
-    /// PostgreSQL's socket directory; a dangling link to a directory that does not exist yet is fine.
+    /// PostgreSQL's socket directory.
     pub socket_dir: PathBuf,
+    /// The one for a read-only root file system.
+    pub spare_socket_dir: PathBuf,
     /// Reads the secrets that root must pass on in the environment when it drops its privileges.
     pub secrets: Secrets,
 }
@@ -88,7 +92,12 @@ impl Container {
         own_volume(&self.data_dir);
         self.other_volumes().for_each(|path| own_volume(&path));
         // A failure here is not fatal: PostgreSQL reports which directory is missing.
-        let _ = make_socket_dir(&self.socket_dir);
+        for directory in [&self.socket_dir, &self.spare_socket_dir] {
+            let _ = fs::DirBuilder::new()
+                .recursive(true)
+                .mode(0o775)
+                .create(directory);
+        }
         if users(&passwd).any(|user| user.uid == geteuid().as_raw()) {
             return Ok(Vec::new());
         }
@@ -187,7 +196,7 @@ impl Container {
             format!("{group}howdah:x:{gid}:\n")
         };
         for dir in [
-            self.socket_dir.as_path(),
+            self.spare_socket_dir.as_path(),
             Path::new("/tmp"),
             Path::new("/dev/shm"),
         ] {
@@ -253,15 +262,6 @@ fn own_volume(dir: &Path) {
     }
 }
 
-fn make_socket_dir(path: &Path) -> io::Result<()> {
-    // create_dir does not follow a dangling link.
-    let target = fs::read_link(path).unwrap_or_else(|_| path.to_owned());
-    fs::DirBuilder::new()
-        .recursive(true)
-        .mode(0o775)
-        .create(target)
-}
-
 /// Gives the data directory and its volume to the user, where they belong to root.
 fn hand_over(data_dir: &Path, user: &User) -> anyhow::Result<()> {
     let parent = data_dir.parent().unwrap_or(Path::new("/"));
@@ -278,12 +278,6 @@ fn hand_over(data_dir: &Path, user: &User) -> anyhow::Result<()> {
     }
     // PostgreSQL must own its data directory even if that is world-writable, as a tmpfs is.
     chown_tree(data_dir, user, true)
-}
-
-fn is_mount_point(path: &Path) -> bool {
-    let device = |path: &Path| fs::metadata(path).map(|found| found.dev()).ok();
-    path.parent()
-        .is_some_and(|above| device(above) != device(path))
 }
 
 /// Gives a path that root owns to the user, and returns whether it did. A world-writable directory is usable as it is, so it is changed only with
@@ -303,7 +297,10 @@ fn give(path: &Path, user: &User, also_open: bool) -> anyhow::Result<bool> {
 
 /// Gives a tree to the user. It descends only into directories that root owned, and leaves those of other users unchanged.
 fn chown_tree(path: &Path, user: &User, also_open: bool) -> anyhow::Result<()> {
-    if !give(path, user, also_open)?
+    // A file that is mounted into the data directory is the host's.
+    let is_mounted_file = path.extension().is_some_and(|it| it == "conf") && is_mount_point(path);
+    if is_mounted_file
+        || !give(path, user, also_open)?
         || !fs::symlink_metadata(path).is_ok_and(|found| found.is_dir())
     {
         return Ok(());
@@ -337,15 +334,5 @@ mod tests {
                 home: "/var/lib/postgresql".into()
             }
         );
-    }
-
-    #[test]
-    fn a_dangling_socket_directory_gets_its_target() {
-        let dir = tempfile::tempdir().unwrap();
-        let (link, target) = (dir.path().join("link"), dir.path().join("target/deep"));
-        std::os::unix::fs::symlink(&target, &link).unwrap();
-        make_socket_dir(&link).unwrap();
-        assert!(target.is_dir());
-        make_socket_dir(&link).unwrap();
     }
 }

@@ -173,6 +173,8 @@ impl System {
             Some(container) => container.prepare(&options.arg0, &options.args)?,
             None => Vec::new(),
         };
+        // Not before, because a container that starts as root executes this program once more.
+        crate::support::stop_signals::deliver();
         if !is_pid1 {
             rustix::process::set_child_subreaper(Some(rustix::process::getpid()))?;
         }

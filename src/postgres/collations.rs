@@ -5,32 +5,43 @@
 //!
 //! PostgreSQL records each collation's version when it is created, and compares it only when the collation is used.
 
+mod records;
+
 use std::time::Duration;
 
 use crate::Settings;
-use crate::sql::{Session, SqlError, Target, quote_identifier, quote_literal};
+use crate::files::locales::Locales;
+use crate::sql::{Session, SqlError, Target, quote_literal};
 use crate::types::PgVersion;
+
+pub use records::{await_first_check, end_first_check, is_first_check_awaited};
 
 /// The timeout for examining the indexes of one database, which may have very many.
 const STATEMENT_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The error of a login to a database whose locale the system lacks. PostgreSQL gives it no code of its own.
+const UNKNOWN_LOCALE: &str = "XX000";
 
 /// Lists the databases that accept connections. A database whose removal was interrupted (`datconnlimit = -2`) does not.
 const DATABASES_SQL: &str = "SELECT datname::text FROM pg_catalog.pg_database WHERE datallowconn AND datconnlimit <> -2 ORDER BY 1";
 
 /// Databases whose collation version differs from the server's, without those that the parameter names.
 const OUTDATED_DATABASES_SQL: &str = "SELECT datname::text FROM pg_catalog.pg_database WHERE datallowconn AND datconnlimit <> -2 \
-     AND datcollversion <> pg_catalog.pg_database_collation_actual_version(oid) AND datname <> ALL ($1::text[]) ORDER BY 1";
+     AND coalesce(datcollversion, '') <> pg_catalog.pg_database_collation_actual_version(oid) AND datname <> ALL ($1::text[]) ORDER BY 1";
 
 /// The versions of the default collation from PostgreSQL 15 on, where each database records its own.
 const DATABASE_VERSION_SQL: &str = "SELECT 100::oid AS coll, d.datcollversion AS made, \
      pg_catalog.pg_database_collation_actual_version(d.oid) AS present \
      FROM pg_catalog.pg_database d WHERE d.datname = pg_catalog.current_database()";
 /// The versions of the default collation in PostgreSQL 13 and 14. These record one for each locale of the C library, including the database's, whose
-/// name may be spelled differently.
+/// name may be spelled differently. With musl, initdb finds no locales at all.
 const LOCALE_VERSION_SQL: &str = "SELECT 100::oid AS coll, c.collversion AS made, pg_catalog.pg_collation_actual_version(c.oid) AS present \
      FROM pg_catalog.pg_database d JOIN pg_catalog.pg_collation c ON c.collprovider = 'c' \
      AND lower(replace(c.collcollate, '-', '')) = lower(replace(d.datcollate, '-', '')) \
-     WHERE d.datname = pg_catalog.current_database()";
+     WHERE d.datname = pg_catalog.current_database() \
+     UNION ALL SELECT 100::oid, NULL, 'unknown' FROM pg_catalog.pg_database d WHERE d.datname = pg_catalog.current_database() \
+     AND d.datcollate !~ '^(C|POSIX)([.]|$)' \
+     AND NOT EXISTS (SELECT FROM pg_catalog.pg_collation WHERE collprovider = 'c' AND collcollate NOT IN ('C', 'POSIX'))";
 /// Stands in for the default collation before PostgreSQL 13, which records versions only for ICU collations.
 const NO_VERSION_SQL: &str = "SELECT 100::oid AS coll, NULL::text AS made, NULL::text AS present";
 
@@ -54,6 +65,7 @@ pub struct Index {
     pub excludes: bool,
     /// The index is unique, so it may hold duplicate keys that the old collation version took for different ones.
     pub unique: bool,
+    pub bytes: u64,
 }
 
 /// A collation that is in use in a database, with the version that the server has of it.
@@ -76,7 +88,8 @@ pub enum RebuildError {
     Refused(Vec<String>),
 }
 
-/// Common table expressions, of which `changed` lists the collations that are in use in the database and whose version has changed.
+/// Common table expressions, of which `changed` lists the collations that are in use in the database and whose version has changed. musl has no versions,
+/// so one that is missing beside a present one has changed.
 fn changed(version: PgVersion) -> String {
     let default = match version {
         it if it.at_least(15) => DATABASE_VERSION_SQL,
@@ -87,8 +100,10 @@ fn changed(version: PgVersion) -> String {
         "used AS (SELECT i.indexrelid AS rel, unnest(i.indcollation::oid[]) AS coll FROM pg_catalog.pg_index i WHERE i.indisvalid \
          UNION SELECT p.partrelid, unnest(p.partcollation::oid[]) FROM pg_catalog.pg_partitioned_table p WHERE p.partstrat = 'r'), \
          versions AS ({default} UNION ALL SELECT c.oid, c.collversion, pg_catalog.pg_collation_actual_version(c.oid) \
-         FROM pg_catalog.pg_collation c WHERE c.collversion IS NOT NULL AND c.oid IN (SELECT coll FROM used)), \
-         changed AS (SELECT coll, min(made) AS made, min(present) AS present FROM versions WHERE made <> present GROUP BY coll)"
+         FROM pg_catalog.pg_collation c WHERE (c.collversion IS NOT NULL OR {has_versions}) AND c.oid <> 100 AND c.oid IN (SELECT coll FROM used)), \
+         changed AS (SELECT coll, coalesce(min(made), 'none') AS made, min(present) AS present FROM versions \
+         WHERE coalesce(made, '') <> present GROUP BY coll)",
+        has_versions = version.at_least(15)
     )
 }
 
@@ -138,9 +153,38 @@ pub async fn refresh_unused(settings: &Settings, found: &[StaleObjects]) -> Resu
     Ok(())
 }
 
+/// `ALTER DATABASE … REFRESH COLLATION VERSION` refuses a database that has no version yet.
 fn refresh(database: &str) -> String {
-    let name = quote_identifier(database);
-    format!("ALTER DATABASE {name} REFRESH COLLATION VERSION")
+    let name = quote_literal(database);
+    format!(
+        "UPDATE pg_catalog.pg_database SET datcollversion = pg_catalog.pg_database_collation_actual_version(oid) WHERE datname = {name}"
+    )
+}
+
+/// A database that this server cannot open because the system lacks its locale, with that locale.
+///
+/// # Errors
+/// The server could not be queried.
+pub async fn lacking_locale(settings: &Settings) -> Result<Option<(String, String)>, SqlError> {
+    const UNUSUAL: &str = "SELECT datname::text, locale FROM pg_catalog.pg_database, unnest(ARRAY[datcollate::text, datctype::text]) AS locale \
+         WHERE datallowconn AND datconnlimit <> -2 AND locale NOT IN ('C', 'POSIX') AND locale NOT IN \
+         (SELECT unnest(ARRAY[datcollate::text, datctype::text]) FROM pg_catalog.pg_database WHERE datname = pg_catalog.current_database()) \
+         ORDER BY 2, 1";
+    let target = Target::local(settings);
+    let mut rows = target.connect().await?.query(UNUSUAL, &[]).await?;
+    rows.dedup_by_key(|row| row.get::<_, String>(1));
+    for row in rows {
+        let (database, locale): (String, String) = (row.get(0), row.get(1));
+        let opened = target.clone().database(&database).connect().await;
+        if opened.is_err_and(|it| it.code() == Some(UNKNOWN_LOCALE))
+            && Locales::of_this_system()
+                .await
+                .is_some_and(|it| !it.have(&locale))
+        {
+            return Ok(Some((database, locale)));
+        }
+    }
+    Ok(None)
 }
 
 /// The collations that are in use on this server, with their current versions.
@@ -207,7 +251,8 @@ async fn of_database(
 ) -> Result<Option<StaleObjects>, SqlError> {
     let query = format!(
         "WITH {} SELECT DISTINCT pg_catalog.format('%I.%I', n.nspname, r.relname), r.relkind = 'p', coalesce(i.indisexclusion, false), \
-         coalesce(i.indisunique, false), max(c.made) OVER (), max(c.present) OVER () FROM changed c JOIN used u ON u.coll = c.coll \
+         coalesce(i.indisunique, false), max(c.made) OVER (), max(c.present) OVER (), \
+         r.relpages::int8 * current_setting('block_size')::int8 FROM changed c JOIN used u ON u.coll = c.coll \
          JOIN pg_catalog.pg_class r ON r.oid = u.rel JOIN pg_catalog.pg_namespace n ON n.oid = r.relnamespace \
          LEFT JOIN pg_catalog.pg_index i ON i.indexrelid = r.oid \
          WHERE r.relkind IN ('i', 'p') AND r.relpersistence <> 't' AND n.nspname NOT IN ('pg_catalog', 'pg_toast', 'information_schema') ORDER BY 1",
@@ -231,6 +276,7 @@ async fn of_database(
                 name,
                 excludes,
                 unique: row.get(3),
+                bytes: row.get::<_, i64>(6).unsigned_abs(),
             }),
         }
     }
@@ -288,55 +334,115 @@ impl StaleObjects {
 }
 
 /// The statement that rebuilds an index on a primary. From PostgreSQL 12 on it runs concurrently where possible, so clients can go on.
-fn statement(index: &Index, version: PgVersion) -> String {
-    let beside = match version.at_least(12) && !index.excludes {
+fn statement(index: &Index, version: PgVersion, occasion: Occasion) -> String {
+    let beside = match version.at_least(12) && !index.excludes && occasion != Occasion::FirstStart {
         true => "CONCURRENTLY ",
         false => "",
     };
     format!("REINDEX INDEX {beside}{}", index.name)
 }
 
-/// Rebuilds the indexes, and then records the current collation versions.
-///
-/// # Errors
-/// The server could not be queried, or an index could not be rebuilt. Such an index stays as it is and still counts as stale.
-pub async fn rebuild(settings: &Settings, found: &[StaleObjects]) -> Result<(), RebuildError> {
-    let target = Target::local(settings).statement_limit(None);
-    let mut refused = Vec::new();
-    for stale in found {
-        let session = target.clone().database(&stale.database).connect().await?;
-        match rebuild_in(&session, stale).await? {
-            more if more.is_empty() => record_versions(&session, &stale.database).await?,
-            more => refused.extend(more),
-        }
-    }
-    match refused.is_empty() {
-        true => Ok(()),
-        false => Err(RebuildError::Refused(refused)),
-    }
+/// Why indexes are rebuilt.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Occasion {
+    /// An operator has asked, and so knows of the partitions that no rebuild mends.
+    Request,
+    /// The leader has found them, and serves clients.
+    Unasked,
+    /// No client has been admitted yet.
+    FirstStart,
 }
 
-/// Rebuilds the indexes of one database and returns the reasons for any failures. Unique indexes can fail on duplicates, so they come first and the
+/// Whether these are the objects that were left when this member last rebuilt by itself. Only an operator can mend them. It blocks.
+#[must_use]
+pub fn were_left(settings: &Settings, found: &[StaleObjects]) -> bool {
+    found
+        .iter()
+        .all(|it| records::was_left(&settings.data_dir, it))
+}
+
+/// Rebuilds the indexes, and then records the current collation versions. `show` gets a line before each index.
+///
+/// # Errors
+/// The server could not be queried, or an index could not be rebuilt. Its database keeps its version, and still counts as stale.
+pub async fn rebuild(
+    settings: &Settings,
+    found: &[StaleObjects],
+    occasion: Occasion,
+    show: &impl Fn(String),
+) -> Result<(), RebuildError> {
+    let target = Target::local(settings).statement_limit(None);
+    let (total, done) = (
+        found.iter().map(|it| it.indexes.len()).sum::<usize>(),
+        std::sync::atomic::AtomicUsize::new(1),
+    );
+    let (mut refused, mut left) = (Vec::new(), Vec::new());
+    for stale in found {
+        let session = target.clone().database(&stale.database).connect().await?;
+        let begin = |index: &Index| {
+            let number = done.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
+            tracing::info!(
+                "rebuilding {} in {} ({number} of {total})",
+                index.name,
+                stale.database
+            );
+            show(format!("rebuilding index {number} of {total}"));
+        };
+        let mut problems = rebuild_in(&session, stale, occasion, &begin).await?;
+        if occasion != Occasion::Request && !stale.partitioned.is_empty() {
+            problems.extend(
+                stale
+                    .remedies()
+                    .pop()
+                    .map(|it| format!("{it}, and run patronictl reindex")),
+            );
+        }
+        match problems.is_empty() {
+            true => record_versions(&session, &stale.database).await?,
+            false => left.push(stale.clone()),
+        }
+        refused.append(&mut problems);
+    }
+    if refused.is_empty() {
+        return Ok(());
+    }
+    if occasion != Occasion::Request {
+        let data_dir = settings.data_dir.clone();
+        if let Ok(Err(error)) =
+            tokio::task::spawn_blocking(move || records::note_left(&data_dir, &left)).await
+        {
+            tracing::warn!("cannot record which indexes are left: {error}");
+        }
+    }
+    Err(RebuildError::Refused(refused))
+}
+
+/// Rebuilds the indexes of one database and returns the reasons for any failures. Unique indexes can fail on duplicates, so they come first and an
 /// operator does not wait hours to find out.
-async fn rebuild_in(session: &Session, stale: &StaleObjects) -> Result<Vec<String>, SqlError> {
+async fn rebuild_in(
+    session: &Session,
+    stale: &StaleObjects,
+    occasion: Occasion,
+    begin: &impl Fn(&Index),
+) -> Result<Vec<String>, SqlError> {
     let version = session.version().await?;
     let mut refused = Vec::new();
     let (unique, others): (Vec<_>, Vec<_>) = stale.indexes.iter().partition(|it| it.unique);
     for index in unique.into_iter().chain(others) {
-        if !refused.is_empty() && !index.unique {
+        if !refused.is_empty() && !index.unique && occasion == Occasion::Request {
             break;
         }
         // Clean up after an earlier agent that was killed during a rebuild.
         remove_unfinished(session, index).await;
-        tracing::info!("rebuilding {} in {}", index.name, stale.database);
-        let Err(error) = session.execute(&statement(index, version)).await else {
+        begin(index);
+        let Err(error) = session.execute(&statement(index, version, occasion)).await else {
             continue;
         };
         remove_unfinished(session, index).await;
         // Only PostgreSQL's own log shows which rows are duplicates.
         let advice = match error.code() {
             Some("23505") => {
-                ". It has a duplicate key, which PostgreSQL's log names: remove one of the rows and try again"
+                ". It has a duplicate key, which PostgreSQL's log names: remove one of the rows and run patronictl reindex"
             }
             // The index has been dropped in the meantime.
             Some("42P01" | "42704") => continue,
@@ -376,17 +482,24 @@ async fn remove_unfinished(session: &Session, index: &Index) {
 
 async fn record_versions(session: &Session, database: &str) -> Result<(), SqlError> {
     // All indexes that use one of these collations have been rebuilt.
-    let changed = "SELECT pg_catalog.format('%I.%I', n.nspname, c.collname) FROM pg_catalog.pg_collation c \
-         JOIN pg_catalog.pg_namespace n ON n.oid = c.collnamespace \
-         WHERE c.collversion <> pg_catalog.pg_collation_actual_version(c.oid)";
-    for row in session.query(changed, &[]).await? {
-        let collation: String = row.get(0);
-        session
-            .execute(&format!("ALTER COLLATION {collation} REFRESH VERSION"))
-            .await?;
-    }
-    if session.version().await?.at_least(15) {
+    let version = session.version().await?;
+    let outdated = match version.at_least(15) {
+        // Asking for the version of a locale that this system lacks is an error, so only those in use are asked.
+        true => {
+            "oid <> 100 AND (oid IN (SELECT unnest(indcollation::oid[]) FROM pg_catalog.pg_index) \
+                 OR oid IN (SELECT unnest(partcollation::oid[]) FROM pg_catalog.pg_partitioned_table) OR collversion IS NOT NULL AND collprovider = 'i')"
+        }
+        false => "collversion IS NOT NULL",
+    };
+    let actual = "pg_catalog.pg_collation_actual_version(oid)";
+    session.execute(&format!("UPDATE pg_catalog.pg_collation SET collversion = {actual} WHERE CASE WHEN {outdated} THEN coalesce(collversion, '') <> {actual} END")).await?;
+    if version.at_least(15) {
         session.execute(&refresh(database)).await?;
+    } else if version.at_least(13) {
+        // Data from musl has no row that could hold the version of its locale.
+        session
+            .execute("SELECT pg_catalog.pg_import_system_collations('pg_catalog')")
+            .await?;
     }
     Ok(())
 }
@@ -401,8 +514,10 @@ mod tests {
             name: "public.\"A b\"".to_owned(),
             excludes,
             unique: true,
+            bytes: 0,
         };
-        let of = |excludes, version| statement(&index(excludes), PgVersion(version));
+        let of =
+            |excludes, version| statement(&index(excludes), PgVersion(version), Occasion::Request);
         assert_eq!(
             of(false, 150_000),
             "REINDEX INDEX CONCURRENTLY public.\"A b\""

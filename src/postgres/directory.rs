@@ -265,6 +265,12 @@ pub fn major_version(data_dir: &Path) -> Option<PgVersion> {
     PgVersion::from_major(text.lines().next()?).ok()
 }
 
+/// Whether Howdah has run on this directory. The lock beside it is lost if only the directory is a volume, and the record if its data is copied anew.
+#[must_use]
+pub fn has_been_served(data_dir: &Path) -> bool {
+    membership::read(data_dir).is_some() || with_suffix(data_dir, lock::SUFFIX).exists()
+}
+
 /// Whether the directory has a signal file or `recovery.conf`, so that its server is a standby or recovers without taking writes.
 #[must_use]
 pub fn is_standby(data_dir: &Path) -> bool {

@@ -7,7 +7,12 @@ pub type Table = [(&'static [&'static str], &'static str)];
 pub const MD5_PASSWORD: &str = "A rule with scram-sha-256 refuses such a role, and so does the production mode's pooler. Set the password again, with \
     psql's `\\password` or `ALTER ROLE … PASSWORD`, while password_encryption is scram-sha-256";
 
+/// What to do about a private key that this user may not read, or that PostgreSQL finds too open.
+pub const KEY_FILE: &str = "Give the key to the member's user, which is 999 in the image, with mode 600 (chown 999 FILE). A key that is owned by root \
+    needs that user's group and mode 640";
+
 const REMEDIES: &Table = &[
+    (&["private key file"], KEY_FILE),
     (
         &[
             "could not locate a valid checkpoint record",

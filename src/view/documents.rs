@@ -56,6 +56,8 @@ pub struct Status {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lacking_slots: Option<Value>,
     #[serde(skip_serializing_if = "Option::is_none")]
+    pub lacks_locale: Option<Value>,
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub last_failure: Option<Value>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cut: Option<Value>,

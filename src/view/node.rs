@@ -388,6 +388,12 @@ impl NodeView {
         (now.since(snapshot.read_at) < self.settings.ttl).then_some(&snapshot.cluster)
     }
 
+    /// See [`crate::upgrade::Report::locales`].
+    #[must_use]
+    pub fn locales(&self) -> Option<Result<(), String>> {
+        self.upgrades.as_ref()?.report.borrow().locales.clone()
+    }
+
     /// Failsafe mode is active here.
     #[must_use]
     pub fn failsafe_active(&self, now: Moment) -> bool {

@@ -63,6 +63,12 @@ pub struct Facts {
     /// This member leads, and no standby confirms its commits.
     #[serde(default)]
     pub are_commits_blocked: bool,
+    /// A sentence for each database whose indexes were built with another collation version.
+    #[serde(default)]
+    pub stale_collations: Vec<String>,
+    /// A sentence about a database that this member cannot open.
+    #[serde(default)]
+    pub lacking_locale: Option<String>,
     /// A sentence about a volume that is full.
     pub full_disk: Option<String>,
     /// The login is tried only on request.
@@ -112,6 +118,8 @@ impl Facts {
             advice: Vec::new(),
             failed_login: None,
             are_commits_blocked: false,
+            stale_collations: Vec::new(),
+            lacking_locale: None,
             full_disk: None,
             is_applying: false,
             server,

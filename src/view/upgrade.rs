@@ -22,6 +22,8 @@ pub struct Report {
     pub awaits_archive: bool,
     /// One sentence for each database that sorts text by other collation rules than this member's, with what to do about it.
     pub collations: Vec<String>,
+    /// Whether this system has the locale of every database, or what it lacks. It is `None` until the server has been asked.
+    pub locales: Option<Result<(), String>>,
     /// The result of the last index rebuild for changed collations. It is `None` if there has been none, and `Some(None)` while one is running.
     pub rebuilt: Option<Option<Result<(), String>>>,
 }
@@ -42,6 +44,8 @@ pub enum UpgradeRequest {
     /// Rebuild the indexes that sort text by other collation rules than the server's. The answer has a sentence for each part of the work, or the
     /// reason why it cannot be done.
     Rebuild(oneshot::Sender<Result<Vec<String>, String>>),
+    /// The same, because the leader has found such indexes. The sender is dropped at the end.
+    RebuildUnasked(oneshot::Sender<()>),
     /// Check again which major versions are installed.
     Look(oneshot::Sender<()>),
     /// Check whether an upgrade is possible, and start it unless `check` is set.

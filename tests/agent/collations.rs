@@ -2,6 +2,7 @@
 //! The tests simulate this by editing the collation versions that PostgreSQL has recorded.
 
 use crate::cluster::{Cluster, Node, TIMEOUT, wait_until};
+use crate::etcd::Etcd;
 use crate::restore::ctl;
 
 /// Creates an index with an explicit ICU collation, and a database whose default collation is from ICU.
@@ -20,8 +21,9 @@ const FILES: &str = "SELECT string_agg(pg_relation_filenode(oid)::text, ' ' ORDE
     FROM pg_class WHERE relname IN ('by_name', 'Goods_pkey', 'shelves_name_excl')";
 
 #[test]
-fn indexes_that_sort_otherwise_are_named_at_the_start_and_rebuilt_when_asked() {
-    let mut cluster = Cluster::start(2);
+fn indexes_that_sort_otherwise_are_named_at_the_start_and_rebuilt_once_the_cluster_is_whole() {
+    let etcd = Etcd::start();
+    let (mut cluster, _wires) = Cluster::start_over(&etcd, 2, &[]);
     let leader = cluster.await_primary();
     let node = &cluster.nodes[leader];
     populate(node);
@@ -34,12 +36,16 @@ fn indexes_that_sort_otherwise_are_named_at_the_start_and_rebuilt_when_asked() {
     let files = |node: &Node| [node.query(FILES), node.sql_in("shop", FILES).unwrap()];
     let before = files(node);
 
-    for node in &mut cluster.nodes {
-        assert!(node.stop().success());
+    for at in [cluster.others(leader)[0], leader] {
+        assert!(cluster.nodes[at].stop().success());
     }
-    for node in &mut cluster.nodes {
-        node.start();
-    }
+    cluster.nodes[leader].start();
+    let node = &cluster.nodes[cluster.await_primary()];
+    node.await_log("the indexes public.by_name in postgres");
+    assert!(ctl(node, &["check"]).unwrap_err().contains("collation ("));
+    assert!(!node.log().contains("rebuilding"), "a member is away");
+    let away = cluster.others(leader)[0];
+    cluster.nodes[away].start();
     cluster.await_healthy();
     let leader = cluster.await_primary();
     let node = &cluster.nodes[leader];
@@ -48,6 +54,14 @@ fn indexes_that_sort_otherwise_are_named_at_the_start_and_rebuilt_when_asked() {
     for node in [node, standby] {
         node.await_log("the indexes public.by_name in postgres");
         node.await_log(stale);
+    }
+    node.await_log("not all indexes are rebuilt: Rows may be in the wrong partition");
+    let rebuilt = files(node);
+    assert!(
+        before[0] != rebuilt[0] && before[1] != rebuilt[1],
+        "{rebuilt:?}"
+    );
+    for node in [node, standby] {
         let said = ctl(node, &["explain"]).unwrap();
         assert!(
             said.contains(&format!("Collations: {}: ", node.name)),
@@ -64,7 +78,10 @@ fn indexes_that_sort_otherwise_are_named_at_the_start_and_rebuilt_when_asked() {
         "{said}"
     );
     let after = files(node);
-    assert!(before[0] != after[0] && before[1] != after[1], "{after:?}");
+    assert!(
+        rebuilt[0] == after[0] && rebuilt[1] != after[1],
+        "{after:?}"
+    );
     let left = "SELECT count(*) FROM pg_database WHERE datcollversion = '1.0'";
     assert_eq!(node.query(left), "0");
     assert_eq!(

@@ -13,6 +13,7 @@ mod applications;
 mod backups;
 mod bad_input;
 mod bootstrap_single;
+mod brought_along;
 mod busy;
 mod compose;
 mod container;

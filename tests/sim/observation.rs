@@ -84,6 +84,7 @@ pub(crate) fn server(pg: &Pg) -> Local {
         standby_names: None,
         missing_slots: Vec::new(),
         lacking_slots: None,
+        lacks_locale: None,
         missing_wal: None,
         is_astray: false,
         is_left_behind: pg.is_left_behind,

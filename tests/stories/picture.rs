@@ -194,6 +194,7 @@ impl Picture {
                 standby_names: None,
                 missing_slots: Vec::new(),
                 lacking_slots: None,
+                lacks_locale: None,
                 missing_wal: None,
                 is_astray: false,
                 is_left_behind: false,
@@ -646,6 +647,7 @@ impl Picture {
                             Some((_, megabytes)) => number(megabytes)? << 20,
                             None => 0,
                         },
+                        lacks_locale: None,
                         lacking_slots: match kind {
                             "slots" | "away-slots" => Some(0),
                             "slotless" | "away-slotless" => Some(1),

@@ -31,6 +31,7 @@ impl RuntimeDir {
 
     fn create(name: &str) -> anyhow::Result<RuntimeDir> {
         let places = [
+            PathBuf::from(crate::config::env::SPARE_SOCKET_DIR),
             PathBuf::from("/var/run/postgresql"),
             std::env::temp_dir(),
             PathBuf::from("/dev/shm"),

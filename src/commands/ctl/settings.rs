@@ -77,10 +77,13 @@ fn config_path(
     let base = match (variables.get("XDG_CONFIG_HOME"), variables.get("HOME")) {
         (Some(base), _) if !base.is_empty() => PathBuf::from(base),
         (_, Some(home)) => PathBuf::from(home).join(".config"),
-        _ => return Ok(None),
+        _ => return Ok(globals.member_file.clone()),
     };
     let default = base.join("patroni/patronictl.yaml");
-    Ok(default.exists().then_some(default))
+    Ok(default
+        .exists()
+        .then_some(default)
+        .or_else(|| globals.member_file.clone()))
 }
 
 /// `[scheme://][host][:port][/namespace]` (spec/ctl.md §1.2).
@@ -144,6 +147,7 @@ mod tests {
 
     fn globals() -> Globals {
         Globals {
+            member_file: None,
             config_file: None,
             dcs_url: None,
             insecure: false,

@@ -32,6 +32,7 @@ use crate::mutex::lock;
 use crate::production::{OwnCertificate, TlsFile};
 use crate::support::causes;
 use crate::support::private_directory;
+use crate::support::remedies;
 use crate::{Config, Production};
 
 /// The common names of the client certificates.
@@ -155,7 +156,14 @@ impl OwnFiles {
     /// Fails unless the key belongs to the certificate, so that a renewal that is only half written is not used.
     fn read(own: &OwnCertificate) -> anyhow::Result<OwnFiles> {
         let read = |path: &Path| {
-            fs::read_to_string(path).with_context(|| format!("read {}", path.display()))
+            fs::read_to_string(path).map_err(|error| {
+                let is_denied = error.kind() == std::io::ErrorKind::PermissionDenied;
+                let said = format!("read {}: {error}", path.display());
+                anyhow::anyhow!(remedies::joined(
+                    &said,
+                    is_denied.then_some(remedies::KEY_FILE)
+                ))
+            })
         };
         let mut identity = read(&own.certfile)?;
         if own.keyfile != own.certfile {

@@ -467,6 +467,8 @@ pub struct Local {
     pub missing_slots: Vec<String>,
     /// How many permanent logical slots would be lost if this member led, or `None` if the cluster has none. This is known without a leader too.
     pub lacking_slots: Option<usize>,
+    /// Whether this system lacks the locale of a database, if that is known.
+    pub lacks_locale: Option<bool>,
     /// The WAL segment that this standby needs next and its upstream has removed.
     pub missing_wal: Option<String>,
     /// The running standby waits for a timeline that the cluster has abandoned, and only a restart ends that.
@@ -816,6 +818,8 @@ pub struct PeerAnswer {
     pub unreplayed: u64,
     /// The peer's [`Local::lacking_slots`], if it reports them.
     pub lacking_slots: Option<usize>,
+    /// The peer's [`Local::lacks_locale`].
+    pub lacks_locale: Option<bool>,
     /// The peer's timeline, if it knows it.
     pub timeline: Option<Timeline>,
     /// The system identifier of the peer's data, if it reports one.

@@ -34,6 +34,8 @@ pub(crate) struct Effective {
     pub(crate) settings: Settings,
     /// GUCs as configured, not yet checked against a version. Controlled ones come from the dynamic configuration only.
     pub(crate) parameters: Parameters,
+    /// Those of `parameters` that nobody has configured. They yield to the user's own files.
+    pub(crate) derived: Vec<&'static str>,
     /// What `postgresql.extensions` adds to `parameters`.
     pub(crate) extensions: Extensions,
     /// Lines of pg_hba.conf; `None` = the file is left alone.
@@ -472,10 +474,16 @@ fn typed(config: &Config, section: Map<String, Value>, warnings: &mut Vec<String
         warnings,
     };
     let mut parameters = read.parameters("parameters");
+    let mut derived = Vec::new();
     for (name, value) in &config.derived_parameters {
-        if parameters.get(name).is_none() {
-            parameters.set(*name, value);
+        match parameters.get(name) {
+            None => derived.push(*name),
+            // This value is derived only where the usual directory cannot be written.
+            Some("/var/run/postgresql" | "/run/postgresql")
+                if *name == "unix_socket_directories" => {}
+            Some(_) => continue,
         }
+        parameters.set(*name, value);
     }
     let mut recovery_conf = read.parameters("recovery_conf");
     archive(config, &mut parameters, &mut recovery_conf);
@@ -547,6 +555,7 @@ fn typed(config: &Config, section: Map<String, Value>, warnings: &mut Vec<String
     Effective {
         settings,
         parameters,
+        derived,
         pg_hba,
         pg_ident,
         pg_hosts: read.lines("pg_hosts"),

@@ -37,6 +37,8 @@ const AUTH_FILE_SETTINGS: [&str; 2] = ["hba_file", "ident_file"];
 #[derive(Debug, Default)]
 pub(in crate::host) struct ServerFiles {
     statements: Vec<Statement>,
+    /// The names of all settings that the user has written.
+    own: BTreeSet<String>,
     of_extensions: extensions::InFiles,
     logged: BTreeSet<String>,
     arguments: Arguments,
@@ -54,6 +56,7 @@ impl ServerFiles {
             has_keepalives: keepalives::are_in_files(settings, custom_conf),
             end_command: end_command(settings, custom_conf),
             statements: statements(settings, custom_conf),
+            own: own_names(settings, custom_conf),
             arguments: Arguments::read(settings),
             of_extensions: extensions::read_files(settings, custom_conf),
             ..ServerFiles::default()
@@ -72,6 +75,13 @@ impl ServerFiles {
             .clone_from(&self.of_extensions);
         effective.end_command_in_files.clone_from(&self.end_command);
         let parameters = &mut effective.parameters;
+        for name in effective
+            .derived
+            .iter()
+            .filter(|it| self.own.contains(**it))
+        {
+            parameters.remove(name);
+        }
         self.arguments
             .retain(|name| bootstrap.server_options.contains_key(name));
         let mut conflicts = BTreeSet::new();
@@ -124,6 +134,13 @@ pub(in crate::host) fn end_command(settings: &Settings, custom_conf: Option<&str
         .unwrap_or_default()
 }
 
+fn own_names(settings: &Settings, custom_conf: Option<&str>) -> BTreeSet<String> {
+    let (directory, base) = (&settings.config_dir, &settings.config_base_name);
+    let all = server_files::of_member(&settings.data_dir, directory, base, custom_conf);
+    let own = all.into_iter().filter(|it| !it.is_of_initdb(base));
+    own.map(|it| it.name).collect()
+}
+
 /// Returns the last statement of each setting that the cluster controls, or that the generated file always sets.
 fn statements(settings: &Settings, custom_conf: Option<&str>) -> Vec<Statement> {
     let (directory, base) = (&settings.config_dir, &settings.config_base_name);
@@ -138,15 +155,6 @@ fn statements(settings: &Settings, custom_conf: Option<&str>) -> Vec<Statement> 
         }
     }
     last
-}
-
-/// Whether this is a default that every initdb writes, and so not a user's choice.
-fn is_of_initdb(statement: &Statement, base: &str) -> bool {
-    let file = statement.file.file_name().unwrap_or_default();
-    let mut names = [format!("{base}.base.conf"), format!("{base}.conf")].into_iter();
-    let is_base = names.any(|name| *file == *name);
-    let pair = (statement.name.as_str(), statement.value.as_str());
-    is_base && matches!(pair, ("max_connections", "100") | ("listen_addresses", "*"))
 }
 
 fn is_same(written: &str, used: &str) -> bool {
@@ -205,6 +213,7 @@ impl Host {
             (
                 taken,
                 statements(&settings, custom.as_deref()),
+                own_names(&settings, custom.as_deref()),
                 of_extensions,
                 keepalives::are_in_files(&settings, custom.as_deref()),
                 end_command(&settings, custom.as_deref()),
@@ -212,11 +221,12 @@ impl Host {
         };
         let limit = agent.budget(FILE_IO_TIMEOUT);
         match self.instance.blocking_worker.run(limit, reading).await {
-            Ok((taken, found, of_extensions, has_keepalives, end_command)) => {
+            Ok((taken, found, own, of_extensions, has_keepalives, end_command)) => {
                 if let Err(error) = taken {
                     tracing::warn!("{error}");
                 }
                 if found != self.server_files.statements
+                    || own != self.server_files.own
                     || of_extensions != self.server_files.of_extensions
                     || has_keepalives != self.server_files.has_keepalives
                     || end_command != self.server_files.end_command
@@ -225,6 +235,7 @@ impl Host {
                     self.server_files.of_extensions = of_extensions;
                     self.server_files.has_keepalives = has_keepalives;
                     self.server_files.statements = found;
+                    self.server_files.own = own;
                     self.apply_configuration(agent);
                 }
             }
@@ -260,7 +271,7 @@ impl Host {
                 .display()
                 .to_string();
             let instead = used.get(name).unwrap_or(&own);
-            if is_same(value, instead) || is_of_initdb(statement, base) {
+            if is_same(value, instead) || statement.is_of_initdb(base) {
                 continue;
             }
             let remedy = match MANAGED_SETTINGS.iter().find(|(known, _)| known == name) {

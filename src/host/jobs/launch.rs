@@ -323,9 +323,14 @@ impl JobContext {
         Ok(())
     }
 
-    pub(super) async fn start_primary(&self, limit: Duration) -> anyhow::Result<Ended> {
+    pub(super) async fn start_primary(
+        &self,
+        limit: Duration,
+        reporter: &Reporter,
+    ) -> anyhow::Result<Ended> {
         self.check_has_what_it_sent().await?;
         self.check_archive_ends_here().await?;
+        self.rebuild_before_first_client(limit, reporter).await?;
         let raised = self.start(&StartAs::Primary, limit).await?;
         Ok(Ended {
             raised: Some(raised),

@@ -1,13 +1,47 @@
 //! Tells the user about a volume that does not hold what the configuration expects.
 
-use crate::config::{Config, env};
-use crate::postgres::directory::{self, Contents, misplaced};
-use crate::postgres::scripts;
+use std::path::Path;
 
-/// Blocking. Fails if a new cluster would hide the user's data.
-pub(super) fn examine(config: &Config) -> anyhow::Result<()> {
+use anyhow::bail;
+
+use crate::config::{self, Config, Environment as _, env, server_files};
+use crate::postgres::directory::{self, Contents, misplaced};
+use crate::postgres::files::write;
+use crate::postgres::{Settings, collations, scripts};
+
+/// Blocking. Fails if a new cluster would hide the user's data, or be one of several that were meant to be one.
+pub(super) fn examine(config: &Config, settings: &Settings) -> anyhow::Result<()> {
     let (data_dir, bootstrap) = (&config.postgresql.data_dir, &config.bootstrap);
     misplaced::check(data_dir, env::VOLUME.as_ref())?;
+    let variables = config::ProcessEnvironment.variables();
+    let is_image = variables.contains_key(config::IN_CONTAINER);
+    if is_image
+        && data_dir.starts_with(env::VOLUME)
+        && config.local_postgresql("data_dir").is_none()
+    {
+        misplaced::check_other_images(data_dir)?;
+    }
+    let has_data = matches!(directory::contents(data_dir), Ok(Contents::Cluster(_)));
+    if !directory::has_been_served(data_dir) {
+        if let Some(sign) = &bootstrap.missing_peers {
+            bail!(
+                "{sign}, and nothing else names a store or other members, so this member would become a primary on its own. Set that variable, or remove it for a single server"
+            );
+        }
+        // Data that cannot be written is reported with its remedy later.
+        if has_data
+            && !config.may_have_other_members()
+            && let Err(error) = collations::await_first_check(data_dir)
+        {
+            tracing::debug!("the indexes will not be checked before the start: {error}");
+        }
+    }
+    if has_data {
+        write::refuse_mounted_configuration(settings)?;
+    }
+    if is_image {
+        warn_of_unread_settings(config, settings, variables.get("TZ"));
+    }
     let has_scripts = || {
         let found = bootstrap.scripts.as_deref().map(scripts::find);
         found.is_some_and(|it| it.is_ok_and(|it| !it.is_empty()))
@@ -25,4 +59,30 @@ pub(super) fn examine(config: &Config) -> anyhow::Result<()> {
         Ok(_) | Err(_) => {}
     }
     Ok(())
+}
+
+/// Names what users give a container in the belief that the server reads it.
+fn warn_of_unread_settings(config: &Config, settings: &Settings, zone: Option<&String>) {
+    const USUAL_FILE: &str = "/etc/postgresql/postgresql.conf";
+    let is_named = config.local_postgresql("custom_conf").is_some()
+        || settings.config_file() == Path::new(USUAL_FILE);
+    if !is_named && Path::new(USUAL_FILE).is_file() {
+        tracing::warn!("nothing reads {USUAL_FILE}; to use it, pass -c config_file={USUAL_FILE}");
+    }
+    let Some(zone) = zone.filter(|it| !it.is_empty() && !it.contains("UTC")) else {
+        return;
+    };
+    let files = [
+        settings.config_file(),
+        settings.data_dir.join("postgresql.auto.conf"),
+    ];
+    let last = files
+        .iter()
+        .flat_map(|it| server_files::read(it))
+        .rfind(|it| it.name == "timezone");
+    if last.is_some_and(|it| it.value == "Etc/UTC") {
+        tracing::info!(
+            "TZ sets the server's time zone only in a new database, and this one has UTC; to change it, run ALTER SYSTEM SET timezone = '{zone}' and reload"
+        );
+    }
 }

@@ -5,6 +5,7 @@ mod backup;
 mod checks;
 mod collations;
 mod finish;
+mod locales;
 mod rebuild;
 
 use std::sync::Arc;
@@ -16,6 +17,7 @@ use tokio::task::spawn_blocking;
 
 use crate::clock;
 use crate::ha::decision::Data;
+use crate::postgres::collations::Occasion;
 use crate::postgres::files::params::Parameters;
 use crate::postgres::majors;
 use crate::postgres::sql::{Session, SqlError, Target};
@@ -43,8 +45,13 @@ pub(in crate::host) fn start(
     configured: watch::Receiver<Parameters>,
 ) -> Upgrades {
     let (report, reports) = watch::channel(Arc::default());
-    tokio::task::spawn_local(collations::watch(context.clone(), report.clone()));
     let (sender, requests) = mpsc::channel(16);
+    tokio::task::spawn_local(collations::watch(
+        context.clone(),
+        report.clone(),
+        sender.clone(),
+    ));
+    tokio::task::spawn_local(locales::watch(context.clone(), report.clone()));
     let worker = UpgradeWorker {
         context,
         configured,
@@ -81,6 +88,7 @@ impl UpgradeWorker {
                     let _gone = reply.send(()).is_err();
                 }
                 UpgradeRequest::Rebuild(reply) => self.rebuild(reply).await,
+                UpgradeRequest::RebuildUnasked(_done) => self.run_rebuild(Occasion::Unasked).await,
                 UpgradeRequest::Upgrade {
                     to,
                     check,
@@ -207,6 +215,7 @@ impl UpgradeWorker {
                     UpgradeRequest::Rebuild(reply) => {
                         let _gone = reply.send(Err(busy.to_owned())).is_err();
                     }
+                    UpgradeRequest::RebuildUnasked(_) => {}
                     UpgradeRequest::Upgrade { reply, .. } => {
                         let text = busy.to_owned();
                         let _gone = reply.send(vec![Finding { text, blocks: true }]).is_err();
@@ -253,9 +262,13 @@ async fn upgrade_now(context: &Context, to: PgVersion) -> Result<Duration, Strin
     let (settings, mut view) = (context.settings(), context.view.clone());
     let data_dir = settings.data_dir.clone();
     // Rebuild stale indexes first, because the new version would not know that they were built with other collation rules.
-    rebuild_indexes(&settings).await.map_err(|reason| {
-        format!("indexes with a changed collation must be rebuilt first, and that failed: {reason}")
-    })?;
+    rebuild_indexes(&settings, Occasion::Request)
+        .await
+        .map_err(|reason| {
+            format!(
+                "indexes with a changed collation must be rebuilt first, and that failed: {reason}"
+            )
+        })?;
     // WAL that is not yet archived would be lost with the old data directory.
     let archived = async {
         let session = Target::local(&settings).connect().await?;

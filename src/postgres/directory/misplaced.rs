@@ -5,9 +5,64 @@ use std::path::{Path, PathBuf};
 
 use super::{incomplete, lock, name_of, with_suffix};
 use crate::config::env;
+use crate::support::mounts::is_mount_point;
 
 /// The name of the default data directory in the volume.
 const DATA: &str = "data";
+
+/// Where other images have their volume, and the data directory in it.
+const OTHER_IMAGES: [(&str, &str, &str); 6] = [
+    (
+        "Spilo",
+        "/home/postgres/pgdata",
+        "/home/postgres/pgdata/pgroot/data",
+    ),
+    (
+        "TimescaleDB",
+        "/home/postgres/pgdata",
+        "/home/postgres/pgdata/data",
+    ),
+    (
+        "TimescaleDB",
+        "/home/postgres/pgdata/data",
+        "/home/postgres/pgdata/data",
+    ),
+    ("Bitnami", "/bitnami/postgresql", "/bitnami/postgresql/data"),
+    ("Bitnami", "/bitnami", "/bitnami/postgresql/data"),
+    (
+        "Red Hat",
+        "/var/lib/pgsql/data",
+        "/var/lib/pgsql/data/userdata",
+    ),
+];
+
+/// Whether this user may not look into the directory, so that it may well hold a cluster.
+fn is_unreadable(path: &Path) -> bool {
+    let denied = |it: std::io::Error| it.kind() == std::io::ErrorKind::PermissionDenied;
+    path.is_dir() && fs::metadata(path.join("PG_VERSION")).is_err_and(denied)
+}
+
+/// Fails if `data_dir` is new and a volume is mounted where another image keeps its data. The database would not be in that volume.
+///
+/// # Errors
+/// Says where the data is, and what to set.
+pub fn check_other_images(data_dir: &Path) -> anyhow::Result<()> {
+    if data_dir.join("PG_VERSION").exists() || with_suffix(data_dir, lock::SUFFIX).exists() {
+        return Ok(());
+    }
+    let mounted = OTHER_IMAGES
+        .iter()
+        .filter(|(_, volume, _)| is_mount_point(volume.as_ref()));
+    let Some((image, volume, data)) = mounted.min_by_key(|it| !is_cluster(it.2.as_ref())) else {
+        return Ok(());
+    };
+    anyhow::bail!(
+        "a volume is mounted at {volume}, where the image of {image} keeps its data, but a new database would be created outside it, in {}. \
+         Set PATRONI_POSTGRESQL_DATA_DIR={data} and start the container as root (user: \"0\"), or mount an empty volume at {} instead",
+        data_dir.display(),
+        env::VOLUME
+    )
+}
 
 fn is_cluster(path: &Path) -> bool {
     path.join("PG_VERSION").is_file() && path.join("global").is_dir()
@@ -58,13 +113,24 @@ pub fn check(data_dir: &Path, volume: &Path) -> anyhow::Result<()> {
     let above = data_dir.ancestors().skip(1).take(2).map(Path::to_owned);
     let below =
         (children(data_dir).into_iter()).flat_map(|it| [vec![it.clone()], children(&it)].concat());
-    let beside = shifted(data_dir, volume).into_iter();
-    let beside = beside.filter(|it| !data_dir.starts_with(it));
+    let mut beside = shifted(data_dir, volume);
+    beside.retain(|it| !data_dir.starts_with(it));
     // A member that has run inside or beside another cluster goes on there, also when it must copy its data again.
     let has_run_here = with_suffix(data_dir, lock::SUFFIX).exists();
-    let mut places = below.chain(above.chain(beside).filter(|_| !has_run_here));
+    let mut places = below.chain(above.chain(beside.clone()).filter(|_| !has_run_here));
     let Some(found) = places.find(|it| is_cluster(it)) else {
-        return Ok(());
+        // The image `postgres` keeps its data in `18/docker`, below a directory that may be closed too.
+        let with_parents = beside.iter().flat_map(|it| it.ancestors().take(2));
+        let closed = with_parents
+            .filter(|it| !has_run_here && !data_dir.starts_with(it))
+            .find(|it| is_unreadable(it));
+        let Some(closed) = closed else { return Ok(()) };
+        anyhow::bail!(
+            "the data directory {} has no database, and {} may have one that this user cannot read. Start the container as root (user: \"0\") \
+             with PGDATA set to that database, or use an empty volume",
+            data_dir.display(),
+            closed.display()
+        );
     };
     anyhow::bail!(
         "the data directory {} has no database, but {} has one, which a new one would hide. {}. For a new database, use an empty volume or another PGDATA",

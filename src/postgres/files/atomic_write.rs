@@ -92,6 +92,29 @@ pub(super) fn place_over(
     }
 }
 
+/// Fails if the user's own postgresql.conf is mounted in the place of the generated one, where none of Howdah's settings would take effect.
+///
+/// # Errors
+/// Names the file and the remedy.
+pub fn refuse_mounted_configuration(settings: &Settings) -> Result<(), FileError> {
+    let remedy = "Mount it elsewhere, and pass -c config_file=FILE or set postgresql.custom_conf";
+    refuse_users_mount(&settings.config_file(), b"", remedy)
+}
+
+const MOUNTED_RULES: &str = "Put its lines into postgresql.pg_hba or postgresql.pg_ident, or mount it elsewhere and name it in hba_file or ident_file";
+
+/// Fails if writing `content` would go through a mount into a file of the user's. One that is empty or has our header is ours.
+fn refuse_users_mount(path: &Path, content: &[u8], remedy: &str) -> Result<(), FileError> {
+    let found = fs::read(path).unwrap_or_default();
+    let is_ours =
+        found.is_empty() || found == content || found.starts_with(super::render::HEADER.as_bytes());
+    if is_ours || !crate::support::mounts::is_mount_point(path) {
+        return Ok(());
+    }
+    let why = format!("a file of yours is mounted there, which Howdah would overwrite. {remedy}");
+    Err(FileError::wrap("write", path)(io::Error::other(why)))
+}
+
 /// 0640 if the data directory is readable by its group, else 0600.
 #[must_use]
 pub fn file_mode(data_dir: &Path) -> u32 {
@@ -117,6 +140,10 @@ pub(super) fn place(settings: &Settings, path: &Path, content: &str) -> Result<b
 
 /// Writes one managed file if its content differs. Returns whether it was written.
 pub fn place_bytes(settings: &Settings, path: &Path, content: &[u8]) -> Result<bool, FileError> {
+    let files = ManagedFiles::of(settings);
+    if path == files.hba || path == files.ident {
+        refuse_users_mount(path, content, MOUNTED_RULES)?;
+    }
     let inside = path.starts_with(&settings.data_dir);
     let mode = inside.then(|| file_mode(&settings.data_dir));
     replace(path, content, mode, owner_to_give(&settings.data_dir))

@@ -20,7 +20,7 @@ use crate::files::user_edits;
 use crate::types::{PgVersion, Timeline};
 
 pub use crate::files::atomic_write::{FileError, ManagedFiles, file_mode};
-pub use crate::files::atomic_write::{place_bytes, sync_directory};
+pub use crate::files::atomic_write::{place_bytes, refuse_mounted_configuration, sync_directory};
 
 /// What to do about recovery files.
 #[derive(Debug, Clone, PartialEq)]
@@ -194,6 +194,7 @@ pub fn write(settings: &Settings, wanted: &DesiredFiles) -> Result<Written, File
 /// # Errors
 /// A file could not be written.
 pub fn take_over(settings: &Settings, custom_conf: Option<&str>) -> Result<Vec<u8>, FileError> {
+    refuse_mounted_configuration(settings)?;
     loop {
         let found = fs::read(ManagedFiles::of(settings).postgresql_conf).unwrap_or_default();
         let Some(text) = user_edits::without(settings, custom_conf, &found)? else {

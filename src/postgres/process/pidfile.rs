@@ -85,7 +85,7 @@ impl PidFile {
 }
 
 /// Removes the server's lock files that a power cut has left empty, or filled with zeros. The server would assume that another one is starting, and
-/// give up (`CreateLockFile` in its `miscinit.c`). The caller must know that no server is using the directory.
+/// give up (`CreateLockFile` in its `miscinit.c`). The locks of this directory's former sockets go too. The caller must know that no server is using the directory.
 ///
 /// # Errors
 /// Fails if such a file cannot be removed.
@@ -97,6 +97,20 @@ pub(crate) fn remove_blank_locks(settings: &Settings) -> std::io::Result<()> {
         .unwrap_or(&defaults);
     let of_socket =
         |directory: &String| Path::new(directory).join(format!(".s.PGSQL.{}.lock", settings.port));
+    for file in sockets
+        .iter()
+        .map(|it| settings.data_dir.join(of_socket(it)))
+    {
+        // After a container's restart, the number in its last server's lock may be that of the agent or one of its threads.
+        let lock = fs::read_to_string(&file).unwrap_or_default();
+        if lock
+            .lines()
+            .nth(1)
+            .is_some_and(|it| Path::new(it) == settings.data_dir)
+        {
+            let _ = fs::remove_file(&file);
+        }
+    }
     for name in sockets
         .iter()
         .map(of_socket)

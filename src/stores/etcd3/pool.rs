@@ -280,7 +280,14 @@ impl Pool {
                 Err(AttemptFailure::Unauthenticated(detail)) => {
                     logins += 1;
                     node.forget_token();
-                    if logins > 2 || lock(&self.credentials).is_none() {
+                    if lock(&self.credentials).is_none() {
+                        let remedy = "etcd requires a login: set PATRONI_ETCD3_USERNAME and PATRONI_ETCD3_PASSWORD";
+                        return Err(Failure::Forbidden(format!(
+                            "{}: {detail}; {remedy}",
+                            node.url
+                        )));
+                    }
+                    if logins > 2 {
                         return Err(Failure::Forbidden(format!("{}: {detail}", node.url)));
                     }
                     continue;

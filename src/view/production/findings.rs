@@ -53,6 +53,20 @@ pub fn of_member(api_url: &str, facts: &Facts) -> Vec<Finding> {
             "Bring a standby back. `patronictl explain` says why each is away, and how to go on without.",
         ));
     }
+    found.extend(facts.stale_collations.iter().map(|problem| {
+        finding(
+            "collation",
+            problem,
+            "The leader also waits for absent members, the end of a pause or a move, and free space. Its log names duplicates and partitions, which you must mend.",
+        )
+    }));
+    if let Some(problem) = &facts.lacking_locale {
+        found.push(finding(
+            "locale",
+            problem,
+            "Run this member from an image that has the locale.",
+        ));
+    }
     if let Some(problem) = &facts.full_disk {
         found.push(finding(
             "disk",
@@ -558,6 +572,8 @@ mod tests {
                 full_disk: None,
                 is_applying: false,
                 open_ports: None,
+                stale_collations: Vec::new(),
+                lacking_locale: None,
                 lost_pooler_rules: Default::default(),
                 store_is_open: false,
                 store_is_plain: false,

@@ -192,6 +192,7 @@ impl Model {
             watchdog_failed: false,
             unreplayed: 0,
             lacking_slots: None,
+            lacks_locale: None,
             cannot_serve: false,
             replaying: false,
             streaming: self.streams(node).is_some(),

@@ -336,6 +336,7 @@ fn peer(node: usize, grant: Option<Grant>) -> Peer {
         watchdog_failed: false,
         unreplayed: 0,
         lacking_slots: None,
+        lacks_locale: None,
         cannot_serve: false,
         replaying: false,
         streaming: false,

@@ -332,6 +332,7 @@ async fn a_member_that_goes_away_while_it_is_rebuilt_is_not_waited_for_without_e
     };
     let mut session = Session {
         arguments: Globals {
+            member_file: None,
             config_file: None,
             dcs_url: None,
             insecure: false,

@@ -86,31 +86,37 @@ pub(in crate::ha) struct Backlog {
     /// How much WAL it has left to replay, on a scale that is coarse enough for healthy standbys to be equal.
     replay: Option<u32>,
     lacking_slots: Option<usize>,
+    lacks_locale: Option<bool>,
 }
 
 impl Backlog {
-    fn new(unreplayed: u64, lacking_slots: Option<usize>) -> Backlog {
+    fn new(unreplayed: u64, lacking_slots: Option<usize>, lacks_locale: Option<bool>) -> Backlog {
         Backlog {
             replay: (unreplayed >> 20).checked_ilog2(),
             lacking_slots,
+            lacks_locale,
         }
     }
 
     pub(in crate::ha) fn of(answer: &PeerAnswer) -> Backlog {
-        Backlog::new(answer.unreplayed, answer.lacking_slots)
+        Backlog::new(answer.unreplayed, answer.lacking_slots, answer.lacks_locale)
     }
 
     pub(in crate::ha) fn mine(turn: &Turn<'_>) -> Backlog {
         let postgres = &turn.obs.postgres;
         let unreplayed = postgres.position.as_ref().map_or(0, Position::unreplayed);
-        Backlog::new(unreplayed, postgres.lacking_slots)
+        Backlog::new(unreplayed, postgres.lacking_slots, postgres.lacks_locale)
     }
 
-    /// The lesser serves sooner, or as soon and with more of the logical slots. Those count only if both members report them, so that both come
+    /// The lesser can open every database, or else serves sooner, or as soon and with more of the logical slots. The first and the last count only if both members report them, so that both come
     /// to the same result.
     pub(in crate::ha) fn compare(self, other: Backlog) -> Ordering {
         let slots = self.lacking_slots.zip(other.lacking_slots);
         let by_slots = slots.map_or(Ordering::Equal, |(mine, theirs)| mine.cmp(&theirs));
-        self.replay.cmp(&other.replay).then(by_slots)
+        let locales = self.lacks_locale.zip(other.lacks_locale);
+        let by_locales = locales.map_or(Ordering::Equal, |(mine, theirs)| mine.cmp(&theirs));
+        by_locales
+            .then(self.replay.cmp(&other.replay))
+            .then(by_slots)
     }
 }

@@ -48,24 +48,30 @@ pub(in crate::ha) fn note(turn: &mut Turn<'_>) {
     }
 }
 
-/// Begins a switchover if this leader has been unable to serve for a whole `ttl`, and another member on its timeline can lead.
+/// Begins a switchover if this leader has been unable to serve for a whole `ttl` or lacks a locale, and another member on its timeline can lead.
 pub(in crate::ha) fn switch_over_if_impaired(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let (now, settings) = (turn.obs.now, &turn.obs.settings);
-    let serving_problem = turn.memory.health.serving_problem.as_ref()?;
-    let lasts = turn.overdue(Cause::ServingProblem).is_some();
+    let serving_problem = turn.memory.health.serving_problem.as_ref();
+    let lasting = serving_problem.filter(|_| turn.overdue(Cause::ServingProblem).is_some());
+    let is_for_locale = lasting.is_none() && turn.obs.postgres.lacks_locale == Some(true);
+    let because = match lasting {
+        Some(problem) => problem.because.clone(),
+        None if is_for_locale => "its system lacks the locale of a database".to_owned(),
+        None => return PASS,
+    };
     let busy = turn.paused() || cluster.failover.is_some() || settings.standby_cluster.is_some();
     let stays = turn
         .memory
         .health
         .step_down_cooldown_until
         .is_some_and(|until| now < until);
-    if !lasts || busy || stays || turn.writes_fail() {
+    if busy || stays || turn.writes_fail() {
         return PASS;
     }
-    let because = serving_problem.because.clone();
     match turn.able_to_lead(cluster, turn.candidates(cluster, None), None) {
         Err(targets) => Some((Step::AskPeers { targets }, Why::AskingCandidates)),
-        Ok(able) => {
+        Ok(mut able) => {
+            able.retain(|(_, it)| !is_for_locale || it.lacks_locale == Some(false));
             let choice = switchover::begin(turn, able, Why::SteppingDown { because });
             let pause = match choice {
                 Some(_) => settings.ttl * SWITCHOVER_COOLDOWN_TTLS,

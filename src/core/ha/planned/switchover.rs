@@ -61,10 +61,20 @@ pub(in crate::ha) fn on_request(turn: &mut Turn<'_>, cluster: &Cluster) -> Choic
         return PASS;
     }
     let targets = sites::requested(turn, cluster, Some(request));
-    let able = match turn.able_to_lead(cluster, targets.clone(), None) {
+    let mut able = match turn.able_to_lead(cluster, targets.clone(), None) {
         Err(targets) => return Some((Step::AskPeers { targets }, Why::AskingCandidates)),
         Ok(able) => able,
     };
+    // A failover is the operator's way to insist.
+    let is_worse = |it: &(MemberName, PeerAnswer)| {
+        request.leader.is_some()
+            && it.1.lacks_locale > Some(false)
+            && turn.obs.postgres.lacks_locale != Some(true)
+    };
+    if !able.is_empty() && able.iter().all(is_worse) {
+        return refuse("the candidate lacks the locale of a database");
+    }
+    able.retain(|it| !is_worse(it));
     let why = Why::SwitchingOver {
         candidate: request.candidate.clone(),
     };

@@ -1,20 +1,30 @@
 //! Checks at each start and promotion whether the indexes were built with the collation versions that this member has. The check runs beside the loop
-//! once the server is running, and delays nothing.
+//! once the server is running, and delays nothing. The leader rebuilds such indexes once that is right for every member.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::watch;
+use futures_util::future::join_all;
+use hyper::Method;
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::task::spawn_blocking;
 
+use crate::clock;
 use crate::host::tasks::Context;
+use crate::peers::Members;
+use crate::postgres::Settings;
 use crate::postgres::collations::{self, StaleObjects};
 use crate::timestamps::PgTimestamp;
 use crate::types::PgState;
+use crate::view::documents::Explain;
 use crate::view::node::NodeView;
-use crate::view::upgrade::Report;
+use crate::view::upgrade::{Report, UpgradeRequest};
 
 /// The interval between checks while there are stale collations, or after a check has failed.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The interval between checks while the leader waits for the other members.
+const MEMBERS_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The interval between checks while all is well. A standby is not notified when its leader records other collation versions.
 const CHECK_INTERVAL: Duration = Duration::from_secs(3600);
@@ -28,7 +38,11 @@ fn life(view: &NodeView) -> Option<ServerRun> {
     Some((server.postmaster_start_time, server.is_writable()))
 }
 
-pub(super) async fn watch(mut context: Context, report: watch::Sender<Arc<Report>>) {
+pub(super) async fn watch(
+    mut context: Context,
+    report: watch::Sender<Arc<Report>>,
+    worker: mpsc::Sender<UpgradeRequest>,
+) {
     let mut looked: Option<ServerRun> = None;
     let mut known: Vec<String> = Vec::new();
     let mut pause = CHECK_INTERVAL;
@@ -67,14 +81,82 @@ pub(super) async fn watch(mut context: Context, report: watch::Sender<Arc<Report
             pause = CHECK_INTERVAL;
         }
         known = sentences;
+        if !takes_writes || found.is_empty() {
+            continue;
+        }
+        let (settings, stale) = (present.clone(), found.clone());
+        let is_possible = spawn_blocking(move || {
+            !collations::were_left(&settings, &stale) && has_room(&settings, &stale)
+        });
+        if !is_possible.await.unwrap_or(false) {
+            continue;
+        }
+        if suits_every_member(&context, &known).await {
+            let (done, end) = oneshot::channel();
+            if worker
+                .send(UpgradeRequest::RebuildUnasked(done))
+                .await
+                .is_ok()
+            {
+                let _ = end.await;
+            }
+        } else {
+            pause = MEMBERS_INTERVAL;
+        }
     }
+}
+
+/// A rebuild needs room for the new index, for its sort and for its WAL. It blocks.
+fn has_room(settings: &Settings, found: &[StaleObjects]) -> bool {
+    let largest = found
+        .iter()
+        .flat_map(|it| &it.indexes)
+        .map(|it| it.bytes)
+        .max();
+    let space = rustix::fs::statvfs(&settings.data_dir);
+    space.is_ok_and(|it| it.f_bavail.saturating_mul(it.f_frsize) / 3 > largest.unwrap_or(0))
+}
+
+/// Whether every member is present and finds the same as this one. A rebuild would break the indexes for a member that still has the old library.
+async fn suits_every_member(context: &Context, own: &[String]) -> bool {
+    let view = context.view.borrow().clone();
+    let Some(cluster) = view.current_cluster(clock::now()) else {
+        return false;
+    };
+    let is_listed = |slot: &String| cluster.members.values().any(|it| it.slot_name() == *slot);
+    let is_moving = view
+        .configuration
+        .as_ref()
+        .is_some_and(|it| crate::moving::is_closed(it));
+    if view.settings.pause || is_moving || !cluster.status.retain_slots.iter().all(is_listed) {
+        return false;
+    }
+    let members = &Members::new(context.client.clone(), &view.scope, cluster.system_ids());
+    let others = cluster.members.values().filter(|it| it.name != view.name);
+    let asking = others.map(|member| async move {
+        let (client, url) = (members.member(&member.name), member.api_url.as_deref()?);
+        let answer = client.call(
+            Method::GET,
+            url,
+            "explain?only=self",
+            None,
+            MEMBERS_INTERVAL,
+        );
+        serde_json::from_str::<Explain>(&answer.await.ok()?.body)
+            .ok()?
+            .collations
+    });
+    join_all(asking)
+        .await
+        .iter()
+        .all(|it| it.as_deref() == Some(own))
 }
 
 /// The warning about one database's stale collations, with the remedy.
 fn sentence(stale: &StaleObjects) -> String {
     let [made, present] = &stale.versions;
     format!(
-        "the collation version of this system ({present}) differs from the one these were built with ({made}), and queries may miss rows: {}. Once all members have the same image, run patronictl reindex to rebuild them online",
+        "the collation version of this system ({present}) differs from the one these were built with ({made}), and queries may miss rows: {}. The leader rebuilds them online once all members have the same image; patronictl reindex does it at once",
         stale.names()
     )
 }

@@ -5,7 +5,7 @@ use tokio::sync::oneshot;
 use crate::clock;
 use crate::host::tasks::update_report;
 use crate::postgres::Settings;
-use crate::postgres::collations::{self, RebuildError, StaleObjects};
+use crate::postgres::collations::{self, Occasion, RebuildError, StaleObjects};
 
 use super::UpgradeWorker;
 
@@ -31,8 +31,13 @@ impl UpgradeWorker {
         if !begins {
             return;
         }
+        self.run_rebuild(Occasion::Request).await;
+    }
+
+    pub(super) async fn run_rebuild(&mut self, occasion: Occasion) {
+        let settings = self.context.settings();
         update_report(&self.report, |report| report.rebuilt = Some(None));
-        let rebuilding = rebuild_indexes(&settings);
+        let rebuilding = rebuild_indexes(&settings, occasion);
         let end = self
             .run_while_answering(rebuilding, "indexes are being rebuilt")
             .await;
@@ -51,7 +56,10 @@ impl UpgradeWorker {
 }
 
 /// Rebuilds all indexes with stale collations, if there are any.
-pub(super) async fn rebuild_indexes(settings: &Settings) -> Result<(), RebuildError> {
+pub(super) async fn rebuild_indexes(
+    settings: &Settings,
+    occasion: Occasion,
+) -> Result<(), RebuildError> {
     let found = collations::find_stale(settings).await?;
-    collations::rebuild(settings, &found).await
+    collations::rebuild(settings, &found, occasion, &drop).await
 }

@@ -1,0 +1,58 @@
+//! Rebuilds the indexes of data from another image before a lone member admits clients, whose queries would miss rows.
+
+use std::time::Duration;
+
+use crate::host::instance::plan::StartAs;
+use crate::host::job::Reporter;
+use crate::postgres::collations::{self, Occasion, RebuildError};
+use crate::postgres::provision::PrivateServer;
+use crate::postgres::stop::{self, Mode};
+
+use super::JobContext;
+
+impl JobContext {
+    pub(super) async fn rebuild_before_first_client(
+        &self,
+        limit: Duration,
+        reporter: &Reporter,
+    ) -> anyhow::Result<()> {
+        let data_dir = &self.settings().data_dir;
+        if !collations::is_first_check_awaited(data_dir) {
+            return Ok(());
+        }
+        let closed = PrivateServer::prepare(self.settings())?;
+        let mut layout = self.layout_for_this_data(&StartAs::Primary, None);
+        layout.arguments.extend(closed.arguments.iter().cloned());
+        // No standby can connect to this server, and no stanza is known to its archiver yet.
+        layout
+            .arguments
+            .push("--synchronous_standby_names=".to_owned());
+        if self.plan.backup.is_some() {
+            layout.arguments.push("--archive_command=".to_owned());
+        }
+        self.launch(&layout, limit).await?;
+        let show = |line: String| reporter.send_modify(|it| it.text = Some(line));
+        let rebuilding = async {
+            let found = collations::find_stale(&closed.settings).await?;
+            collations::refresh_unused(&closed.settings, &found).await?;
+            if !found.is_empty() {
+                tracing::warn!(
+                    "this system sorts text differently from the one that built the indexes, which are rebuilt before any client is admitted"
+                );
+            }
+            collations::rebuild(&closed.settings, &found, Occasion::FirstStart, &show).await
+        };
+        let rebuilt = rebuilding.await;
+        let was_ended = self.postmaster().is_none();
+        if let Some(postmaster) = self.postmaster() {
+            stop::stop(self.settings(), &postmaster, Mode::Fast, None, &mut ()).await?;
+        }
+        match rebuilt {
+            Ok(()) => {}
+            Err(error @ RebuildError::Sql(_)) if was_ended => return Err(error.into()),
+            // Only somebody who can log in can mend that.
+            Err(error) => tracing::error!("not all indexes are rebuilt: {error}"),
+        }
+        Ok(collations::end_first_check(data_dir)?)
+    }
+}

@@ -181,7 +181,7 @@ form() {
 
 # Prints the PostgreSQL major versions whose images the tests run.
 majors() {
-    if wanted e2e; then echo 13 15 17 18 19; else echo 17; fi
+    if wanted e2e; then echo 13 15 17 18 19; elif wanted archive; then echo 13 15 17 18; else echo 17; fi
 }
 
 # Builds the images of the other servers, and the PostgreSQL stage of the Howdah images, which needs no binary.
@@ -199,8 +199,7 @@ image() {
     done
     wanted e2e archive || return 0
     PG_MAJOR=17 PG_OLDER=15 QUIET=1 docker/image.sh howdah howdah-test:pg17-upgrade || return 1
-    wanted e2e || return 0
-    PG_MAJOR=18 PG_OLDER="13 17" QUIET=1 docker/image.sh howdah howdah-test:pg18-upgrade || return 1
+    PG_MAJOR=18 PG_OLDER="13 15 17" QUIET=1 docker/image.sh howdah howdah-test:pg18-upgrade || return 1
 }
 
 # Provides the Kubernetes API server, once per machine. If that fails, the Kubernetes stores are reported as not run, and the others still run. It
@@ -286,18 +285,21 @@ agent() {
     ended fetch && tests_of agent 5
 }
 
-# The histories run in the image, which has the shipped pgBackRest and two PostgreSQL versions.
+# The histories run in the images, which have the shipped versions of pgBackRest and several of PostgreSQL.
 archive() {
     ended image || return 1
-    local program failed=0
+    local program major failed=0
     # Skip the planted bugs when a single history was requested.
     [ -n "${HOWDAH_ARCHIVE_SEED:-}" ] || tests_of archive 5 || failed=1
     program=$(realpath "$(program_of archive)")
     # SYS_ADMIN lets a test mount a small file system to fill a repository. SYS_PTRACE lets the harness find its processes in /proc.
-    docker run --rm --init --no-healthcheck --label "howdah.test=$HOWDAH_TEST_RUN" --network none --user 0 \
-        --cap-add SYS_ADMIN --cap-add SYS_PTRACE --security-opt apparmor=unconfined --tmpfs /tmp:exec \
-        -v "${program%/deps/*}:${program%/deps/*}:ro" -e HOWDAH_ARCHIVE_UPGRADES=1 -e HOWDAH_ARCHIVE_SEED -e HOWDAH_ARCHIVE_SEEDS \
-        -e HOWDAH_ARCHIVE_EVERYTHING --entrypoint "$program" howdah-test:pg17-upgrade --nocapture whatever_is_offered && return $failed
+    for major in 17 18; do
+        docker run --rm --init --no-healthcheck --label "howdah.test=$HOWDAH_TEST_RUN" --network none --user 0 \
+            --cap-add SYS_ADMIN --cap-add SYS_PTRACE --security-opt apparmor=unconfined --tmpfs /tmp:exec \
+            -v "${program%/deps/*}:${program%/deps/*}:ro" -e HOWDAH_ARCHIVE_UPGRADES=1 -e HOWDAH_ARCHIVE_SEED -e HOWDAH_ARCHIVE_SEEDS \
+            -e HOWDAH_ARCHIVE_EVERYTHING --entrypoint "$program" "howdah-test:pg$major-upgrade" --nocapture whatever_is_offered || failed=1
+    done
+    return $failed
 }
 
 interop() {
@@ -380,7 +382,7 @@ tier postgres 15m tests_of postgres 4
 tier pid1 10m tests_of pid1 4
 tier agent 90m agent
 # The time limit grows with the number of histories, because each takes about a minute of CPU.
-tier archive $((15 + ${HOWDAH_ARCHIVE_SEEDS:-40}))m archive
+tier archive $((15 + 2 * ${HOWDAH_ARCHIVE_SEEDS:-40}))m archive
 # The tier `demo` runs only if TIERS names it, because `e2e` includes it.
 case " ${TIERS:-} " in *" demo "*) tier demo 10m demo ;; esac
 tier interop 20m interop

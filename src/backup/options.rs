@@ -166,8 +166,6 @@ fn repository(repository: &Repository, set: &mut impl FnMut(&str, &str)) {
     if let Some(cafile) = &repository.cafile {
         set("repo1-storage-ca-file", &text(cafile));
     }
-    // Bundle small files, because each file has a cost beyond its size.
-    set("repo1-bundle", "y");
 }
 
 fn text(path: &Path) -> String {
@@ -184,7 +182,7 @@ const ARCHIVE_GET_TIMEOUT_PREFIX: &str = "timeout --kill-after=2 30";
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Address {
     configuration: PathBuf,
-    stanza: Stanza,
+    stanza: String,
 }
 
 impl Address {
@@ -196,7 +194,7 @@ impl Address {
                 true => WorkDirectory::of(data_dir).move_configuration(),
                 false => WorkDirectory::of(data_dir).configuration(),
             },
-            stanza: backup.stanza.clone(),
+            stanza: backup.stanza.as_str().to_owned(),
         }
     }
 
@@ -205,7 +203,7 @@ impl Address {
     pub fn of_source(restore: &Restore, data_dir: &Path) -> Address {
         Address {
             configuration: WorkDirectory::of(data_dir).source(),
-            stanza: restore.stanza.clone(),
+            stanza: restore.stanza.as_str().to_owned(),
         }
     }
 
@@ -218,6 +216,14 @@ impl Address {
     }
 
     #[must_use]
+    pub fn with_stanza(&self, stanza: &str) -> Address {
+        Address {
+            configuration: self.configuration.clone(),
+            stanza: stanza.to_owned(),
+        }
+    }
+
+    #[must_use]
     pub fn configuration(&self) -> &Path {
         &self.configuration
     }
@@ -225,7 +231,7 @@ impl Address {
     /// The cluster's name in the repository.
     #[must_use]
     pub fn stanza(&self) -> &str {
-        self.stanza.as_str()
+        &self.stanza
     }
 
     #[must_use]
@@ -374,7 +380,7 @@ mod tests {
         let text = configuration(&backup, Path::new("/pg/data"));
         assert_eq!(
             text,
-            "[global]\nrepo1-type=posix\nrepo1-path=/backups\nrepo1-bundle=y\nlock-path=/pg/data.pgbackrest/lock\n\
+            "[global]\nrepo1-type=posix\nrepo1-path=/backups\nlock-path=/pg/data.pgbackrest/lock\n\
              spool-path=/pg/data.pgbackrest/spool\nlog-level-file=off\nlog-level-console=off\nlog-level-stderr=warn\ncompress-type=zst\nstart-fast=y\n\n\
              [demo]\npg1-path=/pg/data\n"
         );

@@ -10,6 +10,8 @@ use std::fs;
 use std::io::{self, PipeReader};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use tokio::process::Command;
@@ -67,10 +69,33 @@ pub fn configure(backup: &Backup, data_dir: &Path) -> io::Result<()> {
     // The script is compiled in with the checkout's line ends, and no shell runs those of Windows.
     let script = gate::SCRIPT.1.replace('\r', "");
     place(&work.dir().join(gate::SCRIPT.0), &script)?;
-    place(
+    place_configuration(
         &work.configuration(),
         &options::configuration(backup, data_dir),
     )
+}
+
+/// Whether the installed pgBackRest has this option. It would warn about an unknown one at every command. It blocks.
+fn knows(command: &str, option: &str) -> bool {
+    let mut help = binaries::command(PROGRAM, ChildKind::Tool).into_std();
+    help.args(["--no-config", "help", command, option])
+        .stdout(Stdio::null())
+        .stderr(Stdio::null());
+    help.status().is_ok_and(|it| it.success())
+}
+
+/// Like [`place`], for a configuration. It adds the options that only some releases of pgBackRest have.
+pub(crate) fn place_configuration(path: &Path, text: &str) -> io::Result<()> {
+    static OPTIONS: LazyLock<String> = LazyLock::new(|| {
+        let all = [
+            // Each file has a cost beyond its size.
+            ("backup", "repo-bundle", "repo1-bundle=y\n"),
+            // From 2.60 on, one damaged page in a backup would stop `restore` and `expire`.
+            ("restore", "checksum-page-error", "checksum-page-error=n\n"),
+        ];
+        String::from_iter(all.iter().filter(|it| knows(it.0, it.1)).map(|it| it.2))
+    });
+    place(path, &text.replacen('\n', &format!("\n{}", *OPTIONS), 1))
 }
 
 /// Like [`configure`], for the cluster that this one is restored from.
@@ -79,7 +104,7 @@ pub fn configure(backup: &Backup, data_dir: &Path) -> io::Result<()> {
 /// Fails if the file cannot be written.
 pub(crate) fn configure_source(restore: &Restore, data_dir: &Path) -> io::Result<()> {
     let text = options::source_configuration(restore, data_dir);
-    place(&WorkDirectory::of(data_dir).source(), &text)
+    place_configuration(&WorkDirectory::of(data_dir).source(), &text)
 }
 
 /// Creates a directory that only its owner can enter, with its parents.
@@ -190,6 +215,10 @@ pub(crate) async fn change_stanza(
         let niceness = priority::background();
         let mut command = selection::only(address, repositories.clone(), &niceness).await?;
         connect(&mut command, settings);
+        // The configuration has a section only for the cluster's own stanza.
+        if given("pg1-path").is_none() {
+            command.arg(format!("--pg1-path={}", settings.data_dir.display()));
+        }
         command.arg(match change {
             StanzaChange::Create => "stanza-create",
             StanzaChange::Upgrade => "stanza-upgrade",
@@ -419,7 +448,7 @@ fn is_recent(version: &str) -> bool {
     version.is_none_or(|version| version >= (2, 37))
 }
 
-/// Whether a backup has tablespaces, which are restored outside the data directory.
+/// Whether a backup may have tablespaces, which are restored outside the data directory.
 ///
 /// # Errors
 /// Fails if pgBackRest fails or times out, or its output is unusable.
@@ -430,7 +459,11 @@ pub(crate) async fn has_tablespaces(
     let mut command = info_command(address);
     choose(&mut command, made);
     command.arg("info");
-    Ok(stream(command, inventory::has_tablespaces).await??)
+    match stream(command, inventory::has_tablespaces).await {
+        // Before 2.34, pgBackRest cannot tell.
+        Err(ProgramError::Failed(why)) if why.contains("only valid for text output") => Ok(true),
+        read => Ok(read??),
+    }
 }
 
 /// Names the backup that a command is about.
@@ -586,10 +619,15 @@ fn checked(output: ToolOutput) -> Result<String, ProgramError> {
                 line.ends_with("with the same checksum")
                     || line.contains("valid in some recovery scenarios")
             };
+            // A command gets the retention of its own repository only, and pgBackRest misses that of the others.
+            let is_false = |line: &str| {
+                line.contains("the repository may run out of space")
+                    || line.contains("to retain full backups indefinitely")
+            };
             for line in output
                 .stderr
                 .lines()
-                .filter(|line| !line.is_empty() && !is_repeat(line))
+                .filter(|line| !line.is_empty() && !is_repeat(line) && !is_false(line))
             {
                 // The first backup after every change of leader says so.
                 if line.contains("a timeline switch has occurred")

@@ -6,5 +6,5 @@ pub(crate) mod history_cache;
 pub(crate) mod restore_dates;
 pub(crate) mod saved_configuration;
 pub mod scan;
-pub(crate) mod unmounted;
+pub mod unmounted;
 pub(crate) mod wal_archive;

@@ -6,7 +6,7 @@ pub mod choice;
 pub mod end_of_archive;
 pub(crate) mod half_dropped;
 pub(crate) mod history_file;
-mod lost_cluster;
+pub mod lost_cluster;
 pub mod new_cluster;
 pub(crate) mod new_timeline;
 pub mod recovery;

@@ -14,8 +14,6 @@ pub struct Options {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Repository {
     Unreadable,
-    /// It has been written with another key.
-    Undecryptable,
     Unused,
     /// A cluster has used it, but has left no backup.
     Used,
@@ -34,20 +32,17 @@ pub enum Origin {
 }
 
 impl Options {
-    /// Whether nothing may be created until the repository can be read.
+    /// Whether a member waits for a repository that cannot be read. With a restore to make, it exits instead.
     #[must_use]
-    pub fn must_know(self) -> bool {
-        self.restore_if_lost || (self.has_source && !self.start_anew)
+    pub fn waits(self) -> bool {
+        !(self.start_anew || self.restore_if_lost || self.has_source)
     }
 
     #[must_use]
     pub fn origin(self, repository: Repository) -> Origin {
         match repository {
-            Repository::Unreadable | Repository::Undecryptable if self.must_know() => {
-                Origin::Refused
-            }
-            Repository::Undecryptable if !self.start_anew => Origin::Refused,
-            Repository::Unreadable | Repository::Undecryptable | Repository::Unused => Origin::New,
+            Repository::Unreadable if !self.start_anew => Origin::Refused,
+            Repository::Unreadable | Repository::Unused => Origin::New,
             _ if self.start_anew => Origin::Anew,
             Repository::Backups if self.restore_if_lost => Origin::OwnBackups,
             Repository::Backups => Origin::Refused,
@@ -79,7 +74,7 @@ mod tests {
                 Origin::Refused
             };
             assert_eq!(options.origin(Repository::Backups), expected);
-            assert_eq!(options.origin(Repository::Undecryptable), Origin::Refused);
+            assert_eq!(options.origin(Repository::Unreadable), Origin::Refused);
             assert_eq!(options.origin(Repository::Unused), Origin::New);
         }
     }
@@ -87,9 +82,7 @@ mod tests {
     #[test]
     fn a_cluster_that_is_to_be_restored_never_begins_without_its_backups() {
         for options in all_wishes().filter(|it| it.restore_if_lost) {
-            for repository in [Repository::Unreadable, Repository::Used] {
-                assert_eq!(options.origin(repository), Origin::Refused);
-            }
+            assert_eq!(options.origin(Repository::Used), Origin::Refused);
         }
     }
 }

@@ -1,5 +1,6 @@
 //! Gathers this member's facts for `patronictl check`.
 
+use crate::backup::repository::unmounted;
 use crate::config::Config;
 use crate::config::address::local_host;
 use crate::config::dynamic::SynchronousMode;
@@ -89,7 +90,18 @@ impl Host {
                 size.filter(|size| *size > 0),
                 server,
             );
+            if config.backup.as_ref().is_some_and(|it| it.start_anew)
+                && config.bootstrap.restore.is_none()
+            {
+                advice.push("PATRONI_BACKUP_START_ANEW is on, so a lost cluster would come back empty. Remove it, unless this one is to be made anew".to_owned());
+            }
+            let looking = tokio::task::spawn_blocking(move || {
+                unmounted::in_container(config.backup.as_ref()?)
+            });
+            let looked = tokio::time::timeout(std::time::Duration::from_secs(1), looking).await;
             Facts {
+                // A directory that hangs is a mount.
+                vanishing_repository: looked.ok().and_then(Result::ok).flatten(),
                 advice,
                 failed_login,
                 is_applying,

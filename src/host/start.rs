@@ -2,7 +2,7 @@
 //!
 //! The API port opens before the store is reachable, and reports that state. Start-up waits out problems that may pass (`obstacle`).
 
-mod standby_data;
+mod creation;
 mod tasks;
 mod volume;
 
@@ -84,7 +84,7 @@ async fn run(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
     });
     let joined = join_cluster(config, &settings, &api, commands, &guard, &mut signals).await?;
     let store = joined.store.clone();
-    let awaiting = standby_data::await_cluster(
+    let awaiting = creation::await_cluster(
         config,
         &settings.effective.settings,
         &store,
@@ -226,7 +226,7 @@ async fn take_volume(
     let (seen, server) = (config.clone(), as_configured.settings.clone());
     let looking = spawn_blocking(move || {
         volume::examine(&seen, &server)?;
-        anyhow::Ok(standby_data::forget_primarys_configuration(&seen)?)
+        anyhow::Ok(creation::forget_primarys_configuration(&seen)?)
     });
     unless_stopped(signals, looking).await???;
     let alone = retry_while_transient(|| {

@@ -265,6 +265,17 @@ pub fn major_version(data_dir: &Path) -> Option<PgVersion> {
     PgVersion::from_major(text.lines().next()?).ok()
 }
 
+/// Whether the directory is a base backup without the WAL segment at which its recovery begins.
+#[must_use]
+pub fn lacks_first_wal(data_dir: &Path) -> bool {
+    fs::read_to_string(data_dir.join("backup_label")).is_ok_and(|label| {
+        let first = label
+            .split_once("(file ")
+            .and_then(|(_, rest)| rest.split_once(')'));
+        first.is_none_or(|(name, _)| !data_dir.join("pg_wal").join(name).exists())
+    })
+}
+
 /// Whether Howdah has run on this directory. The lock beside it is lost if only the directory is a volume, and the record if its data is copied anew.
 #[must_use]
 pub fn has_been_served(data_dir: &Path) -> bool {

@@ -69,6 +69,9 @@ pub struct Facts {
     /// A sentence about a database that this member cannot open.
     #[serde(default)]
     pub lacking_locale: Option<String>,
+    /// A sentence about a backup repository that is no volume.
+    #[serde(default)]
+    pub vanishing_repository: Option<String>,
     /// A sentence about a volume that is full.
     pub full_disk: Option<String>,
     /// The login is tried only on request.
@@ -120,6 +123,7 @@ impl Facts {
             are_commits_blocked: false,
             stale_collations: Vec::new(),
             lacking_locale: None,
+            vanishing_repository: None,
             full_disk: None,
             is_applying: false,
             server,

@@ -345,7 +345,12 @@ fn a_repository_that_hangs_does_not_block_the_loop() {
     let mut cluster = Cluster::prepare(1);
     let node = &mut cluster.nodes[0];
     node.environment = node.variables();
-    for (name, value) in [(variable, path), ("HOWDAH_CONTAINER", "1")] {
+    for (name, value) in [
+        (variable, path),
+        ("HOWDAH_CONTAINER", "1"),
+        ("PATRONI_THROWAWAY", "on"),
+        ("PATRONI_BACKUP_START_ANEW", "on"),
+    ] {
         node.environment.insert(name.to_owned(), value.to_owned());
     }
     let tracer = ["strace", "-DD", "-f", "--seccomp-bpf", "-P", path];

@@ -289,3 +289,22 @@ fn keys_that_are_replaced_in_the_configuration_file_are_used_after_a_reload() {
     assert_eq!(status, 202, "{text}");
     node.await_backups(&["full", "incr"]);
 }
+
+#[test]
+fn a_new_member_streams_although_the_bucket_hangs() {
+    let bucket = Bucket::start(2100, true);
+    let mut cluster = bucket.members(3, &[]);
+    let leader = cluster.await_primary();
+    cluster.nodes[leader].await_backups(&["full"]);
+    bucket.hang();
+    let new = cluster.others(leader)[0];
+    let node = &mut cluster.nodes[new];
+    node.kill();
+    std::fs::remove_dir_all(node.data()).unwrap();
+    node.start();
+    // Each of several requests to the archive would take 30 s.
+    wait_until("it streams", TIMEOUT, || {
+        node.sql("SELECT status FROM pg_stat_wal_receiver")
+            .is_ok_and(|it| it == "streaming")
+    });
+}

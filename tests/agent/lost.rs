@@ -336,3 +336,35 @@ fn a_configuration_that_no_argument_could_hold_comes_back() {
         );
     }
 }
+
+#[test]
+fn no_cluster_is_created_while_the_repository_cannot_be_read() {
+    use std::os::unix::fs::PermissionsExt as _;
+
+    let dir = repository();
+    let allow = |mode| fs::set_permissions(&dir, fs::Permissions::from_mode(mode)).unwrap();
+    let mut cluster = Cluster::prepare(1);
+    let node = &mut cluster.nodes[0];
+    let (name, value) = at(dir.path());
+    node.environment.insert(name.to_owned(), value.to_owned());
+    allow(0);
+    node.start();
+    node.await_log("Mend the repository");
+    assert!(!node.data().join("PG_VERSION").exists());
+    allow(0o700);
+    node.await_backups(&["full"]);
+
+    // A member with data does not wait.
+    assert!(node.stop().success());
+    allow(0);
+    node.start();
+    wait_until("it leads again", TIMEOUT, || node.is_primary());
+
+    lose(&mut cluster);
+    let node = &mut cluster.nodes[0];
+    (node.environment).insert("PATRONI_BACKUP_START_ANEW".to_owned(), "on".to_owned());
+    node.start();
+    wait_until("it starts anew", TIMEOUT, || node.is_primary());
+    let said = crate::restore::ctl(node, &["check"]).unwrap_err();
+    assert!(said.contains("PATRONI_BACKUP_START_ANEW is on"), "{said}");
+}

@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::os::unix::fs::symlink;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use serde_json::{Value, json};
 
@@ -12,8 +12,14 @@ use crate::history::Upgrade;
 use crate::repository::{New, replace};
 use crate::site::Site;
 
-const NEWER: &str = "17";
-const NEWER_PROGRAMS: &str = "/usr/lib/postgresql/17/bin";
+/// The image's own major version.
+fn newer() -> String {
+    std::env::var("PG_MAJOR").unwrap()
+}
+
+fn installed_newer_programs() -> PathBuf {
+    format!("/usr/lib/postgresql/{}/bin", newer()).into()
+}
 
 fn newer_programs(node: &Node) -> PathBuf {
     node.dir.join("versions/newer/bin")
@@ -22,7 +28,10 @@ fn newer_programs(node: &Node) -> PathBuf {
 /// Gives the member both versions in its own directories, so that `pg_upgrade` can be replaced with a wrapper.
 pub(crate) fn install(node: &mut Node) {
     let (older, newer) = (node.dir.join("versions/older/bin"), newer_programs(node));
-    for (from, to) in [(PROGRAMS, &older), (NEWER_PROGRAMS, &newer)] {
+    for (from, to) in [
+        (PROGRAMS.into(), &older),
+        (installed_newer_programs(), &newer),
+    ] {
         fs::create_dir_all(to).unwrap();
         for program in fs::read_dir(from).unwrap().map(Result::unwrap) {
             symlink(program.path(), to.join(program.file_name())).unwrap();
@@ -35,7 +44,7 @@ pub(crate) fn install(node: &mut Node) {
 impl Site {
     /// Runs an upgrade. Checks that the cluster keeps its rows however the upgrade ends, and has a backup before it and after a successful one.
     pub(crate) fn upgrade(&mut self, end: Upgrade) -> Checked<()> {
-        let real = Path::new(NEWER_PROGRAMS).join("pg_upgrade");
+        let real = installed_newer_programs().join("pg_upgrade");
         let fault = match end {
             Upgrade::Succeeds => String::new(),
             Upgrade::FailsEarly => "exit 1".to_owned(),
@@ -52,7 +61,7 @@ impl Site {
         self.say(&format!("has had an upgrade: {end:?}"));
         let version = run(self.node(), &["SHOW server_version"])?;
         let succeeds = end == Upgrade::Succeeds;
-        if version.starts_with(NEWER) != succeeds || report["failed"].is_null() != succeeds {
+        if version.starts_with(&newer()) != succeeds || report["failed"].is_null() != succeeds {
             return Err(format!("the upgrade left version {version}: {report}"));
         }
         if self.node().log()[logged..].contains("WAL could not be archived") {
@@ -94,7 +103,7 @@ impl Site {
             Some(serde_json::from_str::<Value>(&body).ok()?["upgrade"].take())
         };
         let before = within(self.time_limit, "the last upgrade is reported", last)?;
-        let request = json!({"to": NEWER}).to_string();
+        let request = json!({"to": newer()}).to_string();
         let answer = self.node().ask("POST", "/upgrade", &request);
         let (status, text) = answer.ok_or("no answer to an upgrade")?;
         if status != 202 {

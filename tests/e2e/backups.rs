@@ -10,6 +10,8 @@ fn backed_up(story: &str, has_volume: bool) -> Cluster {
     let mut cluster = Cluster::start_without_waiting(story, Store::LoneEtcd, 0, &[]);
     let mut settings = cluster.settings(1, 1);
     settings.push("PATRONI_BACKUP_REPOSITORY=/backups".to_owned());
+    // Any other new cluster refuses to go without a volume.
+    settings.extend((!has_volume).then(|| "PATRONI_THROWAWAY=on".to_owned()));
     let mount = has_volume.then(|| format!("{}:/backups", cluster.lab.volume("backups")));
     let more: Vec<&str> = mount.iter().flat_map(|mount| ["-v", mount]).collect();
     let node = cluster.run_member(1, &settings, &more);

@@ -1,16 +1,19 @@
-//! The empty file with which a cluster notes, in a repository that it leaves out, that the stanza there is not its own. Once the cluster is lost and
+//! The note with which a cluster records, in a repository that it leaves out, that the stanza there is not its own. Once the cluster is lost and
 //! its own repositories are away, nothing else can tell a restore so.
 //!
-//! The file lies outside that stanza, where only `repo-put` can write.
+//! The note is an empty stanza, which is all that pgBackRest's public commands can write outside the other cluster's.
 
-use std::process::Stdio;
+use std::collections::BTreeMap;
 
-use tokio::process::Command;
+use serde::de::IgnoredAny;
 
-use super::{ProgramError, READ_COMMAND_TIMEOUT, checked, command, quick, run, within};
+use super::{ProgramError, StanzaChange, change_stanza, list};
+use crate::inventory::InfoError;
 use crate::options::Address;
-use crate::postgres::process::binaries;
+use crate::postgres::Settings;
 use crate::types::SystemId;
+
+const PREFIX: &str = "howdah-left-out";
 
 pub(crate) struct LeftOutNote<'a> {
     pub address: &'a Address,
@@ -20,30 +23,36 @@ pub(crate) struct LeftOutNote<'a> {
 }
 
 impl LeftOutNote<'_> {
-    pub(crate) fn path(&self) -> String {
-        format!("howdah-left-out/{}-{}", self.address.stanza(), self.theirs)
+    fn name(&self) -> String {
+        format!("{}-{}", self.address.stanza(), self.theirs)
     }
 
-    pub(crate) async fn put(&self) -> Result<(), ProgramError> {
-        let putting = run(self.command(&["repo-put"]), Some(READ_COMMAND_TIMEOUT));
-        putting.await.map(drop)
-    }
-
-    pub(crate) async fn exists(&self) -> Result<bool, ProgramError> {
-        let getting = binaries::run(self.command(&["--ignore-missing", "repo-get"]));
-        match within(Some(READ_COMMAND_TIMEOUT), getting).await? {
-            output if output.status.code() == Some(1) => Ok(false),
-            output => checked(output).map(|_| true),
+    pub(crate) async fn put(&self, settings: &Settings) -> Result<(), ProgramError> {
+        // pgBackRest would refuse a stanza that was created for other data.
+        if self.find().await?.is_some() {
+            return Ok(());
         }
+        let note = (self.address).with_stanza(&format!("{PREFIX}-{}", self.name()));
+        change_stanza(
+            &note,
+            settings,
+            StanzaChange::Create,
+            [self.repository].into(),
+        )
+        .await
     }
 
-    fn command(&self, words: &[&str]) -> Command {
-        let mut command = quick(command(self.address));
-        command
-            .args([&format!("--repo={}", self.repository), "--raw"])
-            .args(words)
-            .arg(self.path())
-            .stdin(Stdio::null());
-        command
+    /// The note's path, if there is one. A repository may also hold it as a plain file.
+    pub(crate) async fn find(&self) -> Result<Option<String>, ProgramError> {
+        let stanza = format!("{PREFIX}-{}", self.name());
+        for (folder, name) in [("archive", stanza), (PREFIX, self.name())] {
+            let listed = list(self.address, self.repository, folder, &[]).await?;
+            let entries: BTreeMap<String, IgnoredAny> = serde_json::from_str(&listed)
+                .map_err(|it| InfoError::Unreadable(it.to_string()))?;
+            if entries.contains_key(&name) {
+                return Ok(Some(format!("{folder}/{name}")));
+            }
+        }
+        Ok(None)
     }
 }

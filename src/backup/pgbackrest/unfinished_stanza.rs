@@ -19,7 +19,7 @@ struct Entry {
 
 /// Does nothing if the stanza has any other file, because then it has lost its `backup.info` and may hold the only copy of something.
 pub(super) async fn remove(address: &Address, repository: u32) -> Result<(), ProgramError> {
-    let mut files = Vec::new();
+    let mut is_begun = false;
     for part in ["archive", "backup"] {
         let folder = format!("{part}/{}", address.stanza());
         let listed = list(address, repository, &folder, &["--recurse"]).await?;
@@ -29,13 +29,21 @@ pub(super) async fn remove(address: &Address, repository: u32) -> Result<(), Pro
             if !name.starts_with("archive.info") && name != "backup.info.pgbackrest.tmp" {
                 return Ok(());
             }
-            files.push(format!("{folder}/{name}"));
+            is_begun = true;
         }
     }
-    // `archive.info` goes last, so that the next attempt gets the same complaint if this one is interrupted.
-    for file in files.iter().rev() {
+    if !is_begun {
+        return Ok(());
+    }
+    // pgBackRest deletes only a stanza that is stopped. With locks of their own, these commands stop nothing else.
+    let locks = format!(
+        "--lock-path={}",
+        address.directory().join("deleting").display()
+    );
+    let repository = format!("--repo={repository}");
+    for words in [&["stop"][..], &[&repository, "--force", "stanza-delete"]] {
         let mut command = command(address);
-        command.args([&format!("--repo={repository}"), "repo-rm", file]);
+        command.arg(&locks).args(words);
         run(command, Some(WRITE_COMMAND_TIMEOUT)).await?;
     }
     Ok(())

@@ -129,14 +129,13 @@ async fn check_stands_in(
             repository,
             theirs,
         };
-        if note.exists().await? {
+        if let Some(path) = note.find().await? {
             let state = (away.trouble.as_ref())
                 .map_or("is empty".to_owned(), |it| format!("cannot be read ({it})"));
             return Err(ProgramError::Failed(format!(
                 "repository {number} {state}, and repository {repository} has another cluster's data under the name {}: mount or repair repository \
-                 {number}. If you do want that data (system identifier {theirs}), delete {} in repository {repository}",
-                address.stanza(),
-                note.path()
+                 {number}. If you do want that data (system identifier {theirs}), delete {path} in repository {repository}",
+                address.stanza()
             )));
         }
     }

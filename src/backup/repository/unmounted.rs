@@ -12,12 +12,13 @@ use serde::{Deserialize, Serialize};
 use tokio::task::spawn_blocking;
 
 use crate::clock;
-use crate::config::Backup;
 use crate::config::backup::Location;
 use crate::config::env::{ChildKind, inherited};
+use crate::config::{Backup, Environment as _, IN_CONTAINER, ProcessEnvironment};
 use crate::inventory::Inventory;
 use crate::options::WorkDirectory;
 use crate::postgres::upgrade::marks;
+use crate::support::mounts::is_on_root_file_system;
 use crate::types::{Moment, SystemId};
 
 use crate::pgbackrest;
@@ -120,6 +121,17 @@ pub(crate) fn directories(backup: &Backup) -> impl Iterator<Item = PathBuf> {
     let others = inherited(ChildKind::Tool).into_iter().filter_map(number);
     let numbers: BTreeSet<u32> = others.chain([1]).collect();
     numbers.into_iter().filter_map(|it| directory(backup, it))
+}
+
+/// Says which repository is a directory of the container itself, whose backups would vanish with it. It blocks.
+#[must_use]
+pub fn in_container(backup: &Backup) -> Option<String> {
+    let is_container = ProcessEnvironment.variables().contains_key(IN_CONTAINER);
+    let found = directories(backup).find(|it| is_container && is_on_root_file_system(it))?;
+    Some(format!(
+        "{} is on the container's own file system, so the backups are lost with the container",
+        found.display()
+    ))
 }
 
 /// The directory of a repository, or `None` if the repository is not a directory or is on another host.

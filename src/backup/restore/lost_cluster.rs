@@ -3,10 +3,11 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail};
+use howdah_member::agent::log_dedup::LogDedup;
 
 use super::new_cluster::NewCluster;
-use crate::config::Backup;
 use crate::config::restore::{Restore, Target, TargetTimeline};
+use crate::config::{Backup, Config};
 use crate::inventory::{self, Inventory};
 use crate::options::Address;
 use crate::origin::{Options, Origin, Repository};
@@ -14,10 +15,69 @@ use crate::pgbackrest::{self, ProgramError};
 use crate::repository::saved_configuration;
 use crate::restore::choice::RestoreSpec;
 use crate::types::Role;
-use crate::{clock, configuration, moving};
+use crate::{clock, configuration, moving, remedies};
 
-/// How long a cluster that is not meant to be restored waits for its repository.
+/// How long one look at the repository takes at most, for a cluster that is not meant to be restored.
 const LOOK_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Reads the repositories. Fails if one cannot be read, unless another shows that the cluster has existed.
+async fn look(address: &Address, limit: Option<Duration>) -> Result<Inventory, String> {
+    let read = match limit {
+        Some(limit) => tokio::time::timeout(limit, pgbackrest::info(address))
+            .await
+            .unwrap_or(Err(ProgramError::Silent(limit))),
+        None => pgbackrest::info(address).await,
+    };
+    let inventory = read.map_err(|it| it.to_string())?;
+    let has_run = inventory.repositories.iter().any(|it| !it.parts.is_empty());
+    match inventory
+        .repositories
+        .iter()
+        .find_map(|it| it.trouble.clone())
+    {
+        Some(trouble) if !has_run => Err(trouble),
+        Some(_) | None => Ok(inventory),
+    }
+}
+
+/// Returns once the repository can tell whether this cluster has existed, so that no empty database takes the place of a lost one. Waiting does not
+/// mend a wrong passphrase, which the cluster's creation then refuses.
+pub async fn await_repository(config: &Config) {
+    const RETRY_DELAY: Duration = Duration::from_secs(3);
+    let has_source = config.bootstrap.restore.is_some();
+    let Some(backup) = config
+        .backup
+        .as_ref()
+        .filter(|it| options(it, has_source).waits())
+    else {
+        return;
+    };
+    let (address, mut logged) = (
+        Address::of(backup, &config.postgresql.data_dir),
+        LogDedup::default(),
+    );
+    while let Err(trouble) = look(&address, Some(LOOK_TIMEOUT)).await
+        && !trouble.contains(inventory::UNDECRYPTABLE)
+    {
+        if logged.is_new_line(&trouble) {
+            tracing::error!(
+                "no cluster is created yet, because {} may have backups of it and cannot be read: {}. Mend the repository, and this member goes on by \
+                 itself. If you are sure that the cluster is new, set PATRONI_BACKUP_START_ANEW=on",
+                backup.repository.place,
+                remedies::added_to(&trouble).trim_end_matches('.')
+            );
+        }
+        tokio::time::sleep(RETRY_DELAY).await;
+    }
+}
+
+fn options(backup: &Backup, has_source: bool) -> Options {
+    Options {
+        restore_if_lost: backup.restore_if_lost,
+        start_anew: backup.start_anew,
+        has_source,
+    }
+}
 
 impl NewCluster<'_> {
     /// Decides for a cluster that is about to be created. Returns the restore from its own backups, or `None` if it is new.
@@ -71,11 +131,7 @@ impl NewCluster<'_> {
     }
 
     fn options(&self, backup: &Backup) -> Options {
-        Options {
-            restore_if_lost: backup.restore_if_lost,
-            start_anew: backup.start_anew,
-            has_source: self.restore.is_some(),
-        }
+        options(backup, self.restore.is_some())
     }
 
     /// Whether an earlier cluster has used this cluster's stanza.
@@ -115,39 +171,17 @@ impl NewCluster<'_> {
 
     /// Reads the cluster's own repositories. Returns `None` if they cannot be read and a cluster may be created all the same.
     async fn read_inventory(&self, backup: &Backup) -> anyhow::Result<Option<Inventory>> {
-        let (address, options) = (
-            Address::of(backup, &self.settings.data_dir),
-            self.options(backup),
-        );
-        let read = match options.must_know() {
-            true => pgbackrest::info(&address).await,
-            false => tokio::time::timeout(LOOK_TIMEOUT, pgbackrest::info(&address))
-                .await
-                .unwrap_or(Err(ProgramError::Silent(LOOK_TIMEOUT))),
-        };
-        let trouble = match read {
-            Ok(inventory) => {
-                let has_run = inventory.repositories.iter().any(|it| !it.parts.is_empty());
-                match inventory
-                    .repositories
-                    .iter()
-                    .find_map(|it| it.trouble.clone())
-                {
-                    Some(trouble) if !has_run => trouble,
-                    Some(_) | None => return Ok(Some(inventory)),
-                }
-            }
-            Err(error) => error.to_string(),
+        let address = Address::of(backup, &self.settings.data_dir);
+        let limit = backup.start_anew.then_some(LOOK_TIMEOUT);
+        let trouble = match look(&address, limit).await {
+            Ok(inventory) => return Ok(Some(inventory)),
+            Err(trouble) => trouble,
         };
         let unknown = format!(
             "cannot tell whether {} has backups of this cluster",
             backup.repository.place
         );
-        let repository = match trouble.contains(inventory::UNDECRYPTABLE) {
-            true => Repository::Undecryptable,
-            false => Repository::Unreadable,
-        };
-        if options.origin(repository) == Origin::Refused {
+        if self.options(backup).origin(Repository::Unreadable) == Origin::Refused {
             return Err(anyhow!(trouble)).context(unknown);
         }
         tracing::warn!("{unknown}, so a new one is created: {trouble}");

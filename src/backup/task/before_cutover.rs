@@ -59,9 +59,10 @@ impl BackupWorker {
         };
         self.has_move_files = true;
         let file = WorkDirectory::of(&settings.data_dir).move_configuration();
-        if let Err(error) =
-            pgbackrest::place(&file, &options::configuration(&of_move, &settings.data_dir))
-        {
+        if let Err(error) = pgbackrest::place_configuration(
+            &file,
+            &options::configuration(&of_move, &settings.data_dir),
+        ) {
             tracing::warn!(
                 "cannot write {}, so no backup can be made before the cutover: {error}",
                 file.display()

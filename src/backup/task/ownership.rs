@@ -312,7 +312,7 @@ impl Task {
             local::set_action_for(settings, action.as_ref(), timeline, &directories).await?;
             if plan.standing == Standing::Owner {
                 self.repositories.supply_histories(settings).await?;
-                self.repositories.note_unrelated(&address).await;
+                self.repositories.note_unrelated(&address, settings).await;
             }
             anyhow::Ok((plan.standing, refusal))
         };

@@ -1,7 +1,5 @@
 //! Checks that a backup directory will be usable when it is needed: it must outlive the container, and all members must see the same one.
 
-use std::os::unix::fs::MetadataExt as _;
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,13 +8,13 @@ use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 
 use crate::clock;
+use crate::config::Backup;
 use crate::config::backup::Location;
-use crate::config::env::{ChildKind, inherited};
-use crate::config::{Backup, IN_CONTAINER};
 use crate::context::Context;
 use crate::inventory::{self, Inventory};
 use crate::peers::{Client, Members};
 use crate::report::Report;
+use crate::repository::unmounted;
 use howdah_member::task::MemberView;
 
 use super::REFRESH_INTERVAL;
@@ -63,12 +61,11 @@ async fn directory_problems(backup: &Backup, context: &Context, report: &Report)
         return Vec::new();
     };
     let shown = directory.display();
-    let in_container = inherited(ChildKind::User)
-        .iter()
-        .any(|(name, _)| *name == *IN_CONTAINER);
-    if in_container && is_on_root(directory.clone()).await {
+    // A network mount may hang, and this thread runs the loop.
+    let own = backup.clone();
+    if let Ok(Some(problem)) = spawn_blocking(move || unmounted::in_container(&own)).await {
         return vec![format!(
-            "{shown} is on the container's own file system, so the backups are lost with the container: mount a volume there that all members share"
+            "{problem}: mount a volume there that all members share"
         )];
     }
     let view = context.view.get();
@@ -138,19 +135,6 @@ fn lists_none_of_ours(ours: &Inventory, reported: &Backups) -> bool {
     seen.peek().is_some() && !seen.any(|made| is_there(&made.label))
 }
 
-/// Whether `directory` is on the root file system. The check runs on another thread: a network mount may hang, and this one runs the loop.
-async fn is_on_root(directory: PathBuf) -> bool {
-    let checking = spawn_blocking(move || is_on(&directory, Path::new("/")));
-    checking.await.unwrap_or(false)
-}
-
-/// Whether `directory`, or its nearest existing ancestor, is on the same file system as `other`.
-fn is_on(directory: &Path, other: &Path) -> bool {
-    let device = |path: &Path| std::fs::metadata(path).map(|it| it.dev()).ok();
-    let there = directory.ancestors().find_map(device);
-    there.is_some() && there == device(other)
-}
-
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, json};
@@ -203,12 +187,5 @@ mod tests {
             &Inventory::default(),
             &reported(&["20261222-030559F"], later)
         ));
-    }
-
-    #[test]
-    fn a_directory_that_is_yet_to_be_made_is_where_it_will_be() {
-        let dir = tempfile::tempdir().unwrap();
-        assert!(is_on(&dir.path().join("not/yet"), dir.path()));
-        assert!(!is_on(Path::new("/proc/self"), dir.path()));
     }
 }

@@ -26,7 +26,7 @@ use crate::postgres::needs::Needs;
 use crate::postgres::operations;
 use crate::postgres::process::Postmaster;
 use crate::postgres::process::hooks::Event;
-use crate::postgres::process::start::{self, StartError};
+use crate::postgres::process::start::{self, Output, StartError};
 use crate::postgres::process::start_log::{self, Tap};
 use crate::postgres::ready::{self, Readiness};
 use crate::postgres::stop::{self, Mode};
@@ -111,7 +111,9 @@ impl JobContext {
     pub(super) async fn launch(&self, layout: &Layout, limit: Duration) -> anyhow::Result<()> {
         let settings = self.settings();
         let began = UNIX_EPOCH + Duration::from_millis(clock::wall().0.unsigned_abs());
-        let (mut tap, log) = match self.has_failed_to_start || self.keeps_ending {
+        // A new cluster's first server gets no second start.
+        let is_first = layout.output == Output::StandardOutput;
+        let (mut tap, log) = match self.has_failed_to_start || self.keeps_ending || is_first {
             true => Tap::open(layout.output).await.ok().unzip(),
             false => (None, None),
         };
@@ -371,9 +373,10 @@ impl JobContext {
 
     /// Keeps a hung archive from holding up the start of a standby that can stream from a member.
     async fn pass_hung_archive(&self, of: &Upstream) -> std::convert::Infallible {
-        // A restored backup needs the archive, however slow that is.
-        let is_backup = self.settings().data_dir.join("backup_label").exists();
-        while self.plan.backup.is_some() && !is_backup && matches!(of, Upstream::Member { .. }) {
+        // A restored backup needs the archive, however slow that is. A clone or a rewind has brought its WAL.
+        let needs_archive = directory::lacks_first_wal(&self.settings().data_dir);
+        while self.plan.backup.is_some() && !needs_archive && matches!(of, Upstream::Member { .. })
+        {
             tokio::time::sleep(Duration::from_secs(1)).await;
             if let Some(postmaster) = self.postmaster() {
                 silent_archive::make_way_for_streaming(&postmaster, is_fetch, async || true).await;

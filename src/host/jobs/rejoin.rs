@@ -180,7 +180,10 @@ impl JobContext {
             .await?;
             self.caller.run_callback(&self.plan, CallbackState::stopped);
         }
+        let first = "first archiving the WAL that this member has left, for up to ten minutes";
+        reporter.send_modify(|it| it.text = Some(first.to_owned()));
         self.archive_waiting(ARCHIVE_COMMAND_TIMEOUT).await;
+        reporter.send_modify(|it| it.text = None);
         let source = Conninfo::new(&address, credentials, &settings.database, self.version);
         let lines = passwords(&address, credentials);
         let (options, problems) = rewind::options(&self.plan.effective.rewind);

@@ -67,6 +67,13 @@ pub fn of_member(api_url: &str, facts: &Facts) -> Vec<Finding> {
             "Run this member from an image that has the locale.",
         ));
     }
+    if let Some(problem) = &facts.vanishing_repository {
+        found.push(finding(
+            "backup",
+            problem,
+            "Copy that directory into a volume, and mount the volume there on every member.",
+        ));
+    }
     if let Some(problem) = &facts.full_disk {
         found.push(finding(
             "disk",
@@ -569,6 +576,7 @@ mod tests {
                 advice: Vec::new(),
                 failed_login: None,
                 are_commits_blocked: false,
+                vanishing_repository: None,
                 full_disk: None,
                 is_applying: false,
                 open_ports: None,

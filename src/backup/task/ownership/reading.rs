@@ -69,7 +69,7 @@ impl Repositories {
     }
 
     /// Leaves a note in each unrelated repository, once.
-    pub(super) async fn note_unrelated(&mut self, address: &Address) {
+    pub(super) async fn note_unrelated(&mut self, address: &Address, settings: &Settings) {
         for (repository, theirs) in &self.unrelated() {
             let note = LeftOutNote {
                 address,
@@ -77,7 +77,7 @@ impl Repositories {
                 theirs,
             };
             if self.noted.insert(*repository)
-                && let Err(error) = note.put().await
+                && let Err(error) = note.put(settings).await
             {
                 tracing::warn!(
                     "backups: cannot note in repository {repository} that its stanza is another cluster's, so a restore could take it while the \

@@ -1,5 +1,7 @@
 //! The server's side of pooling: the role with which poolers look up users. Its sessions also show that poolers are connected.
 
+use std::collections::BTreeMap;
+
 use super::Settings;
 use super::bootstrap::create_role;
 use super::provision::session;
@@ -33,13 +35,15 @@ const COMMENT: &str = "Howdah pooler defaults: tls, reset";
 const MAY_CONNECT: &str = "EXISTS (SELECT FROM pg_catalog.pg_database d, pg_catalog.aclexplode(d.datacl) g WHERE d.datname = pg_catalog.current_database() AND g.grantee = r.oid AND g.privilege_type = 'CONNECT')";
 
 /// What a pooler needs to know of the primary.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PrimaryFacts {
     pub version: PgVersion,
     /// The connections that the server admits of ordinary roles.
     pub connections: u32,
     /// The database for look-ups exists, and the role has been admitted to it.
     pub has_lookup_database: bool,
+    /// The connection limits of roles whose names PgBouncer's configuration takes without quotes.
+    pub role_limits: BTreeMap<String, u32>,
 }
 
 impl PrimaryFacts {
@@ -51,7 +55,9 @@ impl PrimaryFacts {
         let query = format!(
             "SELECT pg_catalog.current_setting('server_version_num'), pg_catalog.current_setting('max_connections')::int - \
              (SELECT pg_catalog.sum(setting::int) FROM pg_catalog.pg_settings WHERE name IN ('reserved_connections', 'superuser_reserved_connections')), \
-             EXISTS (SELECT FROM pg_catalog.pg_database, pg_catalog.aclexplode(datacl) g WHERE {IS_LOOKUP_DATABASE} AND g.grantee = r.oid) \
+             EXISTS (SELECT FROM pg_catalog.pg_database, pg_catalog.aclexplode(datacl) g WHERE {IS_LOOKUP_DATABASE} AND g.grantee = r.oid), \
+             (SELECT pg_catalog.json_object_agg(rolname, rolconnlimit) FROM pg_catalog.pg_roles \
+              WHERE rolconnlimit > 0 AND rolcanlogin AND NOT rolsuper AND rolname ~ '^[A-Za-z0-9_.-]+$') \
              FROM pg_catalog.pg_roles r WHERE rolname = current_user"
         );
         for message in client.simple_query(&query).await? {
@@ -62,6 +68,7 @@ impl PrimaryFacts {
                     version: PgVersion(number(0)?),
                     connections: number(1)?,
                     has_lookup_database: row.try_get(2)? == Some("t"),
+                    role_limits: serde_json::from_str(row.try_get(3)?.unwrap_or("{}"))?,
                 });
             }
         }

@@ -42,7 +42,7 @@ impl Pooler {
                 }
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
-            // This also opens the console, which cannot be done later.
+            // This also opens the console, which PgBouncer before 1.25 does not allow later.
             instance.resume(&mut console).await?;
             // The backlog of a pause takes a while, because every server connection has to be opened again.
             while console.counters().await?.clients_waiting > 0
@@ -79,9 +79,9 @@ async fn finish(
 ) -> anyhow::Result<()> {
     if instance.can_stop_listening() {
         instance.signal(Signal::TERM)?;
-        // A client whose check fails must not come back here.
-        while instance.has_socket() {
-            tokio::time::sleep(POLL_INTERVAL).await;
+        // A client whose check fails must not come back here. PgBouncer may give one answer before it handles the signal, but not two.
+        for _ in 0..2 {
+            console.has_clients().await?;
         }
         let admission = limit / 2;
         fail_checks(admission + HEALTH_CHECK_GRACE);

@@ -166,7 +166,7 @@ impl Instance {
         self.home.path()
     }
 
-    /// Whether PgBouncer's Unix socket exists. PgBouncer creates it last, and removes it when it stops listening.
+    /// Whether PgBouncer's Unix socket exists. PgBouncer creates it last.
     pub(super) fn has_socket(&self) -> bool {
         self.directory()
             .join(format!(".s.PGSQL.{}", self.port))

@@ -3,7 +3,7 @@
 //! While it is open, PgBouncer keeps a server connection of that role. By that connection, an agent that is about to stop the server sees that there
 //! is a pooler and whether its clients have finished. Through the session, the pooler notices a new server version and a new password of its role.
 
-use std::cell::Cell;
+use std::cell::RefCell;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -13,6 +13,7 @@ use tokio::sync::watch;
 use tokio_postgres::{Client, NoTls, SimpleQueryMessage};
 
 use crate::backoff::Backoff;
+use crate::clock;
 use crate::config::Secret;
 use crate::config::pooler::{password_file, password_in_use};
 use crate::config::superusers::is_password;
@@ -99,12 +100,15 @@ impl Census {
     }
 }
 
+/// The time after which a changed connection limit is noticed.
+const FACTS_INTERVAL: Duration = Duration::from_secs(30);
+
 /// Keeps the session open. Returns only when the role may have got the configured password in place of the one in use.
 pub(super) async fn keep(
     instance: &Instance,
     passwords: Passwords,
     mut surroundings: Surroundings,
-    facts: &Cell<PrimaryFacts>,
+    facts: &RefCell<PrimaryFacts>,
 ) {
     let mut wait = RECONNECT_BACKOFF;
     loop {
@@ -154,7 +158,7 @@ async fn watch_server(
     passwords: &Passwords,
     surroundings: &mut Surroundings,
     backoff: &mut Backoff,
-    facts: &Cell<PrimaryFacts>,
+    facts: &RefCell<PrimaryFacts>,
 ) -> anyhow::Result<Finding> {
     let primary = &mut surroundings.primary;
     let is_rotating = passwords.in_use != passwords.configured;
@@ -169,7 +173,8 @@ async fn watch_server(
             primary.wait_for(|it| *it != Primary::Drains).await?;
             continue;
         }
-        facts.set(PrimaryFacts::take(client).await?);
+        let taken = PrimaryFacts::take(client).await?;
+        facts.replace(taken);
         for message in client.simple_query(look).await? {
             let SimpleQueryMessage::Row(row) = message else {
                 continue;
@@ -188,6 +193,7 @@ async fn watch_server(
         tokio::select! {
             _ = primary.changed() => {}
             () = tokio::time::sleep(PASSWORD_POLL_INTERVAL), if is_rotating => {}
+            () = tokio::time::sleep_until(clock::beat(FACTS_INTERVAL)) => {}
             () = remember(passwords) => {}
         }
     }

@@ -22,6 +22,12 @@ const GRACEFUL_VERSION: (u32, u32, u32) = (1, 23, 0);
 /// Earlier versions run a client's `search_path` as SQL on the connection that looks up users, before the client has logged in (CVE-2025-12819).
 const SEARCH_PATH_VERSION: (u32, u32, u32) = (1, 25, 1);
 
+/// Earlier versions do not look up the password of a role that has settings of its own.
+const ROLE_LIMITS_VERSION: (u32, u32, u32) = (1, 24, 0);
+
+/// From this version on, PgBouncer accepts a client's `search_path` and `default_transaction_read_only` whatever the server reports.
+const ALWAYS_TRACKING_VERSION: (u32, u32, u32) = (1, 26, 0);
+
 /// The internal argument that makes `howdah router` turn into PgBouncer. It is not meant for users.
 pub const BECOME_POOLER: &str = "--become-pooler";
 
@@ -35,6 +41,14 @@ pub(super) struct Program {
 impl Program {
     pub(super) fn can_stop_listening(&self) -> bool {
         version(&self.title) >= Some(GRACEFUL_VERSION)
+    }
+
+    pub(super) fn can_limit_roles(&self) -> bool {
+        version(&self.title) >= Some(ROLE_LIMITS_VERSION)
+    }
+
+    pub(super) fn always_tracks_search_path(&self) -> bool {
+        version(&self.title) >= Some(ALWAYS_TRACKING_VERSION)
     }
 
     pub(super) fn can_track_search_path(&self) -> bool {

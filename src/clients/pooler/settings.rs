@@ -41,14 +41,27 @@ const RESET_QUERY: &str = "SET exit_on_error = on; SET SESSION AUTHORIZATION DEF
     SELECT pg_catalog.pg_advisory_unlock_all(), \
     (SELECT pg_catalog.pg_terminate_backend(pg_catalog.pg_backend_pid()) FROM pg_catalog.pg_prepared_statement() WHERE from_sql LIMIT 1); RESET ALL";
 
+/// Ends a connection whose reset PgBouncer would not learn of. It would take a client's parameters for still being set, and that client's next
+/// transaction would run in the wrong schema.
+const UNREPORTED_QUERY: &str = "SELECT pg_catalog.set_config('howdah.before_reset', pg_catalog.concat(pg_catalog.current_setting('search_path'), \
+    pg_catalog.current_setting('default_transaction_read_only')), true); RESET search_path; RESET default_transaction_read_only; \
+    SELECT pg_catalog.pg_terminate_backend(pg_catalog.pg_backend_pid()) WHERE pg_catalog.current_setting('howdah.before_reset') OPERATOR(pg_catalog.<>) \
+    pg_catalog.concat(pg_catalog.current_setting('search_path'), pg_catalog.current_setting('default_transaction_read_only'))";
+
 /// What the settings depend on, besides the configuration. The default is for a PgBouncer that no application uses.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Circumstances {
     /// Both the server and PgBouncer can keep a client's `search_path`.
     pub(super) tracks_search_path: bool,
+    /// PgBouncer keeps parameters whose changes the server does not report.
+    pub(super) misses_resets: bool,
     /// Users are looked up in the database that the cluster has for this, and not in the agent's.
     pub(super) uses_lookup_database: bool,
     pub(super) usage: Usage,
+    /// The roles' connection limits, or 0 for one that has been lifted.
+    pub(super) role_limits: BTreeMap<String, u32>,
+    /// PgBouncer can keep to those.
+    pub(super) limits_roles: bool,
 }
 
 /// How much PgBouncer's `server_connect_timeout` exceeds the time for which the router lets a connection wait.
@@ -95,6 +108,8 @@ pub(super) struct Settings {
     rules: Translation,
     /// The hosts of all members' poolers, by their `peer_id`.
     peers: BTreeMap<u32, String>,
+    /// With these, a role's further clients wait for a connection instead of being refused by the server.
+    role_limits: BTreeMap<String, u32>,
     /// When each file that a setting names was last changed. Certificates are renewed in place.
     changed: Vec<Option<SystemTime>>,
 }
@@ -129,7 +144,20 @@ impl Settings {
         all.extend(pooler.parameters.clone());
         let shares_sessions = !pooler.is_session_mode();
         let size = circumstances.usage.share(pooler).pool_size();
+        let statements = if shares_sessions {
+            ""
+        } else {
+            "DEALLOCATE ALL; "
+        };
+        let careful_reset = format!(
+            "SET exit_on_error = on; SET SESSION AUTHORIZATION DEFAULT; {UNREPORTED_QUERY}; {statements}{RESET_QUERY}"
+        );
         for (applies, name, value) in [
+            (
+                circumstances.misses_resets,
+                "server_reset_query",
+                &*careful_reset,
+            ),
             (shares_sessions, RESET_ALWAYS, "1"),
             (shares_sessions, "server_reset_query", RESET_QUERY),
             (
@@ -142,6 +170,12 @@ impl Settings {
             (size.is_none(), "server_idle_timeout", "1"),
             // A connection that its client has left may be wanted by another pool, or by another member's pooler.
             (!shares_sessions, "server_idle_timeout", "5"),
+            // Idle connections count towards a role's limit, and would lock it out of the other ports.
+            (
+                circumstances.role_limits.values().any(|it| *it > 0),
+                "server_idle_timeout",
+                "5",
+            ),
         ] {
             if applies {
                 all.entry(name.to_owned())
@@ -176,6 +210,10 @@ impl Settings {
             key: None,
             rules: Translation::default(),
             peers: BTreeMap::new(),
+            role_limits: match circumstances.limits_roles {
+                true => circumstances.role_limits.clone(),
+                false => BTreeMap::new(),
+            },
             shares_sessions,
         })
     }
@@ -289,6 +327,12 @@ impl Settings {
         }
         if self.rules.text.is_some() {
             text.push_str(&format!("auth_hba_file = {home}/{RULES_FILE}\n"));
+        }
+        if !self.role_limits.is_empty() {
+            text.push_str("\n[users]\n");
+        }
+        for (role, limit) in &self.role_limits {
+            text.push_str(&format!("{role} = max_user_connections={limit}\n"));
         }
         if !self.peers.is_empty() {
             text.push_str("\n[peers]\n");

@@ -1,6 +1,6 @@
 //! Keeps PgBouncer's settings in line with the configuration, pg_hba.conf, renewed certificates, the number of pools and the password of its role.
 
-use std::cell::Cell;
+use std::cell::RefCell;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
@@ -110,12 +110,16 @@ impl Upkeep {
     }
 
     /// Like [`Upkeep::wanted`], for the PgBouncer that serves clients. Logs each new warning.
-    async fn wanted_for_clients(&mut self, facts: PrimaryFacts) -> anyhow::Result<Settings> {
+    async fn wanted_for_clients(&mut self, facts: &PrimaryFacts) -> anyhow::Result<Settings> {
         // Every member is taken to have a pooler. A router without a member knows of no other.
         let poolers = match self.surroundings.is_member {
             true => u32::try_from(*self.surroundings.members.borrow()).unwrap_or(u32::MAX),
             false => 1,
         };
+        // PgBouncer keeps a limit that has left its file.
+        let limits = &mut self.circumstances.role_limits;
+        limits.values_mut().for_each(|it| *it = 0);
+        limits.extend(facts.role_limits.clone());
         let usage = &mut self.circumstances.usage;
         (usage.connections, usage.poolers) = (facts.connections, poolers);
         let Built {
@@ -194,10 +198,13 @@ impl Upkeep {
         if facts.has_lookup_database {
             self.try_lookup_database(program, &in_use).await?;
         }
+        self.circumstances.limits_roles = program.can_limit_roles();
+        self.circumstances.misses_resets =
+            program.always_tracks_search_path() && !facts.version.at_least(REPORTS_SEARCH_PATH);
         // This is decided once, because a change restarts PgBouncer, and an upgrade must not disconnect its clients.
         self.circumstances.tracks_search_path =
             facts.version.at_least(REPORTS_SEARCH_PATH) && program.can_track_search_path();
-        let wanted = self.wanted_for_clients(facts).await?;
+        let wanted = self.wanted_for_clients(&facts).await?;
         self.publish(&wanted);
         Ok(Start {
             settings: wanted.with_password(&in_use),
@@ -284,7 +291,7 @@ impl Upkeep {
     /// Applies every change to the running PgBouncer, and keeps the pooler's own session open. Returns when a change needs a restart.
     pub(super) async fn maintain(&mut self, program: &Program, instance: &Instance, start: Start) {
         let (mut settings, mut passwords) = (start.settings, start.passwords);
-        let (primary, facts) = (self.surroundings.primary.clone(), Cell::new(start.facts));
+        let (primary, facts) = (self.surroundings.primary.clone(), RefCell::new(start.facts));
         let surroundings = self.surroundings.clone();
         let attend = |passwords: &Passwords| {
             own_session::keep(instance, passwords.clone(), surroundings.clone(), &facts)
@@ -314,7 +321,8 @@ impl Upkeep {
                 if looks_at_clients {
                     disconnect_silent(&settings, &mut clients, &mut console).await;
                 }
-                self.wanted_for_clients(facts.get()).await
+                let facts = facts.borrow().clone();
+                self.wanted_for_clients(&facts).await
             };
             let wanted = with_session(checking, &mut session, &mut has_session_ended).await;
             let is_new = wanted.as_ref().ok() != last_seen.as_ref();

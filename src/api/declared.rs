@@ -41,3 +41,13 @@ pub(super) async fn post(
         outcome,
     }))
 }
+
+/// `POST /declared`: this member's roles, for another that compares them with its own. They have fingerprints of passwords, so the route is never
+/// among those that stay open for older members.
+pub(super) async fn list(State(api): State<Arc<Api>>) -> Answer {
+    let list = ask(&api, Some(APPLY_TIMEOUT), |reply| Command::DeclaredRoles {
+        reply,
+    })
+    .await?;
+    Ok(api.json(&list.map_err(|why| api.text(503, &why))?))
+}

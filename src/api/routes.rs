@@ -72,6 +72,7 @@ const ROUTES: &[(&str, &str, Audience, Handler)] = &[
     ("POST", "move", Operators, |it| on(it, moving::post)),
     ("POST", "reindex", Operators, |it| on(it, upgrade::reindex)),
     ("POST", "apply", Operators, |it| on(it, declared::post)),
+    ("POST", "declared", Operators, |it| on(it, declared::list)),
     ("POST", "sigterm", Operators, |it| on(it, actions::sigterm)),
     ("POST", "ui", Operators, |it| on(it, dashboard::post)),
     ("POST", "check", Operators, |it| on(it, production::post)),

@@ -164,7 +164,7 @@ fn role(entry: &Entry<'_>, is_reserved: impl Fn(&str) -> bool) -> Result<Role, S
             return Err("has both password and password_file; remove one of them".to_owned());
         }
         (None, Some(path)) => match text::read(Path::new(&path)) {
-            Ok(text) => Some(env::line_of(&text).to_owned()),
+            Ok(text) => Some(text.trim_end_matches(['\r', '\n']).to_owned()),
             Err(error) => {
                 return Err(format!(
                     "has no password: {}",

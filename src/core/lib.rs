@@ -4,6 +4,7 @@ pub mod types;
 
 pub mod backoff;
 pub mod cluster;
+pub mod declared;
 pub mod ha;
 pub mod init;
 pub mod leader_failure;

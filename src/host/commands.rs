@@ -58,6 +58,15 @@ impl Host {
                 tokio::task::spawn_local(async move { send(reply, facts.await) });
                 false
             }
+            Command::DeclaredRoles { reply } => {
+                let settings = self.task_settings.postgres.borrow().clone();
+                let declared = self.loaded.config.bootstrap.declared.clone();
+                tokio::task::spawn_local(async move {
+                    let list = crate::postgres::declared::own_list(&settings, declared).await;
+                    send(reply, list.map_err(|it| crate::support::causes::line(&it)));
+                });
+                false
+            }
             Command::Apply { confirmed, reply } => {
                 let settings = self.task_settings.postgres.borrow().clone();
                 let (declared, view) = (

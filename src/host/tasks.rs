@@ -23,11 +23,17 @@ pub(super) mod subscriptions;
 pub(super) mod upgrade;
 pub(super) mod variables;
 
+use std::time::Duration;
+
 use anyhow::Context as _;
+use futures_util::future::join_all;
 use howdah_member::task::update_report;
+use hyper::Method;
+use serde::de::DeserializeOwned;
 use tokio::sync::watch;
 
-use crate::peers::Client;
+use crate::clock;
+use crate::peers::{Client, Members};
 use crate::postgres::Settings;
 use crate::postgres::files::conninfo::Upstream;
 use crate::postgres::sql::Target;
@@ -43,9 +49,41 @@ pub(super) struct Context {
     pub(super) commands: CommandSender,
     /// The client for other members' REST APIs.
     pub(super) client: Client,
+    /// How many members the configuration lists.
+    pub(super) listed: usize,
 }
 
 impl Context {
+    /// The answers of all other members. Returns `None` if one gives none, is listed and absent, or has lately left the store.
+    async fn ask_all<T: DeserializeOwned>(
+        &self,
+        method: Method,
+        path: &str,
+        limit: Duration,
+    ) -> Option<Vec<T>> {
+        let view = self.view.borrow().clone();
+        let cluster = view.current_cluster(clock::now())?;
+        let is_listed = |slot: &String| cluster.members.values().any(|it| it.slot_name() == *slot);
+        cluster
+            .status
+            .retain_slots
+            .iter()
+            .all(is_listed)
+            .then_some(())?;
+        (cluster.members.len() >= self.listed).then_some(())?;
+        let members = Members::new(self.client.clone(), &view.scope, cluster.system_ids());
+        let others = cluster.members.values().filter(|it| it.name != view.name);
+        let asking = others.map(async |member| {
+            let (client, url) = (members.member(&member.name), member.api_url.as_deref()?);
+            let answer = client
+                .call(method.clone(), url, path, None, limit)
+                .await
+                .ok()?;
+            serde_json::from_str(&answer.body).ok()
+        });
+        join_all(asking).await.into_iter().collect()
+    }
+
     /// The settings in force for reaching the local server.
     fn settings(&self) -> Settings {
         self.settings.borrow().clone()

@@ -1,4 +1,4 @@
-//! Copies what no stream carries, behind the fence: sequences, and the tables that are unlogged or cannot be published.
+//! Copies what no stream carries, behind the fence: sequences, the tables of extensions, and those that are unlogged or cannot be published.
 //!
 //! A standby cannot take rows, and after its promotion the source admits no new session. So on the physical route the rows are put into a *stash* at
 //! the source, and arrive with the WAL. It consists of materialized views, which no publication of the source's own picks up.
@@ -69,7 +69,13 @@ pub enum Origin {
 impl Origin {
     fn rows(self, table: &Relation) -> String {
         match self {
-            Origin::OpenSource | Origin::FencedSource => table.with_columns(),
+            Origin::OpenSource | Origin::FencedSource if table.condition.is_empty() => {
+                table.with_columns()
+            }
+            Origin::OpenSource | Origin::FencedSource => format!(
+                "(SELECT {} FROM ONLY {} {})",
+                table.columns, table.name, table.condition
+            ),
             Origin::Stash => format!("(TABLE {})", stashed(table)),
         }
     }
@@ -119,7 +125,8 @@ async fn copy(
         let ensure_same =
             ensure_same_sql(table, &format!("SELECT {}::regclass", quote_literal(name)));
         let empty = format!(
-            "BEGIN; LOCK ONLY {name} IN ROW EXCLUSIVE MODE; {ensure_same}; DELETE FROM ONLY {name}"
+            "BEGIN; LOCK ONLY {name} IN ROW EXCLUSIVE MODE; {ensure_same}; DELETE FROM ONLY {name} {}",
+            table.condition
         );
         let copied = async {
             session.execute(&empty).await?;
@@ -157,6 +164,53 @@ pub async fn copy_unstreamed(
 ) -> anyhow::Result<()> {
     let late: Vec<_> = relations.iter().filter(|it| !it.is_streamed).collect();
     copy(source, origin, &late, local, owners).await
+}
+
+/// Copies the users' rows in the tables of extensions again, which no publication takes.
+///
+/// # Errors
+/// A statement fails.
+pub async fn copy_of_extensions(
+    source: &Session,
+    origin: Origin,
+    local: &Session,
+    owners: &mut Owners,
+) -> anyhow::Result<()> {
+    let (theirs, ours) = tokio::try_join!(
+        relations::of_extensions(source),
+        relations::of_extensions(local)
+    )?;
+    for ours in ours {
+        let Some(theirs) = theirs.iter().find(|it| it.name == ours.name) else {
+            continue;
+        };
+        // The extension may have another version here. The dump has loaded the source's columns too.
+        let relation = Relation {
+            columns: theirs.columns.clone(),
+            ..ours
+        };
+        source.execute("BEGIN").await?;
+        if !theirs.is_sequence {
+            let name = &theirs.name;
+            let ensure_same =
+                ensure_same_sql(theirs, &format!("SELECT {}::regclass", quote_literal(name)));
+            source
+                .execute(&format!(
+                    "LOCK ONLY {name} IN ACCESS SHARE MODE; {ensure_same}"
+                ))
+                .await?;
+        }
+        copy(source, origin, &[&relation], local, owners).await?;
+        source.execute("COMMIT").await?;
+        // No trigger has fired, so an extension that caches the table, as pg_cron does, learns of the rows by this invalidation.
+        local
+            .query(
+                "UPDATE pg_class SET relname = relname WHERE oid = $1",
+                &[&relation.oid],
+            )
+            .await?;
+    }
+    Ok(())
 }
 
 fn stashed(relation: &Relation) -> String {

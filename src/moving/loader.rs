@@ -24,6 +24,7 @@ use self::role::Role;
 use crate::config::Secret;
 use crate::config::cluster_secret::ClusterSecret;
 use crate::postgres::process::binaries;
+use crate::postgres::search_path::OwnSearchPath;
 use crate::postgres::sql::{Session, SqlError, quote_identifier};
 use crate::postgres::{Settings, provision, session_settings};
 use crate::types::PgVersion;
@@ -100,7 +101,7 @@ impl Loader<'_> {
         let Destination::NewDatabase { replaces } = self.dump.destination else {
             return self.load_entries(&entries).await;
         };
-        let mut create = self.as_superuser(self.other_database());
+        let mut create = self.as_superuser(self.other_database(), None);
         create.args(["--create", "--exit-on-error"]);
         if replaces {
             Box::pin(self.evict()).await?;
@@ -197,16 +198,12 @@ impl Loader<'_> {
         let plan = plan::plan(entries, self.dump, &superusers);
         let mut has_unfilled = false;
         for batch in &plan.first {
-            self.restore_batch(self.as_superuser(self.database), batch, &mut has_unfilled)
+            self.load_as_superuser(&session, batch, &mut has_unfilled)
                 .await?;
         }
         for batch in &plan.rest {
             let Some(rights) = &batch.rights else {
-                let load = Box::pin(self.restore_batch(
-                    self.as_superuser(self.database),
-                    batch,
-                    &mut has_unfilled,
-                ));
+                let load = Box::pin(self.load_as_superuser(&session, batch, &mut has_unfilled));
                 match batch.entries.iter().any(|it| it.is_only_parsed()) {
                     true => guards::without_domain_checks(&session, load).await?,
                     false => load.await?,
@@ -222,6 +219,37 @@ impl Loader<'_> {
                 _ => format!("load the objects of the role {} with its own rights", rights.owner),
             })?;
             removed?;
+        }
+        Ok(())
+    }
+
+    /// Each extension gets a session of its own, because its script needs another `search_path` and may leave one behind.
+    async fn load_as_superuser(
+        &self,
+        session: &Session,
+        batch: &Batch<'_>,
+        has_unfilled: &mut bool,
+    ) -> anyhow::Result<()> {
+        let is_extension = |it: &Entry| it.kind == "EXTENSION";
+        for entries in batch
+            .entries
+            .chunk_by(|one, next| !is_extension(one) && !is_extension(next))
+        {
+            let part = Batch {
+                section: batch.section,
+                entries: entries.to_vec(),
+                rights: None,
+            };
+            if !entries.iter().any(|it| is_extension(it)) {
+                self.restore_batch(self.as_superuser(self.database, None), &part, has_unfilled)
+                    .await?;
+                continue;
+            }
+            let own = OwnSearchPath::of(session).await?;
+            let restore =
+                self.as_superuser(self.database, Some(session_settings::PATH_FOR_EXTENSIONS));
+            self.restore_batch(restore, &part, has_unfilled).await?;
+            session.execute(&own.restoring_sql()).await?;
         }
         Ok(())
     }
@@ -265,11 +293,12 @@ impl Loader<'_> {
     }
 
     /// Event triggers do not fire for this command, because their functions may belong to ordinary roles.
-    fn as_superuser(&self, database: &str) -> Command {
-        let options = [
+    fn as_superuser(&self, database: &str, more: Option<(&str, &str)>) -> Command {
+        let mut options = vec![
             ("synchronous_commit", "local"),
             ("session_replication_role", "replica"),
         ];
+        options.extend(more);
         let mut restore = (self.settings).client("dbname", "pg_restore", database, self.version);
         restore.env("PGOPTIONS", self.settings.program_options(&options));
         restore

@@ -126,6 +126,8 @@ pub struct Relation {
     pub is_unlogged: bool,
     /// A move's subscription carries its changes.
     pub is_streamed: bool,
+    /// The `WHERE` clause with which an extension tells the users' rows from its own, or nothing.
+    pub condition: String,
 }
 
 impl Relation {
@@ -148,12 +150,29 @@ impl Relation {
 /// # Errors
 /// The query fails.
 pub async fn list(session: &Session) -> Result<Vec<Relation>, SqlError> {
+    list_where(session, IS_USERS).await
+}
+
+/// Lists the tables and sequences in which extensions keep the users' data.
+///
+/// # Errors
+/// The query fails.
+pub async fn of_extensions(session: &Session) -> Result<Vec<Relation>, SqlError> {
+    list_where(
+        session,
+        "c.oid IN (SELECT unnest(extconfig) FROM pg_extension)",
+    )
+    .await
+}
+
+async fn list_where(session: &Session, condition: &str) -> Result<Vec<Relation>, SqlError> {
     let query = format!(
         "SELECT c.oid, nspname::text, relname::text, pg_get_userbyid(relowner)::text,
             ARRAY(SELECT attname::text FROM pg_attribute WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped AND attgenerated = '' ORDER BY attnum),
             relkind = 'S', relpersistence = 'u',
-            c.oid IN ({STREAMED_SQL})
-        FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace WHERE relkind IN ('r', 'S') AND {IS_USERS} ORDER BY 4, 2, 3"
+            c.oid IN ({STREAMED_SQL}),
+            coalesce((SELECT extcondition[array_position(extconfig, c.oid)] FROM pg_extension WHERE c.oid = ANY (extconfig) LIMIT 1), '')
+        FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace WHERE relkind IN ('r', 'S') AND {condition} ORDER BY 4, 2, 3"
     );
     let rows = session.query(&query, &[]).await?;
     let relations = rows.iter().map(|row| {
@@ -166,6 +185,7 @@ pub async fn list(session: &Session) -> Result<Vec<Relation>, SqlError> {
             is_sequence: row.get(5),
             is_unlogged: row.get(6),
             is_streamed: row.get(7),
+            condition: row.get(8),
         }
     });
     Ok(relations.collect())

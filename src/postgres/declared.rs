@@ -22,7 +22,7 @@ use super::sql::{Session, SqlError, Target};
 use crate::config::declared::Declared;
 use catalog::Catalog;
 use memory::Keys;
-pub use memory::Memory;
+pub use memory::{List, Memory};
 use record::Record;
 
 /// The time for one statement. A commit may wait for a standby, and an extension's script may be long.
@@ -89,6 +89,9 @@ pub struct Outcome {
     /// [`Occasion::Follow`] has found a change that nobody has applied.
     #[serde(skip)]
     pub needs_primary: bool,
+    /// A key waits for the agreement of all members.
+    #[serde(skip)]
+    pub needs_agreement: bool,
 }
 
 impl Outcome {
@@ -142,6 +145,8 @@ pub struct Run {
     wanted: BTreeMap<String, Keys>,
     /// What this run's open transaction has applied.
     uncommitted: Vec<String>,
+    /// The lists of all other members, if all are present.
+    pub others: Option<Vec<List>>,
     /// Valid after [`Run::begin`], and after a successful [`Run::finish`].
     pub memory: Memory,
     pub outcome: Outcome,
@@ -158,6 +163,18 @@ async fn connect(target: &Target, occasion: Occasion) -> Result<Session, SqlErro
     let settings = format!("{logging}; {SESSION_SQL}; SET synchronous_commit = '{level}'");
     session.execute(&settings).await?;
     Ok(session)
+}
+
+/// This member's list, with fingerprints by the local server's key.
+///
+/// # Errors
+/// The server cannot be queried.
+pub async fn own_list(settings: &Settings, declared: Arc<Declared>) -> anyhow::Result<List> {
+    let (key, _) = record::read(&Target::local(settings).connect().await?).await?;
+    let roles = tokio::task::spawn_blocking(move || memory::keys_of(&declared, key.as_ref()));
+    Ok(List {
+        roles: roles.await?,
+    })
 }
 
 impl Run {
@@ -207,6 +224,7 @@ impl Run {
             record,
             wanted,
             uncommitted: Vec::new(),
+            others: None,
             memory,
             outcome: Outcome::default(),
         })

@@ -8,7 +8,7 @@
 //! its functions are called by the agent's single job and by its observation.
 
 use howdah_config as config;
-use howdah_core::{cluster, ha, lease, percent, slots, types};
+use howdah_core::{cluster, declared as rule, ha, lease, percent, slots, types};
 use howdah_member::{clock, mutex, timestamps};
 use howdah_support as support;
 
@@ -47,7 +47,9 @@ pub mod ready;
 pub mod rewind;
 pub mod scratch;
 pub mod scripts;
+pub mod search_path;
 pub mod session_settings;
+mod shared_name;
 pub mod single_user;
 pub mod skipped_history;
 pub mod sql;

@@ -7,6 +7,7 @@ use std::path::PathBuf;
 
 use super::Settings;
 use super::bootstrap::{BootstrapError, create_role};
+use super::search_path::OwnSearchPath;
 use super::sql::{Session, SqlError, Target, quote_identifier};
 use crate::config::{Application, Secret};
 use crate::files::write::FileError;
@@ -156,14 +157,24 @@ async fn create_extension(
     application: &Application,
     name: &str,
 ) -> Result<bool, SqlError> {
-    let session = session(settings, &application.database).await?;
+    let target = Target::local(settings).database(&application.database);
+    let session = target
+        .statement_limit(None)
+        .for_extensions()
+        .connect()
+        .await?;
     let is_cron = name == "pg_cron";
     let is_its_database = "SELECT WHERE pg_catalog.current_setting('cron.database_name') = pg_catalog.current_database()";
     if is_cron && session.query(is_its_database, &[]).await?.is_empty() {
         return Ok(false);
     }
-    let name = quote_identifier(name);
-    let create = format!("SET search_path TO public; CREATE EXTENSION IF NOT EXISTS {name}");
+    let (name, afterwards) = (
+        quote_identifier(name),
+        OwnSearchPath::of(&session).await?.keeping_sql(),
+    );
+    let create = format!(
+        "SET synchronous_commit TO 'local'; SET search_path TO public; CREATE EXTENSION IF NOT EXISTS {name}{afterwards}"
+    );
     session.execute(&create).await?;
     if is_cron {
         let role = quote_identifier(&application.username);

@@ -19,6 +19,13 @@ const FIXED_SETTINGS: [(&str, &str); 10] = [
     ("quote_all_identifiers", "off"),
 ];
 
+/// The login of a session that creates extensions, because PostGIS's scripts go back to the value of the login and look for their objects there. It is
+/// PostgreSQL's default, and as a literal it still overrides what the database's owner has set.
+pub const PATH_FOR_EXTENSIONS: (&str, &str) = ("search_path", r#""$user",public"#);
+
+/// What such a session runs first, and again after each script.
+pub(crate) const FIXED_PATH_SQL: &str = "SET search_path = pg_catalog";
+
 /// The `options` of a connection, in the form of the startup packet and `PGOPTIONS`. They override the settings of the server, the database and the
 /// role. `more` are further settings, which override the fixed ones.
 #[must_use]

@@ -69,7 +69,7 @@ pub struct Target {
     /// See [`Target::held_logins`].
     held_logins: usize,
     /// Settings that must be in force during the login.
-    at_login: &'static [(&'static str, &'static str)],
+    at_login: Vec<(&'static str, &'static str)>,
 }
 
 impl fmt::Debug for Target {
@@ -156,7 +156,7 @@ impl Target {
             personal: false,
             is_flexible: false,
             held_logins: 1,
-            at_login: &[],
+            at_login: Vec::new(),
         }
     }
 
@@ -191,7 +191,14 @@ impl Target {
     /// Fires no login triggers. It needs a superuser, and PostgreSQL 17.
     #[must_use]
     pub fn without_triggers(mut self) -> Target {
-        self.at_login = &[("event_triggers", "off")];
+        self.at_login.push(("event_triggers", "off"));
+        self
+    }
+
+    /// Prepares for `CREATE EXTENSION` ([`session_settings::PATH_FOR_EXTENSIONS`]).
+    #[must_use]
+    pub fn for_extensions(mut self) -> Target {
+        self.at_login.push(session_settings::PATH_FOR_EXTENSIONS);
         self
     }
 
@@ -366,6 +373,12 @@ impl Target {
                 .await?
             }
         };
+        if self
+            .at_login
+            .contains(&session_settings::PATH_FOR_EXTENSIONS)
+        {
+            session.execute(session_settings::FIXED_PATH_SQL).await?;
+        }
         if !self.replication && !self.personal {
             match session
                 .simple(session_settings::REMAINING_SETTINGS_SQL)
@@ -482,7 +495,11 @@ impl Target {
         match self.replication && !self.is_logical {
             true => format!("-c statement_timeout={limit}"),
             false => session_settings::options(
-                &[&[("statement_timeout", &*limit.to_string())], self.at_login].concat(),
+                &[
+                    &[("statement_timeout", &*limit.to_string())],
+                    &self.at_login[..],
+                ]
+                .concat(),
             ),
         }
     }

@@ -168,6 +168,8 @@ pub struct NodeView {
     pub lacking_slots: Option<usize>,
     /// PostgreSQL has crashed and not recovered yet, is being started as the primary, or runs and does not serve its clients.
     pub fails_clients: bool,
+    /// The server is being prepared, and no client can reach it yet.
+    pub is_private: bool,
     /// Commits on this primary wait for a standby that does not confirm them.
     pub commits_wait: bool,
     /// The step that keeps failing.
@@ -337,6 +339,7 @@ impl NodeView {
             defined_parameters: Arc::default(),
             lacking_slots: None,
             fails_clients: false,
+            is_private: false,
             commits_wait: false,
             last_failure: None,
             checksum_failures: 0,
@@ -521,6 +524,10 @@ pub enum Command {
         /// The digest of the differences that the caller has agreed to remove.
         confirmed: Option<String>,
         reply: oneshot::Sender<Result<crate::postgres::declared::Outcome, String>>,
+    },
+    /// Tell another member this one's declared roles.
+    DeclaredRoles {
+        reply: oneshot::Sender<Result<crate::postgres::declared::List, String>>,
     },
     /// Check which values of this dynamic configuration the local PostgreSQL would reject.
     CheckSettings {

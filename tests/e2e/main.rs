@@ -27,6 +27,7 @@ mod hosts;
 mod majors;
 mod manual;
 mod moving;
+mod newest;
 mod official;
 mod one_volume;
 mod ordinary_day;

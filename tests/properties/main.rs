@@ -13,6 +13,7 @@
 
 mod case;
 mod data;
+mod declared;
 mod eligibility;
 mod moving;
 mod scenes;

@@ -43,6 +43,7 @@ pub(super) async fn start(
     let (backup, backup_config) = watch::channel(config.backup.clone().map(Arc::new));
     let (pooler, pooler_password) = watch::channel(tasks::pooler::lookup_password(config));
     let context = tasks::Context {
+        listed: config.production.as_ref().map_or(0, |it| it.members.len()),
         view: view.subscribe(),
         settings: live_settings.subscribe(),
         commands: api.commands.clone(),

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
+use hyper::Method;
 use tokio::sync::watch;
 
 use super::Context;
@@ -14,10 +15,10 @@ use crate::clock;
 use crate::config::Config;
 use crate::config::declared::Declared;
 use crate::postgres::Settings;
-use crate::postgres::declared::{Memory, Occasion, Outcome, Run};
+use crate::postgres::declared::{List, Memory, Occasion, Outcome, Run};
 use crate::postgres::sql::{SqlError, Target};
 use crate::support::causes;
-use crate::types::{Moment, PgState};
+use crate::types::{MemberName, Moment, PgState};
 use crate::view::node::NodeView;
 use file::File;
 
@@ -26,6 +27,8 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(20);
 /// A failure to reach the primary is logged after this time, because a rollout has moments without a leader.
 const SILENT_TIME: Duration = Duration::from_secs(15);
+/// Another member needs milliseconds for each password.
+const LIST_TIMEOUT: Duration = Duration::from_secs(60);
 /// Shorter than the time that `check` has for a member's facts.
 const COMPARISON_TIMEOUT: Duration = Duration::from_secs(7);
 
@@ -66,6 +69,18 @@ fn started(view: &NodeView) -> Option<crate::timestamps::PgTimestamp> {
     Some(server.postmaster_start_time)
 }
 
+fn leader(view: &NodeView) -> Option<MemberName> {
+    Some(
+        view.snapshot
+            .as_ref()?
+            .cluster
+            .leader
+            .as_ref()?
+            .name
+            .clone(),
+    )
+}
+
 pub(in crate::host) struct Declarations {
     file: File,
     is_alone: bool,
@@ -86,7 +101,8 @@ impl Declarations {
         }
     }
 
-    /// Applies the list at the start, after each reload, and whenever the local server has started, perhaps with other data. Runs until the agent ends.
+    /// Applies the list at the start, after each reload, whenever the local server has started, perhaps with other data, and under each new leader,
+    /// which may lack the last change. Runs until the agent ends.
     pub(in crate::host) async fn keep(
         mut self,
         mut lists: watch::Receiver<Arc<Declared>>,
@@ -109,10 +125,18 @@ impl Declarations {
         declared: &Arc<Declared>,
         context: &Context,
     ) -> Result<(), watch::error::RecvError> {
-        let (mut view, mut last) = (context.view.clone(), None);
+        let mut view = context.view.clone();
+        let mut last: Option<(crate::timestamps::PgTimestamp, Option<MemberName>)> = None;
         loop {
-            let is_new = |it: &Arc<NodeView>| started(it).is_some_and(|at| Some(at) != last);
-            last = started(&*view.wait_for(is_new).await?);
+            let occasion = |it: &NodeView| Some((started(it)?, leader(it)));
+            let is_new = |it: &Arc<NodeView>| {
+                occasion(it).is_some_and(|now| {
+                    last.as_ref()
+                        .is_none_or(|(at, by)| now.0 != *at || (now.1.is_some() && now.1 != *by))
+                })
+            };
+            let next = occasion(&*view.wait_for(is_new).await?);
+            last = next;
             for line in self.file.note_names(declared) {
                 tracing::info!("{line}");
             }
@@ -129,8 +153,6 @@ impl Declarations {
         context: &Context,
     ) -> Result<(), watch::error::RecvError> {
         let mut view = context.view.clone();
-        let leader =
-            |it: &NodeView| Some(it.snapshot.as_ref()?.cluster.leader.as_ref()?.name.clone());
         // The data directory may be written only while its server runs.
         let situation = |it: &NodeView| (Hold::of(it), leader(it), started(it));
         loop {
@@ -171,6 +193,10 @@ impl Declarations {
                 tracing::debug!("cannot read the record of the source: {error:#}");
             }
         }
+        if hold == Hold::Standby {
+            self.file.memory().yield_to_source();
+            self.file.save().await;
+        }
     }
 
     async fn follow(
@@ -183,6 +209,7 @@ impl Declarations {
             settings,
             declared,
             Occasion::Follow,
+            None,
         )
         .await
     }
@@ -215,7 +242,7 @@ impl Declarations {
             tracing::warn!("{line}");
         }
         self.logged = lines;
-        outcome.problems().next().is_none()
+        outcome.problems().next().is_none() && !outcome.needs_agreement
     }
 
     async fn apply(
@@ -228,10 +255,31 @@ impl Declarations {
             false => Occasion::Change,
         };
         let settings = context.settings();
-        let refusal = match self
-            .run(context.primary()?, &settings, declared, occasion)
-            .await
+        let mut applied = self
+            .run(
+                context.primary()?,
+                &settings,
+                declared,
+                occasion,
+                self.is_alone.then(Vec::new),
+            )
+            .await;
+        if applied.as_ref().is_ok_and(|it| it.needs_agreement)
+            && let Some(others) = context
+                .ask_all(Method::POST, "declared", LIST_TIMEOUT)
+                .await
         {
+            applied = self
+                .run(
+                    context.primary()?,
+                    &settings,
+                    declared,
+                    occasion,
+                    Some(others),
+                )
+                .await;
+        }
+        let refusal = match applied {
             Err(error) if error.downcast_ref().is_some_and(SqlError::is_refusal) => error,
             outcome => return outcome,
         };
@@ -247,6 +295,7 @@ impl Declarations {
         settings: &Settings,
         declared: &Arc<Declared>,
         occasion: Occasion,
+        others: Option<Vec<List>>,
     ) -> anyhow::Result<Outcome> {
         let mut run = Run::begin(
             target,
@@ -256,6 +305,7 @@ impl Declarations {
             self.file.memory().clone(),
         )
         .await?;
+        run.others = others;
         self.remember(&run).await;
         run.finish().await?;
         self.remember(&run).await;

@@ -260,7 +260,7 @@ impl SourceInventory {
         }
         self.check_room(WAY, here, 2 * databases.len(), databases.len())
             .await?;
-        self.note(WAY, "a change of the schema cancels the move, so pause migrations and the upkeep of partitions. Later changes to roles, comments and the tables of extensions are not copied");
+        self.note(WAY, "a change of the schema cancels the move, so pause migrations and the upkeep of partitions. Later changes to roles and comments are not copied");
         self.note(WAY, "while a database is dumped, a TRUNCATE there waits for the end of the dump, and so do the table's other clients; pause such jobs until the move is following");
         let mut templates = self
             .ask("SELECT datname FROM pg_database WHERE datistemplate ORDER BY 1")

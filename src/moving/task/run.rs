@@ -80,6 +80,7 @@ impl Side {
         }
         let origin = mark.map_or(Origin::OpenSource, |_| Origin::FencedSource);
         late::copy_unstreamed(source, origin, &self.relations, local, &mut self.owners).await?;
+        late::copy_of_extensions(source, origin, local, &mut self.owners).await?;
         // During a rehearsal, clients go on removing large objects.
         source
             .execute("BEGIN ISOLATION LEVEL REPEATABLE READ")

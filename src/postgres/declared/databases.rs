@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use super::{Occasion, Run, Step, catalog, connect, turn};
 use crate::config::declared::Database;
 use crate::config::extensions;
+use crate::search_path::OwnSearchPath;
 use crate::sql::{Session, SqlError, quote_identifier, quote_literal};
 use crate::types::PgVersion;
 
@@ -33,6 +34,9 @@ impl Run {
         let is_new = !self.record.databases.contains_key(name)
             && !self.memory.databases.contains_key(name)
             && self.occasion != Occasion::ForeignData;
+        if let Some(locale) = &database.icu_locale {
+            self.learn_spelling(locale).await?;
+        }
         let mut is_there = self.catalog.databases.contains_key(name);
         if is_there {
             self.compare_database(name, database).await?;
@@ -58,6 +62,26 @@ impl Run {
             self.extensions(name, database).await;
         }
         Ok(())
+    }
+
+    /// From 16 on, PostgreSQL stores an ICU locale as a language tag. Only creating something shows that, which a comparison cannot do.
+    async fn learn_spelling(&mut self, locale: &str) -> Result<(), SqlError> {
+        if !self.occasion.writes() || !self.catalog.version.at_least(16) {
+            return Ok(());
+        }
+        let trial = format!(
+            "BEGIN; CREATE COLLATION pg_temp.howdah_trial (provider = icu, locale = {}); \
+             SELECT coalesce(j->>'colllocale', j->>'colliculocale') FROM pg_collation c, row_to_json(c) j WHERE collnamespace = pg_my_temp_schema()",
+            quote_literal(locale)
+        );
+        let spelt = catalog::names(&self.session, &trial)
+            .await
+            .unwrap_or_default();
+        let other = spelt.into_iter().filter(|it| !are_same(it, locale));
+        self.record
+            .icu_spellings
+            .extend(other.map(|it| (locale.to_owned(), it)));
+        self.session.execute("ROLLBACK").await
     }
 
     /// Whether the declared owner exists. If not, the outcome says so.
@@ -137,7 +161,15 @@ impl Run {
                 actual.icu_locale.as_deref().unwrap_or("none"),
             ),
         ] {
-            if let Some(declared) = declared.as_ref().filter(|it| !are_same(it, actual)) {
+            let is_other = |it: &&String| {
+                !are_same(it, actual)
+                    && self
+                        .record
+                        .icu_spellings
+                        .get(*it)
+                        .is_none_or(|it| it != actual)
+            };
+            if let Some(declared) = declared.as_ref().filter(is_other) {
                 self.outcome.notes.push(format!(
                     "the database {name:?} has {key} {actual}, and is declared with {declared}. \
                      PostgreSQL cannot change that: correct the entry, or load a dump into a new database"
@@ -207,7 +239,7 @@ impl Run {
         due: &[&String],
         done: &mut BTreeSet<String>,
     ) -> Result<(), SqlError> {
-        let mut target = self.target.clone().database(name);
+        let mut target = self.target.clone().database(name).for_extensions();
         if self.catalog.version.at_least(17) {
             target = target.without_triggers();
         }
@@ -252,6 +284,10 @@ impl Run {
         name: &str,
         extension: &str,
     ) -> Result<Result<(), String>, SqlError> {
+        let afterwards = match self.occasion.writes() {
+            true => OwnSearchPath::of(session).await?.keeping_sql(),
+            false => String::new(),
+        };
         // The session's search_path has only pg_catalog. With CASCADE, an extension that names its own schema overrides this one.
         let cascade = if self.catalog.version >= FIRST_WITH_CASCADE {
             " CASCADE"
@@ -262,7 +298,7 @@ impl Run {
             difference: format!("the database {name:?} lacks the extension {extension:?}"),
             done: format!("created the extension {extension:?} in the database {name:?}"),
             statement: format!(
-                "CREATE EXTENSION IF NOT EXISTS {} SCHEMA public{cascade}",
+                "CREATE EXTENSION IF NOT EXISTS {} SCHEMA public{cascade}{afterwards}",
                 quote_identifier(extension)
             ),
             verifier: None,
@@ -270,6 +306,9 @@ impl Run {
         let outcome = self.attempt(session, step).await?;
         Ok(outcome.map_err(|why| match why.contains("shared_preload_libraries") {
             true => format!("{why}. Add its library to shared_preload_libraries with `patronictl edit-config`, and restart every member"),
+            false if why.contains("cron.database_name") => format!(
+                "{why}. If no other database has pg_cron, run `patronictl edit-config -p cron.database_name={name}`, and restart every member"
+            ),
             false => why,
         }))
     }

@@ -1,10 +1,10 @@
-//! What one member has dealt with, and the rule by which its changes reach the cluster.
+//! What one member has dealt with.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::record::{self, Attribute, Attributes, Membership, Record};
+use super::record::{self, Attribute, Attributes, Membership, Record, Stamps, membership_key};
 use crate::config::Secret;
 use crate::config::declared::{Declared, Password};
 
@@ -15,6 +15,8 @@ pub struct Memory {
     /// Identifies the key of the fingerprints.
     key: String,
     pub(super) roles: BTreeMap<String, Keys>,
+    /// For each role, the stamps with which the record has had this member's values.
+    pub(super) stamps: BTreeMap<String, Stamps>,
     /// The keys that an interrupted run may have applied. Without them, a rollback after a kill would not count as a change.
     unconfirmed: BTreeMap<String, Keys>,
     /// Each database with its extensions.
@@ -26,6 +28,12 @@ pub struct Memory {
 pub(super) struct Keys {
     pub(super) attributes: Attributes,
     pub(super) member_of: BTreeSet<String>,
+}
+
+/// A member's list, in a form that another can compare with its own. Its fingerprints are only for members.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct List {
+    pub(super) roles: BTreeMap<String, Keys>,
 }
 
 /// The keys of each declared role. Without a key, all passwords look the same. Blocking.
@@ -73,6 +81,17 @@ impl Memory {
         }
     }
 
+    /// Gives up the values that the record has never had. A source's are the newer ones, whatever the members of its standby cluster agree on.
+    pub fn yield_to_source(&mut self) {
+        for (name, keys) in &self.roles {
+            let attributes = keys.attributes.keys().map(|it| it.key().to_owned());
+            let stamps = self.stamps.entry(name.clone()).or_default();
+            for key in attributes.chain(keys.member_of.iter().map(|it| membership_key(it))) {
+                stamps.entry(key).or_default();
+            }
+        }
+    }
+
     /// Takes the cluster's values for this member's last ones.
     pub(super) fn follow(&mut self, record: &Record) {
         let roles = record.roles.iter().map(|(name, role)| {
@@ -84,6 +103,7 @@ impl Memory {
             (name.clone(), keys)
         });
         (self.key, self.roles) = (record.key.clone(), roles.collect());
+        self.stamps.clear();
         self.databases.extend(record.databases.clone());
     }
 
@@ -91,6 +111,7 @@ impl Memory {
     pub(super) fn prepare(&mut self, record: &Record, wanted: &BTreeMap<String, Keys>) {
         if self.key != record.key {
             self.key.clone_from(&record.key);
+            self.stamps.clear();
             for keys in self.roles.values_mut().chain(self.unconfirmed.values_mut()) {
                 keys.attributes.remove(&Attribute::Password);
             }
@@ -146,56 +167,9 @@ pub(super) fn set(attributes: &mut Attributes, attribute: Attribute, value: Opti
     };
 }
 
-/// What becomes of one attribute.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Verdict {
-    Unchanged,
-    Apply,
-    /// The key has left its entry. The role keeps its value, and the record forgets it.
-    Omitted,
-    /// The cluster has got another value than this member's old one, so this member may be late.
-    Overruled,
-}
-
-/// Judges a member's step from `old` to `new`, while the cluster's record has `recorded`.
-pub(super) fn judge<T: PartialEq>(old: Option<T>, new: Option<T>, recorded: Option<T>) -> Verdict {
-    if new == old || new == recorded {
-        return Verdict::Unchanged;
-    }
-    match (new, recorded.is_none() || recorded == old) {
-        (Some(_), true) => Verdict::Apply,
-        (Some(_), false) => Verdict::Overruled,
-        (None, true) => Verdict::Omitted,
-        (None, false) => Verdict::Unchanged,
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_change_applies_once_and_a_late_member_reverts_nothing() {
-        let (a, b, c) = (Some('a'), Some('b'), Some('c'));
-        for (old, new, recorded, verdict) in [
-            (a, b, a, Verdict::Apply),
-            (a, b, None, Verdict::Apply),
-            (None, b, None, Verdict::Apply),
-            (a, b, b, Verdict::Unchanged),
-            (a, a, b, Verdict::Unchanged),
-            (a, a, None, Verdict::Unchanged),
-            (a, b, c, Verdict::Overruled),
-            (None, a, b, Verdict::Overruled),
-            (a, None, a, Verdict::Omitted),
-            (a, None, b, Verdict::Unchanged),
-        ] {
-            assert_eq!(
-                judge(old, new, recorded),
-                verdict,
-                "{old:?} {new:?} {recorded:?}"
-            );
-        }
-    }
 
     #[test]
     fn an_interrupted_change_counts_only_if_the_cluster_has_it() {
@@ -213,7 +187,7 @@ mod tests {
                     .iter()
                     .map(|(name, it)| ((*name).to_owned(), *it))
                     .collect(),
-                has_default_login: false,
+                ..record::Role::default()
             };
             Record {
                 roles: [("shop".to_owned(), role)].into(),

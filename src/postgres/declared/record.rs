@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use crate::config::Secret;
 use crate::config::cluster_secret::hexadecimal;
 use crate::config::declared::RECORD_ROLE;
+use crate::rule::Stamp;
 use crate::sql::{Session, quote_literal};
 
 /// As many as PostgreSQL uses for a verifier.
@@ -29,6 +30,9 @@ pub(super) struct Record {
     pub(super) roles: BTreeMap<String, Role>,
     /// Every database that was ever declared, with its extensions.
     pub(super) databases: BTreeMap<String, BTreeSet<String>>,
+    /// How PostgreSQL spells each declared ICU locale that it does not store as it was written.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) icu_spellings: BTreeMap<String, String>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -39,6 +43,15 @@ pub(super) struct Role {
     pub(super) member_of: BTreeMap<String, Membership>,
     /// The role was created to log in, and no entry has said anything about that.
     pub(super) has_default_login: bool,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) stamps: Stamps,
+}
+
+/// By [`Attribute::key`] or [`membership_key`].
+pub(super) type Stamps = BTreeMap<String, Stamp>;
+
+pub(super) fn membership_key(group: &str) -> String {
+    format!("member_of {group}")
 }
 
 pub(super) type Attributes = BTreeMap<Attribute, String>;
@@ -144,6 +157,7 @@ pub(super) async fn read(session: &Session) -> anyhow::Result<(Option<Secret>, R
         record.key = id;
         for role in record.roles.values_mut() {
             role.attributes.remove(&Attribute::Password);
+            role.stamps.remove(Attribute::Password.key());
         }
     }
     Ok((key.map(Secret::new), record))

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use super::catalog::Grant;
 use super::record::{self, Record};
 use super::{Occasion, catalog, connect, roles};
 use crate::Settings;
@@ -102,8 +103,13 @@ async fn carry_over(
             (Some(now), then) => {
                 let recorded = present.record.roles.get(name);
                 let is_declared = |it| recorded.is_some_and(|role| role.attributes.contains_key(it));
-                let kept = now.attributes.iter().filter(|(it, _)| then.is_none() || is_declared(*it));
-                let clauses = String::from_iter(kept.map(|(it, value)| roles::clause(*it, value)));
+                // What has been taken away stays so, whoever did that.
+                let is_closed = |value: &str| matches!(value, "false" | "0");
+                let kept = now.attributes.iter().filter(|(it, value)| then.is_none() || is_declared(*it) || is_closed(value));
+                let mut clauses = String::from_iter(kept.map(|(it, value)| roles::clause(*it, value)));
+                if now.valid_until.as_ref() != then.and_then(|it| it.valid_until.as_ref()) {
+                    clauses += &format!(" VALID UNTIL {}", quote_literal(now.valid_until.as_deref().unwrap_or("infinity")));
+                }
                 let verifier = now.verifier.as_ref().map(|it| quote_literal(it.expose()));
                 let verb = if then.is_some() { "ALTER" } else { "CREATE" };
                 let (role, verifier) = (quote_identifier(name), verifier.as_deref().unwrap_or("NULL"));
@@ -134,30 +140,52 @@ async fn carry_over(
 
 /// Makes each membership that a list has ever named what it is on the running server. Returns warnings.
 async fn keep_memberships(session: &Session, present: &Present) -> anyhow::Result<Vec<String>> {
-    let (restored, mut statements) = (catalog::roles(session).await?, Vec::new());
-    for (name, recorded) in &present.record.roles {
-        let Some((now, then)) = present.roles.get(name).zip(restored.get(name)) else {
-            continue;
-        };
-        for group in recorded.member_of.keys() {
-            let (role, quoted) = (quote_identifier(name), quote_identifier(group));
-            match (
-                now.member_of.contains(group),
-                then.member_of.contains(group),
-            ) {
-                (true, false) => statements.push(format!("GRANT {quoted} TO {role}")),
-                // A grant may be the reverse of one that has to go first.
-                (false, true) => statements.insert(0, format!("REVOKE {quoted} FROM {role}")),
-                (true, true) | (false, false) => {}
+    let (has_options, mut warnings) = (session.version().await?.at_least(16), Vec::new());
+    // A grant may be the reverse of one that has to go first.
+    for revokes in [true, false] {
+        let restored = catalog::roles(session).await?;
+        let mut statements = Vec::new();
+        for (name, recorded) in &present.record.roles {
+            let Some((now, then)) = present.roles.get(name).zip(restored.get(name)) else {
+                continue;
+            };
+            for group in recorded.member_of.keys() {
+                let [now, then] =
+                    [now, then].map(|it| it.grants.get(group).cloned().unwrap_or_default());
+                let (role, quoted) = (quote_identifier(name), quote_identifier(group));
+                let administers = |grantor: &&String| {
+                    let grants = restored.get(*grantor).and_then(|it| it.grants.get(group));
+                    grants.is_some_and(|all| all.iter().any(|it| it.admin))
+                };
+                for Grant {
+                    grantor,
+                    admin,
+                    inherit,
+                    set,
+                } in if revokes {
+                    then.difference(&now)
+                } else {
+                    now.difference(&then)
+                } {
+                    let grantor = grantor.as_ref().filter(administers);
+                    let by = grantor
+                        .map(|it| format!(" GRANTED BY {}", quote_identifier(it)))
+                        .unwrap_or_default();
+                    statements.push(match (revokes, has_options, admin) {
+                        (true, ..) => format!("REVOKE {quoted} FROM {role}{by} CASCADE"),
+                        (_, true, _) => format!("GRANT {quoted} TO {role} WITH ADMIN {admin}, INHERIT {inherit}, SET {set}{by}"),
+                        (.., true) => format!("GRANT {quoted} TO {role} WITH ADMIN OPTION"),
+                        _ => format!("GRANT {quoted} TO {role}"),
+                    });
+                }
             }
         }
-    }
-    let mut warnings = Vec::new();
-    for statement in statements {
-        match session.execute(&statement).await {
-            Err(error) if error.is_connection() => return Err(error.into()),
-            Err(error) => warnings.push(format!("a declared membership is as it was at the restored moment, because {statement} fails: {error}")),
-            Ok(()) => {}
+        for statement in statements {
+            match session.execute(&statement).await {
+                Err(error) if error.is_connection() => return Err(error.into()),
+                Err(error) => warnings.push(format!("a declared membership is as it was at the restored moment, because {statement} fails: {error}")),
+                Ok(()) => {}
+            }
         }
     }
     Ok(warnings)

@@ -4,12 +4,14 @@ use std::collections::BTreeSet;
 
 use postgres_protocol::password::{md5, scram_sha_256};
 
-use super::memory::{self, Keys, Verdict};
-use super::record::{self, Attribute, Membership};
-use super::{Occasion, Run, Step, catalog};
+use super::memory::{self, Keys};
+use super::record::{self, Attribute, Membership, membership_key};
+use super::{Occasion, Run, Step, catalog, turn};
+use crate::clock;
 use crate::config::Secret;
 use crate::config::declared::{Password, is_own_role};
 use crate::config::superusers::is_password;
+use crate::rule::{self, Entry, Stamp, Verdict};
 use crate::sql::quote_identifier;
 
 /// Each transaction writes the whole record, and holds a lock for each of its roles.
@@ -74,10 +76,73 @@ impl Run {
                 .roles
                 .get(name)
                 .into_iter()
-                .flat_map(|it| &it.member_of);
+                .flat_map(|it| it.grants.keys());
             open.extend(groups.map(String::as_str).filter(|it| seen.insert(*it)));
         }
         None
+    }
+
+    /// Judges one key of a role, whose value in a list is `read`.
+    fn judge<T: PartialEq>(
+        &self,
+        name: &str,
+        key: &str,
+        [old, new, recorded]: [Option<T>; 3],
+        read: impl Fn(&Keys) -> Option<T>,
+    ) -> Verdict {
+        let entry = |value, stamps: Option<&record::Stamps>| Entry {
+            value,
+            stamp: stamps.and_then(|it| it.get(key)).copied(),
+        };
+        let own = entry(old, self.memory.stamps.get(name));
+        let recorded = entry(recorded, Some(&self.record.roles[name].stamps));
+        let agrees = |list: &memory::List| list.roles.get(name).and_then(&read) == new;
+        let all_agree = self
+            .others
+            .as_ref()
+            .is_some_and(|all| all.iter().all(agrees));
+        // A stamp that is not written must not pass for one that the record has lost.
+        let now = if self.occasion.writes() {
+            clock::wall().0
+        } else {
+            0
+        };
+        match (
+            self.occasion.takes_all(),
+            rule::judge(&own, &new, &recorded, all_agree, now),
+        ) {
+            (true, Verdict::Agreed(stamp)) => Verdict::Apply(stamp),
+            (true, _) => Verdict::Apply(now.max(recorded.stamp.unwrap_or_default() + 1)),
+            (false, verdict) => verdict,
+        }
+    }
+
+    /// Notes that the record has this member's value, or with `None` that neither has one.
+    fn stamp(&mut self, name: &str, key: &str, stamp: Option<Stamp>) {
+        let recorded = self.record.roles.get_mut(name).map(|it| &mut it.stamps);
+        for stamps in
+            recorded
+                .into_iter()
+                .chain([self.memory.stamps.entry(name.to_owned()).or_default()])
+        {
+            match stamp {
+                Some(stamp) => stamps.insert(key.to_owned(), stamp),
+                None => stamps.remove(key),
+            };
+        }
+    }
+
+    fn overrule(&mut self, name: &str, key: &str) {
+        self.memory
+            .stamps
+            .entry(name.to_owned())
+            .or_default()
+            .remove(key);
+        self.outcome.needs_agreement = true;
+        self.outcome.notes.push(format!(
+            "this member's {key} for the role {name:?} is not applied, because the cluster has got another one from elsewhere. \
+             It is applied once every member is present and has it"
+        ));
     }
 
     async fn role(&mut self, name: &str, keys: &Keys) -> anyhow::Result<()> {
@@ -128,6 +193,10 @@ impl Run {
                 .insert(name.to_owned(), catalog::Role::default());
             self.record.roles.insert(name.to_owned(), recorded);
             self.memory.roles.insert(name.to_owned(), old);
+            self.memory.stamps.remove(name);
+            for attribute in keys.attributes.keys() {
+                self.stamp(name, attribute.key(), Some(clock::wall().0));
+            }
         }
         Ok(())
     }
@@ -146,27 +215,32 @@ impl Run {
             old.attributes.get(&attribute),
             recorded.attributes.get(&attribute),
         );
-        let (verdict, value) = match (self.occasion.takes_all(), new.or(default.as_ref())) {
-            (true, None) => (Verdict::Unchanged, None),
-            (true, value) => (Verdict::Apply, value),
-            (false, _) => (memory::judge(old, new, recorded), new),
-        };
         let key = attribute.key();
-        match verdict {
+        let values = [old, new, recorded].map(Option::<&String>::cloned);
+        let verdict = self.judge(name, key, values, |it| {
+            it.attributes.get(&attribute).cloned()
+        });
+        let value = new.or(default.as_ref().filter(|_| self.occasion.takes_all()));
+        let stamp = match verdict {
             Verdict::Unchanged => return Ok(true),
-            Verdict::Overruled => {
-                self.outcome.notes.push(format!(
-                    "this member's {key} for the role {name:?} is not applied, because the cluster has got another one from elsewhere. \
-                     If this one is right, give it to every member, and run `patronictl apply`"
-                ));
+            Verdict::Apply(_) if value.is_none() => return Ok(true),
+            Verdict::Agreed(stamp) => {
+                self.stamp(name, key, Some(stamp));
                 return Ok(true);
             }
-            Verdict::Apply | Verdict::Omitted if self.defers() => return Ok(false),
-            Verdict::Omitted => self.outcome.notes.push(format!(
-                "{key} has left the entry of the role {name:?}, which keeps its value; to change that, write another one"
-            )),
-            Verdict::Apply => {}
-        }
+            Verdict::Overruled => {
+                self.overrule(name, key);
+                return Ok(true);
+            }
+            Verdict::Apply(_) | Verdict::Omitted if self.defers() => return Ok(false),
+            Verdict::Omitted => {
+                self.outcome.notes.push(format!(
+                    "{key} has left the entry of the role {name:?}, which keeps its value; to change that, write another one"
+                ));
+                None
+            }
+            Verdict::Apply(stamp) => new.map(|_| stamp),
+        };
         if let Some(value) = value
             && let Some(difference) = self.difference(name, attribute, value).await?
         {
@@ -183,10 +257,14 @@ impl Run {
                     Attribute::Login | Attribute::Createdb | Attribute::ConnectionLimit => None,
                 },
             };
+            if self.occasion.writes() {
+                turn::end_own_change(&self.session, name).await?;
+            }
             if !self.take(step).await? {
                 return Ok(false);
             }
         }
+        self.stamp(name, key, stamp);
         if let Some(recorded) = self.record.roles.get_mut(name) {
             memory::set(&mut recorded.attributes, attribute, new);
             recorded.has_default_login &= attribute != Attribute::Login || new.is_none();
@@ -253,11 +331,17 @@ impl Run {
         let Some(old) = old.map(|it| it.member_of.clone()) else {
             return Ok(());
         };
-        for group in old.union(&keys.member_of) {
+        // A revocation that this member has seen may have been lost since.
+        let seen = self.memory.stamps.get(name);
+        let recorded = self.record.roles[name].member_of.keys();
+        let revoked =
+            recorded.filter(|it| seen.is_some_and(|seen| seen.contains_key(&membership_key(it))));
+        let groups = BTreeSet::from_iter(old.iter().chain(&keys.member_of).chain(revoked).cloned());
+        for group in &groups {
             let is_wanted = keys.member_of.contains(group);
-            let is_changed = is_wanted != old.contains(group) || self.occasion.takes_all();
-            if is_changed
-                && self.membership(name, group, is_wanted).await?
+            if self
+                .judge_membership(name, group, old.contains(group), is_wanted)
+                .await?
                 && let Some(old) = self.memory.roles.get_mut(name)
             {
                 match is_wanted {
@@ -270,6 +354,41 @@ impl Run {
     }
 
     /// Returns whether the membership is dealt with.
+    async fn judge_membership(
+        &mut self,
+        name: &str,
+        group: &str,
+        was_wanted: bool,
+        is_wanted: bool,
+    ) -> anyhow::Result<bool> {
+        let key = membership_key(group);
+        let recorded = self.record.roles[name].member_of.get(group);
+        let values = [
+            was_wanted,
+            is_wanted,
+            recorded.is_some_and(|it| *it != Membership::Left),
+        ];
+        // A grant that the record has lost altogether is older than any that was seen.
+        if recorded.is_none()
+            && is_wanted
+            && let Some(role) = self.record.roles.get_mut(name)
+        {
+            role.stamps.entry(key.clone()).or_default();
+        }
+        match self.judge(name, &key, values.map(Some), |it| {
+            Some(it.member_of.contains(group))
+        }) {
+            Verdict::Apply(_) if !self.membership(name, group, is_wanted).await? => {
+                return Ok(false);
+            }
+            Verdict::Apply(stamp) | Verdict::Agreed(stamp) => self.stamp(name, &key, Some(stamp)),
+            Verdict::Overruled => self.overrule(name, &key),
+            Verdict::Omitted | Verdict::Unchanged => {}
+        }
+        Ok(true)
+    }
+
+    /// Grants or revokes a membership, and returns whether that is done.
     async fn membership(
         &mut self,
         name: &str,
@@ -290,11 +409,18 @@ impl Run {
             ));
             return Ok(false);
         }
-        let has_it = self
-            .catalog
-            .roles
-            .get(name)
-            .map(|it| it.member_of.contains(group));
+        let actual = self.catalog.roles.get(name);
+        let has_it = actual.map(|it| it.has_rights_of(group));
+        // From PostgreSQL 16 on, the creator of a group has a grant without its rights, which GRANT and REVOKE would take for this one.
+        let grants = actual
+            .and_then(|it| it.grants.get(group))
+            .filter(|_| self.catalog.version.at_least(16));
+        let options = match (grants, actual) {
+            (Some(_), Some(actual)) => format!(" WITH SET TRUE, INHERIT {}", actual.inherits),
+            _ => String::new(),
+        };
+        let administers =
+            grants.is_some_and(|all| all.iter().any(|it| it.admin && it.grantor.is_none()));
         let (role, quoted) = (quote_identifier(name), quote_identifier(group));
         let (state, step) = match (is_wanted, has_it) {
             (true, Some(false)) if !self.catalog.roles.contains_key(group) => {
@@ -307,7 +433,7 @@ impl Run {
                 let step = Step {
                     difference: format!("the role {name:?} is not a member of {group:?}"),
                     done: format!("made the role {name:?} a member of {group:?}"),
-                    statement: format!("GRANT {quoted} TO {role}"),
+                    statement: format!("GRANT {quoted} TO {role}{options}"),
                     verifier: None,
                 };
                 (Membership::Granted, Some(step))
@@ -319,7 +445,10 @@ impl Run {
                         "the role {name:?} is a member of {group:?}, which has left its entry"
                     ),
                     done: format!("revoked the membership of the role {name:?} in {group:?}"),
-                    statement: format!("REVOKE {quoted} FROM {role}"),
+                    statement: match administers {
+                        true => format!("GRANT {quoted} TO {role} WITH SET FALSE, INHERIT FALSE"),
+                        false => format!("REVOKE {quoted} FROM {role}"),
+                    },
                     verifier: None,
                 };
                 (Membership::Left, Some(step))

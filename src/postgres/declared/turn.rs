@@ -57,6 +57,18 @@ pub(super) async fn take(session: &Session) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Ends the sessions in which this role has changed itself and not committed. One whose password has leaked must not hold up its change.
+pub(super) async fn end_own_change(session: &Session, role: &str) -> Result<(), SqlError> {
+    const END: &str = "SELECT pg_terminate_backend(pid) FROM pg_locks JOIN pg_stat_activity USING (pid) JOIN pg_roles s ON s.oid = usesysid, pg_authid r \
+        WHERE relation = 'pg_authid'::regclass AND mode = 'RowExclusiveLock' AND NOT s.rolsuper \
+        AND r.rolname = $1::text AND r.xmax::text <> '0' AND pg_has_role(s.oid, r.oid, 'MEMBER')";
+    session.execute("SELECT pg_stat_clear_snapshot()").await?;
+    if !session.query(END, &[&role]).await?.is_empty() {
+        tracing::warn!("ended a session whose open transaction had altered the role {role:?}");
+    }
+    Ok(())
+}
+
 /// Keeps the session from being idle, while `work` runs in another one.
 pub(super) async fn keep_during<T>(
     session: &Session,

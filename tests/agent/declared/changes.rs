@@ -312,3 +312,102 @@ fn neither_an_ordinary_role_nor_a_frozen_member_holds_up_a_change() {
         admits(&cluster.nodes[leader], "filed", "hush-2")
     });
 }
+
+#[test]
+fn a_change_that_a_failover_has_lost_is_applied_again() {
+    let dir = crate::backups::repository();
+    let file = dir.path().join("password");
+    fs::write(&file, "hush-1").unwrap();
+    let mut cluster = Cluster::start_with(
+        3,
+        &[(
+            ROLES,
+            &format!("shop: {{password_file: {}}}", file.display()),
+        )],
+    );
+    let leader = cluster.await_primary();
+    let memory = |node: &Node| {
+        fs::read_to_string(node.data().join("pg_replslot/howdah.declared")).unwrap_or_default()
+    };
+    let is_settled = |node: &Node| {
+        memory(node).contains(r#""stamps":{"shop""#) && memory(node).contains(r#""unconfirmed":{}"#)
+    };
+    wait_until("all have seen the first password", TIMEOUT, || {
+        cluster.nodes.iter().all(is_settled)
+    });
+    let before = Vec::from_iter(cluster.nodes.iter().map(memory));
+    for pid in cluster.nodes[leader]
+        .query("SELECT pid FROM pg_stat_replication")
+        .lines()
+    {
+        rustix::process::kill_process(
+            rustix::process::Pid::from_raw(pid.parse().unwrap()).unwrap(),
+            Signal::STOP,
+        )
+        .unwrap();
+    }
+    fs::write(&file, "hush-2\n\n").unwrap();
+    for (node, before) in cluster.nodes.iter().zip(before) {
+        node.signal(Signal::HUP);
+        wait_until("the member has seen the change", TIMEOUT, || {
+            memory(node) != before && is_settled(node)
+        });
+    }
+    cluster.nodes[leader].kill();
+    let next = &cluster.nodes[cluster.await_other(leader, TIMEOUT)];
+    await_password(next, "shop", "hush-2");
+    assert!(!admits(next, "shop", "hush-1"));
+}
+
+#[test]
+fn members_without_a_memory_apply_their_value_once_all_are_present_with_it() {
+    let (mut cluster, [leader, one, other]) =
+        start_production(&[(ROLES, "shop: {password: hush-1}")]);
+    for at in [one, other, leader] {
+        assert!(admits(&cluster.nodes[leader], "shop", "hush-1"));
+        let node = &mut cluster.nodes[at];
+        assert!(node.stop().success());
+        let _ = fs::remove_file(node.data().join("pg_replslot/howdah.declared"));
+        set(node, &[(ROLES, "shop: {password: hush-2}")]);
+        node.start();
+        if at != leader {
+            node.await_log("is applied once every member is present");
+            await_quorum(&cluster.nodes[leader]);
+        }
+    }
+    await_password(&cluster.nodes[one], "shop", "hush-2");
+}
+
+#[test]
+fn neither_a_loaded_dump_nor_a_name_in_latin1_nor_the_roles_own_transaction_stops_a_change() {
+    let dir = crate::backups::repository();
+    let file = dir.path().join("password");
+    fs::write(&file, "hush-1").unwrap();
+    let roles = format!("shop: {{password_file: {}}}", file.display());
+    let (old, new) = (
+        Cluster::start_with(1, &[(ROLES, &roles)]),
+        Cluster::start_with(1, &[(ROLES, &roles)]),
+    );
+    let node = &new.nodes[0];
+    let record = "SELECT format('ALTER ROLE howdah_record PASSWORD %L; COMMENT ON ROLE howdah_record IS %L', rolpassword, \
+        shobj_description(oid, 'pg_authid')) FROM pg_authid WHERE rolname = 'howdah_record'";
+    node.query(&old.nodes[0].query(record));
+    node.query("CREATE DATABASE latin TEMPLATE template0 ENCODING LATIN1 LOCALE 'C'");
+    node.sql_in("latin", r#"CREATE ROLE U&"j\00F6rg""#).unwrap();
+    let port = node.port;
+    let hold = |first: &str| {
+        let holding = format!("BEGIN; {first}; SELECT pg_sleep(600)");
+        std::thread::spawn(move || login(port, ("shop", "hush-1"), "postgres", &holding))
+    };
+    let (blocker, bystander) = (
+        hold("ALTER ROLE shop PASSWORD 'mine'"),
+        hold("SELECT txid_current()"),
+    );
+    wait_until("both are open", TIMEOUT, || {
+        node.query("SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'PgSleep'") == "2"
+    });
+    fs::write(&file, "hush-2").unwrap();
+    node.signal(Signal::HUP);
+    await_password(node, "shop", "hush-2");
+    assert!(blocker.join().unwrap().is_err() && !bystander.is_finished());
+}

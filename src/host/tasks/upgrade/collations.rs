@@ -4,14 +4,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use hyper::Method;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::spawn_blocking;
 
-use crate::clock;
 use crate::host::tasks::Context;
-use crate::peers::Members;
 use crate::postgres::Settings;
 use crate::postgres::collations::{self, StaleObjects};
 use crate::timestamps::PgTimestamp;
@@ -120,36 +117,17 @@ fn has_room(settings: &Settings, found: &[StaleObjects]) -> bool {
 /// Whether every member is present and finds the same as this one. A rebuild would break the indexes for a member that still has the old library.
 async fn suits_every_member(context: &Context, own: &[String]) -> bool {
     let view = context.view.borrow().clone();
-    let Some(cluster) = view.current_cluster(clock::now()) else {
-        return false;
-    };
-    let is_listed = |slot: &String| cluster.members.values().any(|it| it.slot_name() == *slot);
     let is_moving = view
         .configuration
         .as_ref()
         .is_some_and(|it| crate::moving::is_closed(it));
-    if view.settings.pause || is_moving || !cluster.status.retain_slots.iter().all(is_listed) {
+    if view.settings.pause || is_moving {
         return false;
     }
-    let members = &Members::new(context.client.clone(), &view.scope, cluster.system_ids());
-    let others = cluster.members.values().filter(|it| it.name != view.name);
-    let asking = others.map(|member| async move {
-        let (client, url) = (members.member(&member.name), member.api_url.as_deref()?);
-        let answer = client.call(
-            Method::GET,
-            url,
-            "explain?only=self",
-            None,
-            MEMBERS_INTERVAL,
-        );
-        serde_json::from_str::<Explain>(&answer.await.ok()?.body)
-            .ok()?
-            .collations
-    });
-    join_all(asking)
-        .await
-        .iter()
-        .all(|it| it.as_deref() == Some(own))
+    let answers = context
+        .ask_all::<Explain>(Method::GET, "explain?only=self", MEMBERS_INTERVAL)
+        .await;
+    answers.is_some_and(|all| all.iter().all(|it| it.collations.as_deref() == Some(own)))
 }
 
 /// The warning about one database's stale collations, with the remedy.

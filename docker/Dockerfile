@@ -108,6 +108,9 @@ RUN set -eu; \
     mv /tmp/official/pg_isready "/usr/lib/postgresql/$PG_MAJOR/bin/"; \
     mv /tmp/official/* /usr/local/bin/; \
     rmdir /tmp/official; \
+    # Entry scripts name the paths of Debian's Patroni, and of older official images.
+    ln -s /usr/local/bin/patroni /usr/local/bin/patronictl /usr/bin/; \
+    ln -s /usr/local/bin/docker-entrypoint.sh /; \
     # The kernel drops a signal that PID 1 neither handles nor blocks, so an early `docker stop` would be lost (src/support/stop_signals.rs).
     sed -i '1s,.*,#!/usr/bin/env -S --block-signal=TERM --block-signal=INT --block-signal=QUIT bash,' /usr/local/bin/docker-entrypoint.sh; \
     install -d -o postgres -g postgres -m 1777 /var/log/postgresql; \

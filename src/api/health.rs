@@ -263,7 +263,7 @@ pub fn readiness(view: &NodeView, now: Moment, query: &Query) -> Result<(), Stri
     if let Some(reason) = &view.outdated {
         return Err(reason.clone());
     }
-    if view.is_leader(now) {
+    if view.is_leader(now) && !view.is_private {
         return Ok(());
     }
     if view.state != PgState::Running {

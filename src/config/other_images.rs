@@ -26,21 +26,9 @@ const FOREIGN_VARIABLES: [(&str, &str, &str); 21] = [
     ("EXHIBITOR_HOSTS", SPILO, "PATRONI_EXHIBITOR_HOSTS"),
     ("KUBERNETES_LABELS", SPILO, "PATRONI_KUBERNETES_LABELS"),
     ("CONSUL_HOST", SPILO, "PATRONI_CONSUL_HOST"),
-    (
-        "POSTGRESQL_USERNAME",
-        BITNAMI,
-        "PATRONI_APPLICATION_USERNAME",
-    ),
-    (
-        "POSTGRESQL_PASSWORD",
-        BITNAMI,
-        "PATRONI_APPLICATION_PASSWORD",
-    ),
-    (
-        "POSTGRESQL_DATABASE",
-        BITNAMI,
-        "PATRONI_APPLICATION_DATABASE",
-    ),
+    ("POSTGRESQL_USERNAME", BITNAMI, "POSTGRES_USER"),
+    ("POSTGRESQL_PASSWORD", BITNAMI, "POSTGRES_PASSWORD"),
+    ("POSTGRESQL_DATABASE", BITNAMI, "POSTGRES_DB"),
     (
         "POSTGRESQL_MASTER_HOST",
         BITNAMI,
@@ -61,9 +49,13 @@ pub(super) fn find(variables: &BTreeMap<String, String>) -> Vec<Fault> {
     });
     hints
         .map(|(theirs, whose, ours)| {
+            let more = match *theirs {
+                "SPILO_CONFIGURATION" => ". That one is a whole configuration file, so give it rules under postgresql.pg_hba, and the passwords",
+                _ => "",
+            };
             Fault::new(
                 theirs,
-                format!("is a variable of {whose} and has no effect; use {ours} instead"),
+                format!("is a variable of {whose} and has no effect; use {ours} instead{more}"),
             )
         })
         .collect()
@@ -122,7 +114,8 @@ mod tests {
     fn ours_exist_and_theirs_are_told_where_ours_are_missing() {
         for (_, _, ours) in FOREIGN_VARIABLES {
             assert!(
-                variables::table().iter().any(|row| row.name == ours),
+                ours.starts_with("POSTGRES_")
+                    || variables::table().iter().any(|row| row.name == ours),
                 "{ours}"
             );
         }

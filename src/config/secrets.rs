@@ -41,7 +41,7 @@ const SUPERUSER_NAME_KEY: &str = "superuser_name";
 pub enum SecretsError {
     /// The file cannot be read or written.
     #[error(
-        "cannot {doing} the generated passwords in {path}: {source}; give PATRONI_SUPERUSER_PASSWORD and PATRONI_REPLICATION_PASSWORD instead, or make the directory writable"
+        "cannot {doing} the generated passwords in {path}: {source}; give the volume to the member's user, which is 999 in the image (chown -R 999), or start the container as root (user: \"0\")"
     )]
     Io {
         /// "read" or "write".

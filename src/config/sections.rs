@@ -434,6 +434,25 @@ pub fn config(reader: &mut Reader<'_>, source: &Source) -> Option<Config> {
             );
         }
     }
+    // pg_cron can be created only in the one database that this parameter names.
+    let databases = &config.bootstrap.declared.databases.entries;
+    if let Some((name, _)) = databases
+        .iter()
+        .find(|(_, it)| it.extensions.iter().any(|it| it == "pg_cron"))
+    {
+        let key = "cron.database_name";
+        let section = config
+            .bootstrap
+            .dcs
+            .entry("postgresql")
+            .or_insert_with(|| json!({}));
+        let parameters = section
+            .as_object_mut()
+            .map(|it| it.entry("parameters").or_insert_with(|| json!({})));
+        if let Some(Value::Object(parameters)) = parameters {
+            parameters.entry(key).or_insert_with(|| json!(name));
+        }
+    }
     if config.citus.is_some() {
         config.bootstrap.allowed = true;
         config
@@ -481,7 +500,7 @@ fn tune(reader: &mut Reader<'_>, host: &super::Host, config: &mut Config) {
             text("custom_conf").as_deref(),
         );
         all.iter()
-            .any(|it| it.name == connections.0 && !it.is_of_initdb(&base))
+            .any(|it| it.name == connections.0 && !it.is_of_initdb(&local.config_dir, &base))
     };
     if !(config.bootstrap.is_alone && is_in_files()) {
         set_default(&mut config.bootstrap.dcs, connections);

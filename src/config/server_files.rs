@@ -25,9 +25,9 @@ pub struct Statement {
 }
 
 impl Statement {
-    /// Whether this is a default that every initdb writes, and so not a user's choice. `base` is the base name of the configuration files.
+    /// Whether this is a default that every initdb writes, and so not a user's choice. The server's own files are in `directory`, with the name `base`.
     #[must_use]
-    pub fn is_of_initdb(&self, base: &str) -> bool {
+    pub fn is_of_initdb(&self, directory: &Path, base: &str) -> bool {
         const LINES: [(&str, &str); 6] = [
             ("listen_addresses", "*"),
             ("max_connections", "100"),
@@ -36,9 +36,9 @@ impl Statement {
             ("shared_buffers", "128MB"),
             ("unix_socket_directories", "/var/run/postgresql"),
         ];
-        let file = self.file.file_name().unwrap_or_default();
         let mut names = [format!("{base}.base.conf"), format!("{base}.conf")].into_iter();
-        names.any(|name| *file == *name) && LINES.contains(&(&self.name, &self.value))
+        names.any(|name| self.file == directory.join(name))
+            && LINES.contains(&(&self.name, &self.value))
     }
 
     /// The file or directory that this line includes.

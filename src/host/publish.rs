@@ -209,6 +209,7 @@ impl Host {
         // A member that takes the key before it starts its primary has nothing to serve yet.
         let is_starting = matches!(agent.job.running(), Some(Job::StartPrimary { .. }))
             && next.state != PgState::Running;
+        next.is_private = agent.job.is_private();
         next.fails_clients = is_recovering || is_starting || agent.memory.fails_clients().is_some();
         next.commits_wait = matches!(
             why,

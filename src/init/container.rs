@@ -273,7 +273,10 @@ fn hand_over(data_dir: &Path, user: &User) -> anyhow::Result<()> {
             .create(data_dir)
             .with_context(|| format!("create {}", data_dir.display()))?;
     }
-    if parent_is_new || is_mount_point(parent) {
+    // The container's runtime creates the directories above a volume, and Howdah keeps files beside the data directory.
+    let is_only_for_volume =
+        is_mount_point(data_dir) && fs::read_dir(parent).is_ok_and(|it| it.count() == 1);
+    if parent_is_new || is_only_for_volume || is_mount_point(parent) {
         give(parent, user, false)?;
     }
     // PostgreSQL must own its data directory even if that is world-writable, as a tmpfs is.

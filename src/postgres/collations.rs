@@ -11,10 +11,11 @@ use std::time::Duration;
 
 use crate::Settings;
 use crate::files::locales::Locales;
+use crate::shared_name::SharedName;
 use crate::sql::{Session, SqlError, Target, quote_literal};
 use crate::types::PgVersion;
 
-pub use records::{await_first_check, end_first_check, is_first_check_awaited};
+pub use records::{await_first_check, end_first_check, first_check, is_first_check_awaited};
 
 /// The timeout for examining the indexes of one database, which may have very many.
 const STATEMENT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -121,10 +122,10 @@ pub async fn find_stale(settings: &Settings) -> Result<Vec<StaleObjects>, SqlErr
     }
     let mut found = Vec::new();
     for row in session.query(DATABASES_SQL, &[]).await? {
-        let database: String = row.get(0);
+        let SharedName(database) = row.get(0);
         let inside = match target.clone().database(&database).connect().await {
-            // The database has been dropped in the meantime.
-            Err(error) if error.code() == Some("3D000") => continue,
+            // The database has been dropped in the meantime, or nobody can open it here. That must not hide the others.
+            Err(error) if matches!(error.code(), Some("3D000" | UNKNOWN_LOCALE)) => continue,
             inside => inside?,
         };
         found.extend(of_database(&inside, version, database).await?);
@@ -174,7 +175,7 @@ pub async fn lacking_locale(settings: &Settings) -> Result<Option<(String, Strin
     let mut rows = target.connect().await?.query(UNUSUAL, &[]).await?;
     rows.dedup_by_key(|row| row.get::<_, String>(1));
     for row in rows {
-        let (database, locale): (String, String) = (row.get(0), row.get(1));
+        let (SharedName(database), locale): (_, String) = (row.get(0), row.get(1));
         let opened = target.clone().database(&database).connect().await;
         if opened.is_err_and(|it| it.code() == Some(UNKNOWN_LOCALE))
             && Locales::of_this_system()
@@ -353,6 +354,13 @@ pub enum Occasion {
     FirstStart,
 }
 
+/// Whether another attempt may succeed: the statement was ended, has met a deadlock, or has lacked room or memory.
+#[must_use]
+pub fn may_pass(error: &SqlError) -> bool {
+    let class = error.code().and_then(|it| it.get(..2));
+    error.is_connection() || matches!(class, Some("40" | "53" | "55" | "57"))
+}
+
 /// Whether these are the objects that were left when this member last rebuilt by itself. Only an operator can mend them. It blocks.
 #[must_use]
 pub fn were_left(settings: &Settings, found: &[StaleObjects]) -> bool {
@@ -439,6 +447,9 @@ async fn rebuild_in(
             continue;
         };
         remove_unfinished(session, index).await;
+        if may_pass(&error) {
+            return Err(error);
+        }
         // Only PostgreSQL's own log shows which rows are duplicates.
         let advice = match error.code() {
             Some("23505") => {

@@ -14,6 +14,10 @@ pub const KEY_FILE: &str = "Give the key to the member's user, which is 999 in t
 const REMEDIES: &Table = &[
     (&["private key file"], KEY_FILE),
     (
+        &["could not access file"],
+        "If that is a preloaded library, build an image that has it (docs/postgres-image.md), or take it out of shared_preload_libraries",
+    ),
+    (
         &[
             "could not locate a valid checkpoint record",
             "could not locate required checkpoint record",

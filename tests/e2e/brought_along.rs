@@ -182,6 +182,27 @@ fn a_standbys_volume_is_not_promoted_and_can_go_on_following() {
         "{log}"
     );
 
+    let secret = format!(
+        "--env=PATRONI_SECRET={}",
+        try_run_once(&[&image(), "howdah", "secret"])
+            .unwrap()
+            .trim()
+    );
+    let members = [
+        &*copy,
+        &secret,
+        "--env=PATRONI_MEMBERS=e1",
+        "--env=PATRONI_SCOPE=new",
+        "--hostname=e1",
+    ];
+    let listed = lab.run("e1", &image(), &members, &[]);
+    wait_until(
+        "a listed member does not promote it either",
+        TIMEOUT,
+        || listed.logs().contains("is the data of a standby"),
+    );
+    listed.stop();
+
     let options = [
         PASSWORD,
         &copy,
@@ -359,4 +380,110 @@ fn a_read_only_root_file_system_has_the_usual_socket_also_on_data_from_elsewhere
     node.container
         .exec(&["psql", "-U", "postgres", "-c", "SELECT 1"])
         .unwrap();
+}
+
+/// An index whose rebuild waits until the test ends it. It comes before that of `users`.
+const SLOW_INDEX: &str = "CREATE FUNCTION slow(text) RETURNS text IMMUTABLE LANGUAGE sql AS 'SELECT $1'
+CREATE TABLE first AS SELECT 'a'::text AS name
+CREATE UNIQUE INDEX a_slow ON first (slow(name))
+CREATE OR REPLACE FUNCTION slow(text) RETURNS text IMMUTABLE LANGUAGE plpgsql AS \
+'BEGIN WHILE pg_stat_file(''/dev/shm/go'', true) IS NULL LOOP PERFORM pg_sleep(0.1); END LOOP; RETURN $1; END'";
+
+#[test]
+fn nobody_gets_in_during_the_first_rebuild_also_after_its_backend_is_killed() {
+    let lab = Lab::new("brought-interrupted");
+    let container = lab.run(
+        "db",
+        &image(),
+        &[PASSWORD, &alpine_volume(&lab, SLOW_INDEX)],
+        &[],
+    );
+    let node = Node {
+        container,
+        password: "super".to_owned(),
+    };
+    let await_rebuild = |count| {
+        wait_until("the rebuild begins", TIMEOUT, || {
+            node.container
+                .logs()
+                .matches("rebuilding public.a_slow")
+                .count()
+                == count
+        });
+        wait_until("the member shows that", TIMEOUT, || {
+            node.container
+                .exec(&["patronictl", "list"])
+                .is_ok_and(|it| it.contains("rebuilding index"))
+        });
+        assert!(node.answers("/readiness", 503));
+        let processes = docker(&["top", &node.container.full]);
+        assert!(!processes.contains("logical replication"), "{processes}");
+    };
+    await_rebuild(1);
+    let kill = "kill -9 $(grep -la '[R]EINDEX' /proc/[0-9]*/cmdline | cut -d / -f 3)";
+    node.container.exec(&["sh", "-c", kill]).unwrap();
+    await_rebuild(2);
+    node.container.exec(&["touch", "/dev/shm/go"]).unwrap();
+    assert_eq!(
+        crate::docker::wait_for("a client is admitted", TIMEOUT, || node.sql(MISSED).ok()),
+        "0"
+    );
+}
+
+#[test]
+fn a_database_that_cannot_be_opened_does_not_hide_the_indexes_of_the_others() {
+    let lab = Lab::new("brought-closed");
+    let volume = alpine_volume(&lab, "CREATE DATABASE alt");
+    let rename = "postgres --single postgres <<<\"UPDATE pg_database SET datcollate = 'de_DE.utf8' WHERE datname = 'alt'\"";
+    try_run_once(&[&volume, "--entrypoint=bash", &image(), "-c", rename]).unwrap();
+    let node = serve(&lab, "db", &[&volume], &[]);
+    assert_eq!(node.sql(MISSED).unwrap(), "0");
+    let log = node.container.logs();
+    assert!(
+        !log.contains("exited unexpectedly") && !log.contains("status query failed"),
+        "{log}"
+    );
+}
+
+#[test]
+fn initdbs_md5_rules_admit_the_superuser_and_a_volume_may_be_anywhere() {
+    let lab = Lab::new("brought-md5");
+    let place = "/home/postgres/pgdata/data";
+    let (mount, data) = (
+        format!("--volume={}:{place}", lab.volume("data")),
+        format!("--env=PATRONI_POSTGRESQL_DATA_DIR={place}"),
+    );
+    let node = serve(
+        &lab,
+        "db",
+        &[
+            "--env=POSTGRES_INITDB_ARGS=--auth-host=md5",
+            "--user=0",
+            &mount,
+            &data,
+        ],
+        &[],
+    );
+    assert_eq!(node.sql("SHOW data_directory").unwrap(), place);
+}
+
+#[test]
+fn a_first_start_that_fails_names_the_remedy() {
+    let lab = Lab::new("brought-remedies");
+    for (name, settings, remedy) in [
+        (
+            "library",
+            "shared_preload_libraries=timescaledb",
+            "build an image",
+        ),
+        (
+            "key",
+            "ssl=on -c ssl_cert_file=/etc/ssl/certs/ca-certificates.crt -c ssl_key_file=/etc/shadow",
+            "chown 999",
+        ),
+    ] {
+        let command = Vec::from_iter(["-c"].into_iter().chain(settings.split(' ')));
+        let (_, log) = fails(&lab.run(name, &image(), &[PASSWORD], &command), TIMEOUT);
+        assert!(log.contains(remedy), "{log}");
+    }
 }

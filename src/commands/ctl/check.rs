@@ -62,7 +62,16 @@ impl Session<'_> {
                 Ok(facts) => of_member(member, facts),
                 Err(why) => vec![findings::unchecked("the member", why)],
             };
-            let of_data = member.data_problem.as_deref().map(findings::of_data);
+            // A lacking locale has a finding of its own.
+            let locale = facts
+                .as_ref()
+                .ok()
+                .and_then(|it| it.lacking_locale.as_deref());
+            let of_data = member
+                .data_problem
+                .as_deref()
+                .filter(|it| Some(*it) != locale)
+                .map(findings::of_data);
             for finding in of_data.into_iter().chain(findings) {
                 match found.iter_mut().find(|(known, _)| *known == finding) {
                     Some((_, names)) => names.push(member.name.as_str()),

@@ -476,13 +476,28 @@ fn typed(config: &Config, section: Map<String, Value>, warnings: &mut Vec<String
     let mut parameters = read.parameters("parameters");
     let mut derived = Vec::new();
     for (name, value) in &config.derived_parameters {
-        match parameters.get(name) {
-            None => derived.push(*name),
+        let value = match parameters.get(name) {
+            None => {
+                derived.push(*name);
+                value.clone()
+            }
             // This value is derived only where the usual directory cannot be written.
-            Some("/var/run/postgresql" | "/run/postgresql")
-                if *name == "unix_socket_directories" => {}
+            Some(given) if *name == "unix_socket_directories" => {
+                let is_usual = |it: &str| {
+                    matches!(
+                        it.trim().trim_end_matches('/'),
+                        "/var/run/postgresql" | "/run/postgresql"
+                    )
+                };
+                Vec::from_iter(
+                    given
+                        .split(',')
+                        .map(|it| if is_usual(it) { value } else { it }),
+                )
+                .join(",")
+            }
             Some(_) => continue,
-        }
+        };
         parameters.set(*name, value);
     }
     let mut recovery_conf = read.parameters("recovery_conf");

@@ -137,7 +137,9 @@ pub(in crate::host) fn end_command(settings: &Settings, custom_conf: Option<&str
 fn own_names(settings: &Settings, custom_conf: Option<&str>) -> BTreeSet<String> {
     let (directory, base) = (&settings.config_dir, &settings.config_base_name);
     let all = server_files::of_member(&settings.data_dir, directory, base, custom_conf);
-    let own = all.into_iter().filter(|it| !it.is_of_initdb(base));
+    let own = all
+        .into_iter()
+        .filter(|it| !it.is_of_initdb(directory, base));
     own.map(|it| it.name).collect()
 }
 
@@ -271,7 +273,9 @@ impl Host {
                 .display()
                 .to_string();
             let instead = used.get(name).unwrap_or(&own);
-            if is_same(value, instead) || statement.is_of_initdb(base) {
+            if is_same(value, instead)
+                || statement.is_of_initdb(&plan.effective.settings.config_dir, base)
+            {
                 continue;
             }
             let remedy = match MANAGED_SETTINGS.iter().find(|(known, _)| known == name) {

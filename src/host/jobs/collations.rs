@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use anyhow::bail;
+
 use crate::host::instance::plan::StartAs;
 use crate::host::job::Reporter;
 use crate::postgres::collations::{self, Occasion, RebuildError};
@@ -23,6 +25,8 @@ impl JobContext {
         let closed = PrivateServer::prepare(self.settings())?;
         let mut layout = self.layout_for_this_data(&StartAs::Primary, None);
         layout.arguments.extend(closed.arguments.iter().cloned());
+        // A subscription or a scheduled job would miss rows like any client.
+        layout.arguments.push("--max_worker_processes=0".to_owned());
         // No standby can connect to this server, and no stanza is known to its archiver yet.
         layout
             .arguments
@@ -30,6 +34,7 @@ impl JobContext {
         if self.plan.backup.is_some() {
             layout.arguments.push("--archive_command=".to_owned());
         }
+        reporter.send_modify(|it| it.is_private = true);
         self.launch(&layout, limit).await?;
         let show = |line: String| reporter.send_modify(|it| it.text = Some(line));
         let rebuilding = async {
@@ -49,7 +54,11 @@ impl JobContext {
         }
         match rebuilt {
             Ok(()) => {}
-            Err(error @ RebuildError::Sql(_)) if was_ended => return Err(error.into()),
+            Err(RebuildError::Sql(error)) if was_ended || collations::may_pass(&error) => bail!(
+                "the rebuild of the indexes was interrupted, and is tried again: {error}. To admit clients without it, although their queries miss \
+                 rows, remove {}",
+                collations::first_check(data_dir).display()
+            ),
             // Only somebody who can log in can mend that.
             Err(error) => tracing::error!("not all indexes are rebuilt: {error}"),
         }

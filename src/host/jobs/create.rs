@@ -12,6 +12,7 @@ use super::opening::InitialContents;
 use super::restore::DataOrigin;
 use crate::backup::restore::end_of_archive;
 use crate::config::sample::FIXME;
+use crate::config::server_files;
 use crate::ha::observation::JobEnd;
 use crate::host::instance::plan::{Layout, Restored, StartAs};
 use crate::host::instance::server_files::ServerFiles;
@@ -163,7 +164,10 @@ impl JobContext {
             return self.plan.bootstrap.pg_hba.clone();
         };
         let encryption = self.plan.effective.parameters.get("password_encryption");
-        let encryption = match encryption {
+        // initdb chooses MD5 if its own rules ask for that.
+        let written = server_files::read(&self.settings().config_file());
+        let written = written.iter().rfind(|it| it.name == "password_encryption");
+        let encryption = match encryption.or(written.map(|it| it.value.as_str())) {
             Some("scram-sha-256") => "scram-sha-256",
             None if self.version.at_least(14) => "scram-sha-256",
             // This method takes passwords of either form.

@@ -27,6 +27,8 @@ pub struct Progress {
     pub shut_down_at: Option<Lsn>,
     /// The part of a planned stop is over in which the server serves its clients as usual.
     pub is_prepared: bool,
+    /// The start runs a server that no client can reach first, so the member is starting until the job has ended.
+    pub is_private: bool,
     /// A progress line for users ("base backup: 42 %").
     pub text: Option<String>,
     /// The bytes copied so far, and the total.
@@ -349,6 +351,14 @@ impl JobSlot {
                 .unwrap_or((now, text))
         });
         running.published.as_ref().map(|(_, text)| text.clone())
+    }
+
+    /// See [`Progress::is_private`].
+    #[must_use]
+    pub fn is_private(&self) -> bool {
+        self.running
+            .as_ref()
+            .is_some_and(|it| it.progress.borrow().is_private)
     }
 
     /// The running job's progress line for users.

@@ -25,7 +25,8 @@ const LEADER_STOP_POLL_DURATION: Duration = Duration::from_secs(10);
 impl Agent {
     /// Observes the current state of the local PostgreSQL.
     pub(crate) async fn observe_postgres(&mut self, server: &mut impl Server) -> Local {
-        server.lifecycle().bootstrapping = matches!(self.job.running(), Some(Job::Bootstrap));
+        server.lifecycle().bootstrapping =
+            matches!(self.job.running(), Some(Job::Bootstrap)) || self.job.is_private();
         let probe_directory = server.look(self).await;
         let process = self.observe_process(server, probe_directory).await;
         let local = server.describe(self, process).await;
@@ -64,6 +65,11 @@ impl Agent {
         );
         let members_lease = &self.monitors.members_lease;
         match probe_directory.readiness {
+            Some(Readiness::Exited) if self.job.is_private() => {
+                server.forget_postmaster();
+                server.lifecycle().starting()
+            }
+            _ if self.job.is_private() => server.lifecycle().starting(),
             None => server.lifecycle().starting(),
             Some(Readiness::Exited) => {
                 server.forget_postmaster();

@@ -6,7 +6,9 @@ use std::{fs, io};
 use super::StaleObjects;
 use crate::support::durable;
 
-fn first_check(data_dir: &Path) -> PathBuf {
+/// The file that asks for the first check.
+#[must_use]
+pub fn first_check(data_dir: &Path) -> PathBuf {
     data_dir.join("pg_replslot/howdah.collations-unchecked")
 }
 

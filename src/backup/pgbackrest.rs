@@ -215,10 +215,6 @@ pub(crate) async fn change_stanza(
         let niceness = priority::background();
         let mut command = selection::only(address, repositories.clone(), &niceness).await?;
         connect(&mut command, settings);
-        // The configuration has a section only for the cluster's own stanza.
-        if given("pg1-path").is_none() {
-            command.arg(format!("--pg1-path={}", settings.data_dir.display()));
-        }
         command.arg(match change {
             StanzaChange::Create => "stanza-create",
             StanzaChange::Upgrade => "stanza-upgrade",

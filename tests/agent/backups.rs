@@ -175,7 +175,7 @@ fn a_second_cluster_leaves_the_place_of_the_first_alone_and_serves_all_the_same(
 fn a_repository_that_lets_nobody_in_stops_nobody_and_is_used_once_it_does() {
     let dir = repository();
     fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o000)).unwrap();
-    let cluster = Cluster::start_with(1, &[at(dir.path())]);
+    let cluster = Cluster::start_with(1, &[at(dir.path()), ("PATRONI_BACKUP_START_ANEW", "on")]);
     let node = &cluster.nodes[0];
     node.await_trouble("Permission denied");
     node.query("CREATE TABLE t (v int)");

@@ -202,7 +202,7 @@ fn wrong_keys_and_an_expired_certificate_are_told_and_stop_nobody() {
         (2020, true, "certificate has expired"),
     ] {
         let bucket = Bucket::start(until, open);
-        let cluster = bucket.cluster(&[]);
+        let cluster = bucket.cluster(&[("PATRONI_BACKUP_START_ANEW", "on")]);
         let node = &cluster.nodes[0];
         node.await_trouble(reason);
         node.query("CREATE TABLE t (v int)");

@@ -78,6 +78,23 @@ pub(super) async fn only(
     Ok(command)
 }
 
+/// A repository's path, from the user's variable or the configuration files.
+pub(super) async fn path_of(address: &Address, repository: u32) -> Result<String, ProgramError> {
+    let option = format!("repo{repository}-path");
+    if let Some(path) = given(&option) {
+        return Ok(path.to_string_lossy().into_owned());
+    }
+    let reading = spawn_blocking_with(address, move |it| {
+        configuration_for(|it| it == repository, it.configuration())
+    });
+    let text = reading.await.map_err(not_run)?;
+    let mut settings = text.lines().filter_map(|it| it.split_once('='));
+    let found = settings.rfind(|(name, _)| name.trim() == option);
+    Ok(found
+        .map_or("/var/lib/pgbackrest", |(_, path)| path.trim())
+        .to_owned())
+}
+
 /// The user's variables for other repositories, and those for the files that [`configuration_for`] has joined.
 fn unwanted_variables(is_wanted: impl Fn(u32) -> bool) -> Vec<String> {
     let names = inherited(ChildKind::Tool)

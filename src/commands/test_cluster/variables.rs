@@ -309,7 +309,6 @@ impl Variables {
         let own = [
             ("PATRONI_NAME", member.to_string()),
             ("PATRONI_GUARD", "on".to_owned()),
-            (TEST_CLUSTER_MEMBERS, layout.members.len().to_string()),
             // A paused leader must not reset the developer's machine.
             ("PATRONI_WATCHDOG_MODE", "off".to_owned()),
             ("PATRONI_POSTGRESQL_DATA_DIR", format!("{home}/data")),

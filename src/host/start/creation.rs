@@ -10,8 +10,8 @@ use tokio::task::spawn_blocking;
 use crate::backup::repository::unmounted;
 use crate::backup::restore::lost_cluster;
 use crate::cluster::Initialize;
+use crate::config::Config;
 use crate::config::dynamic::{CACHE_FILE, Dynamic};
-use crate::config::{Config, Environment as _, ProcessEnvironment, TEST_CLUSTER_MEMBERS};
 use crate::member_state::Data;
 use crate::postgres::Settings;
 use crate::postgres::directory::membership;
@@ -62,11 +62,7 @@ pub(super) async fn await_cluster(
     let (settings, has_peers) = (settings.clone(), config.may_have_other_members());
     // A list of members makes a new store, so it cannot be that of the cluster which has written the file below.
     let has_store = has_peers && config.production.is_none();
-    let is_for_tests = config.is_throwaway
-        || ProcessEnvironment
-            .variables()
-            .contains_key(TEST_CLUSTER_MEMBERS);
-    let backup = config.backup.clone().filter(|_| !is_for_tests);
+    let backup = config.backup.clone().filter(|_| !config.is_throwaway);
     let looking = spawn_blocking(move || {
         // Patroni's own standbys have this file, and the loop adopts a running standby only after its primary.
         let is_excused = (has_store && settings.data_dir.join(CACHE_FILE).exists())

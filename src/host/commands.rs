@@ -60,9 +60,9 @@ impl Host {
             }
             Command::DeclaredRoles { reply } => {
                 let settings = self.task_settings.postgres.borrow().clone();
-                let declared = self.loaded.config.bootstrap.declared.clone();
+                let config = self.loaded.config.clone();
                 tokio::task::spawn_local(async move {
-                    let list = crate::postgres::declared::own_list(&settings, declared).await;
+                    let list = super::tasks::declared::own_list(&config, &settings).await;
                     send(reply, list.map_err(|it| crate::support::causes::line(&it)));
                 });
                 false

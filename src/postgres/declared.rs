@@ -169,11 +169,16 @@ async fn connect(target: &Target, occasion: Occasion) -> Result<Session, SqlErro
 ///
 /// # Errors
 /// The server cannot be queried.
-pub async fn own_list(settings: &Settings, declared: Arc<Declared>) -> anyhow::Result<List> {
+pub async fn own_list(
+    settings: &Settings,
+    declared: Arc<Declared>,
+    memory: Memory,
+) -> anyhow::Result<List> {
     let (key, _) = record::read(&Target::local(settings).connect().await?).await?;
     let roles = tokio::task::spawn_blocking(move || memory::keys_of(&declared, key.as_ref()));
     Ok(List {
         roles: roles.await?,
+        stamps: memory.stamps,
     })
 }
 

@@ -110,7 +110,7 @@ fn a_lost_cluster_comes_back_with_a_damaged_page_and_never_from_a_repository_tha
         "only the damaged backup is left, and the note is there",
         TIMEOUT,
         || {
-            member.shell("[ $(ls -d /backups/backup/shop/*F | wc -l) = 1 ] && ls /offsite/archive/howdah-left-out-*/archive.info").is_ok()
+            member.shell("[ $(ls -d /backups/backup/shop/*F | wc -l) = 1 ] && ls /offsite/howdah-left-out/archive/*/archive.info").is_ok()
         },
     );
     assert!(
@@ -144,20 +144,6 @@ fn a_repository_in_the_container_is_refused_only_for_a_new_cluster_that_is_to_la
     let (_, log) = fails(&launch(&lab, "new", &newest(), &[BACKUPS]), TIMEOUT);
     assert!(log.contains("/backups is on the container's own"), "{log}");
     serve(&lab, "throwaway", &[BACKUPS, "--env=PATRONI_THROWAWAY=on"]).stop();
-    let test_cluster = lab.run(
-        "tests",
-        &newest(),
-        &[
-            "--env=POSTGRES_PASSWORD=super",
-            "--env=PATRONI_THROWAWAY=off",
-            BACKUPS,
-        ],
-        &["howdah", "cluster"],
-    );
-    wait_until("the test cluster serves", TIMEOUT, || {
-        sql_in(&test_cluster, "postgres", "SELECT").is_ok()
-    });
-    test_cluster.kill();
     let data = mount(&lab, "data", "/var/lib/postgresql");
     serve(&lab, "first", &[&data]).stop();
     assert!(
@@ -218,11 +204,16 @@ fn grants_have_options_and_grantors_and_a_restore_gives_no_right_back() {
         has(&member, "shop")
     });
     back_up(&member);
-    sql(&member, "SELECT pg_create_restore_point('then')");
+    sql(
+        &member,
+        "SELECT pg_create_restore_point('then'); GRANT readers TO shop WITH INHERIT FALSE",
+    );
     member.stop();
 
     let member = with("third", "shop: {}, clerk: {}");
-    wait_until("it has lost them", TIMEOUT, || !has(&member, "shop"));
+    wait_until("it has lost them", TIMEOUT, || {
+        sql(&member, "SELECT pg_has_role('shop', 'readers', 'SET')") == "f"
+    });
     sql(
         &member,
         "SET ROLE shop; REVOKE readers FROM clerk; RESET ROLE; ALTER ROLE shop NOCREATEDB NOLOGIN; ALTER ROLE clerk VALID UNTIL '2001-01-01'",

@@ -318,6 +318,15 @@ impl Declarations {
     }
 }
 
+/// Answers another member that needs the agreement of all.
+pub(in crate::host) async fn own_list(
+    config: &Config,
+    settings: &Settings,
+) -> anyhow::Result<List> {
+    let memory = std::mem::take(File::read(config).await.memory());
+    crate::postgres::declared::own_list(settings, config.bootstrap.declared.clone(), memory).await
+}
+
 /// What `check` says about this member's entries.
 pub(in crate::host) async fn advice(
     declared: &Arc<Declared>,

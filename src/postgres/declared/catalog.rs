@@ -50,6 +50,11 @@ pub(super) struct Grant {
 }
 
 impl Role {
+    pub(super) fn has_any_right_of(&self, group: &str) -> bool {
+        let mut grants = self.grants.get(group).into_iter().flatten();
+        grants.any(|it| it.inherit || it.set)
+    }
+
     /// Whether it has what a plain `GRANT` of the group gives.
     pub(super) fn has_rights_of(&self, group: &str) -> bool {
         let mut grants = self.grants.get(group).into_iter().flatten();

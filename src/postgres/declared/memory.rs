@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::record::{self, Attribute, Attributes, Membership, Record, Stamps, membership_key};
 use crate::config::Secret;
 use crate::config::declared::{Declared, Password};
+use crate::rule::Stamp;
 
 /// An entry stays here after it has left the list, so that it is compared with its last values if it returns.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -34,6 +35,33 @@ pub(super) struct Keys {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct List {
     pub(super) roles: BTreeMap<String, Keys>,
+    pub(super) stamps: BTreeMap<String, Stamps>,
+}
+
+/// The stamp of a value that a standby cluster has left to its source.
+const YIELDED: Stamp = 0;
+/// The key among a role's stamps that stands for all which the member's list does not name.
+pub(super) const SOURCE: &str = "source";
+
+impl List {
+    /// Whether the member leaves this key as the source of its standby cluster had it.
+    pub(super) fn has_yielded(&self, role: &str, key: &str) -> bool {
+        let Some(stamps) = self.stamps.get(role) else {
+            return false;
+        };
+        let is_named = self
+            .roles
+            .get(role)
+            .is_some_and(|it| it.named().any(|it| it == key));
+        stamps.get(key).or(stamps.get(SOURCE).filter(|_| !is_named)) == Some(&YIELDED)
+    }
+}
+
+impl Keys {
+    fn named(&self) -> impl Iterator<Item = String> {
+        let attributes = self.attributes.keys().map(|it| it.key().to_owned());
+        attributes.chain(self.member_of.iter().map(|it| membership_key(it)))
+    }
 }
 
 /// The keys of each declared role. Without a key, all passwords look the same. Blocking.
@@ -81,14 +109,12 @@ impl Memory {
         }
     }
 
-    /// Gives up the values that the record has never had. A source's are the newer ones, whatever the members of its standby cluster agree on.
+    /// Leaves every difference to the source, whose values are the newer ones whatever the members of its standby cluster agree on.
     pub fn yield_to_source(&mut self) {
         for (name, keys) in &self.roles {
-            let attributes = keys.attributes.keys().map(|it| it.key().to_owned());
-            let stamps = self.stamps.entry(name.clone()).or_default();
-            for key in attributes.chain(keys.member_of.iter().map(|it| membership_key(it))) {
-                stamps.entry(key).or_default();
-            }
+            let all = keys.named().chain([SOURCE.to_owned()]);
+            self.stamps
+                .insert(name.clone(), all.map(|it| (it, YIELDED)).collect());
         }
     }
 
@@ -170,6 +196,34 @@ pub(super) fn set(attributes: &mut Attributes, attribute: Attribute, value: Opti
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_member_agrees_to_nothing_that_it_has_left_to_its_source() {
+        let keys = Keys {
+            attributes: [(Attribute::Password, "a".to_owned())].into(),
+            ..Keys::default()
+        };
+        let mut memory = Memory {
+            roles: [("shop".to_owned(), keys)].into(),
+            ..Memory::default()
+        };
+        let yielded = |memory: &Memory| {
+            let list = List {
+                roles: memory.roles.clone(),
+                stamps: memory.stamps.clone(),
+            };
+            ["password", "member_of theirs"].map(|key| list.has_yielded("shop", key))
+        };
+        assert_eq!(yielded(&memory), [false, false]);
+        memory.yield_to_source();
+        assert_eq!(yielded(&memory), [true, true]);
+        memory
+            .stamps
+            .entry("shop".to_owned())
+            .or_default()
+            .insert("password".to_owned(), 5);
+        assert_eq!(yielded(&memory), [false, true]);
+    }
 
     #[test]
     fn an_interrupted_change_counts_only_if_the_cluster_has_it() {

@@ -96,7 +96,9 @@ impl Run {
         };
         let own = entry(old, self.memory.stamps.get(name));
         let recorded = entry(recorded, Some(&self.record.roles[name].stamps));
-        let agrees = |list: &memory::List| list.roles.get(name).and_then(&read) == new;
+        let agrees = |list: &memory::List| {
+            !list.has_yielded(name, key) && list.roles.get(name).and_then(&read) == new
+        };
         let all_agree = self
             .others
             .as_ref()
@@ -331,11 +333,17 @@ impl Run {
         let Some(old) = old.map(|it| it.member_of.clone()) else {
             return Ok(());
         };
-        // A revocation that this member has seen may have been lost since.
+        // A revocation that this member has seen may have been lost since, and one without a memory has seen none.
         let seen = self.memory.stamps.get(name);
-        let recorded = self.record.roles[name].member_of.keys();
-        let revoked =
-            recorded.filter(|it| seen.is_some_and(|seen| seen.contains_key(&membership_key(it))));
+        let has_seen = |key: &str| seen.is_some_and(|it| it.contains_key(key));
+        let revoked = self.record.roles[name]
+            .member_of
+            .iter()
+            .filter(|(group, state)| {
+                has_seen(&membership_key(group))
+                    || (**state == Membership::Granted && !has_seen(memory::SOURCE))
+            });
+        let revoked = revoked.map(|(group, _)| group);
         let groups = BTreeSet::from_iter(old.iter().chain(&keys.member_of).chain(revoked).cloned());
         for group in &groups {
             let is_wanted = keys.member_of.contains(group);
@@ -410,7 +418,13 @@ impl Run {
             return Ok(false);
         }
         let actual = self.catalog.roles.get(name);
-        let has_it = actual.map(|it| it.has_rights_of(group));
+        let has_it = actual.map(|it| {
+            if is_wanted {
+                it.has_rights_of(group)
+            } else {
+                it.has_any_right_of(group)
+            }
+        });
         // From PostgreSQL 16 on, the creator of a group has a grant without its rights, which GRANT and REVOKE would take for this one.
         let grants = actual
             .and_then(|it| it.grants.get(group))

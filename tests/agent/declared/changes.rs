@@ -362,7 +362,7 @@ fn a_change_that_a_failover_has_lost_is_applied_again() {
 #[test]
 fn members_without_a_memory_apply_their_value_once_all_are_present_with_it() {
     let (mut cluster, [leader, one, other]) =
-        start_production(&[(ROLES, "shop: {password: hush-1}")]);
+        start_production(&[(ROLES, "shop: {password: hush-1, member_of: [pg_monitor]}")]);
     for at in [one, other, leader] {
         assert!(admits(&cluster.nodes[leader], "shop", "hush-1"));
         let node = &mut cluster.nodes[at];
@@ -375,7 +375,17 @@ fn members_without_a_memory_apply_their_value_once_all_are_present_with_it() {
             await_quorum(&cluster.nodes[leader]);
         }
     }
-    await_password(&cluster.nodes[one], "shop", "hush-2");
+    let node = &cluster.nodes[one];
+    await_password(node, "shop", "hush-2");
+    wait_until("the membership is revoked", TIMEOUT, || {
+        login(
+            node.port,
+            ("shop", "hush-2"),
+            "postgres",
+            "SELECT pg_has_role('pg_monitor', 'MEMBER')",
+        )
+        .is_ok_and(|it| it == "f")
+    });
 }
 
 #[test]

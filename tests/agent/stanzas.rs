@@ -31,7 +31,7 @@ pub(crate) fn restored(dir: &Path, variables: &[(&str, &str)]) -> Result<String,
     node.sql(WORDS).map_err(|_| node.log())
 }
 
-/// A cluster with its own store, whose data is a base backup of `of`. It is promoted when it starts, unless it is made a standby cluster.
+/// A cluster with its own store, whose data is a standby of `of`.
 fn clone_of(of: &Node, dir: &Path) -> Cluster {
     let mut clone = Cluster::prepare(1);
     let node = &mut clone.nodes[0];
@@ -53,6 +53,14 @@ fn clone_of(of: &Node, dir: &Path) -> Cluster {
     give(&node.data().join("standby.signal"));
     let (name, value) = at(dir);
     node.environment.insert(name.to_owned(), value.to_owned());
+    clone
+}
+
+/// Like [`clone_of`], as a restored backup, which is promoted when it starts.
+fn restored_clone_of(of: &Node, dir: &Path) -> Cluster {
+    let clone = clone_of(of, dir);
+    let data = clone.nodes[0].data();
+    fs::rename(data.join("standby.signal"), data.join("recovery.signal")).unwrap();
     clone
 }
 
@@ -214,7 +222,7 @@ fn a_second_cluster_keeps_its_wal_until_it_is_told_to_take_the_stanza() {
     let first = &first.nodes[0];
     first.await_backups(&["full"]);
     write(first, "before");
-    let mut second = clone_of(first, dir.path());
+    let mut second = restored_clone_of(first, dir.path());
     let second = &mut second.nodes[0];
     second.start();
     second.await_trouble("patronictl backup take");
@@ -361,7 +369,7 @@ fn no_wal_reaches_a_share_that_is_mounted_over_a_copys_own_stanza() {
     let mount_point = root.path().join("backups");
     fs::create_dir(&mount_point).unwrap();
     give(&mount_point);
-    let mut clone = clone_of(&production.nodes[0], &mount_point);
+    let mut clone = restored_clone_of(&production.nodes[0], &mount_point);
     let copy = &mut clone.nodes[0];
     copy.start();
     copy.await_backups(&["full"]);

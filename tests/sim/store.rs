@@ -248,6 +248,9 @@ impl Store {
             Document::Status | Document::LegacyOptime => all.status = new.status,
             Document::Sync => all.sync = new.sync,
             Document::Primaries => all.primaries = new.primaries,
+            Document::ApiKey => {
+                (all.api_key, all.api_key_revision) = (new.api_key, new.api_key_revision)
+            }
         }
         Some(revision)
     }
